@@ -23,7 +23,7 @@ impl State {
         outcome
     }
 
-    /// Makes a change, and then updates everything that depends on the VM that it touches.
+    /// Applies a change, and then updates everything that depends on the changed VM.
     pub(crate) fn change_and_settle(
         &mut self,
         at: u64,
@@ -72,7 +72,7 @@ impl State {
         task
     }
 
-    /// Adds a VM's entries to the index again after a command. `before` is the task that the VM had before it.
+    /// Adds a VM's entries to the index again after a command. `before` is the task that the VM had before the command.
     fn reindex(&mut self, id: VmId, before: Option<TaskId>) {
         let mut index = std::mem::take(&mut self.index);
         let vm = self.vms.get(&id);

@@ -68,8 +68,8 @@ pub enum Change {
         hash: [u8; 32],
         expires_at: u64,
     },
-    /// Redeems a host token for a node whose host will also join as a controller. The token stays valid for that second
-    /// join, through [`Self::RedeemToken`].
+    /// Redeems a host token for a node whose host will also join as a controller. The token stays valid, so that the
+    /// controller can redeem it with [`Self::RedeemToken`].
     RedeemTokenForBoth {
         hash: [u8; 32],
         name: String,
@@ -149,13 +149,15 @@ pub enum Change {
         node: NodeId,
         why: String,
     },
-    /// Records why a VMM has paused its guest on its own or, without `why`, that the guest runs again.
+    /// Records the reason `why` a VMM has paused its guest on its own. Without `why`, records that the guest runs
+    /// again.
     GuestHeld {
         vm: VmId,
         node: NodeId,
         why: Option<String>,
     },
-    /// Records the dirty rate that an abandoned pre-copy measured. A successful pre-copy reports it in its step event.
+    /// Records the dirty rate that an abandoned pre-copy measured. A successful pre-copy reports the rate in its
+    /// `StepEvent` instead.
     NoteDirtying {
         vm: VmId,
         dirtying: Dirtying,
@@ -225,7 +227,7 @@ pub enum Change {
         change: ProfileChange,
     },
     /// Begins the deletion of a VM with its checkpoints. The managed disks at these paths are deleted too, unless
-    /// another VM uses them by then.
+    /// another VM has attached them in the meantime.
     Purge {
         request: TaskRequest,
         disks: Vec<String>,
@@ -268,9 +270,9 @@ pub enum Change {
     DiskMove(DiskMoveChange),
     /// Shuts the cluster down or starts it, or records that a host shuts down.
     Shutdown(ShutdownChange),
-    /// Suspends failover and fencing, or ends that.
+    /// Suspends or resumes failover and fencing.
     Ha(HaChange),
-    /// Records which nodes could not start a VM, or raises events about its protection.
+    /// Records which nodes failed a VM's readiness test, or raises events about whether VMs could be recovered.
     Readiness(ReadinessChange),
     /// Cancels a task of a VM or of the cluster, if that is safe at its present step.
     CancelTask {
@@ -362,8 +364,9 @@ pub struct Registration {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub version: String,
-    /// The node's previous boot, as the cluster knows it. A registration that does not name that boot may be older than
-    /// it, and proves nothing.
+    /// The boot ID that the cluster has on record for the node, and that this registration replaces. A registration
+    /// that does not name the recorded boot may be a delayed message from an earlier boot, so it is no proof of a
+    /// reboot.
     pub replaces: Option<BootId>,
 }
 

@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timing {
-    /// The lease duration (L in the lease protocol): how long a grant lets a node run VMs under the lease arbiter.
+    /// The lease duration (L in the lease protocol): how long after a renewal a node may run VMs under the lease
+    /// arbiter.
     pub lease_ms: u64,
-    /// The silence after which a node is marked unknown. Marking it too early is harmless under the storage arbiter,
-    /// because the lock cannot be taken from a live runner.
+    /// How long a node must be silent before it is marked as unknown. Marking a node too early is harmless under the
+    /// storage arbiter, because the lock cannot be taken from a live runner.
     pub suspect_after_ms: u64,
-    /// How long after its lease has expired an unreachable host is powered off by its fence device. An agent that
-    /// only restarts is back by then, and its guests have never stopped.
+    /// The delay between the expiry of an unreachable host's lease and the power-off by its fence device. It gives a
+    /// restarting agent time to come back while its guests keep running.
     pub power_grace_ms: u64,
     /// How long a guest may take to shut down when asked to.
     pub shutdown_ms: u64,

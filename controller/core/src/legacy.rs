@@ -94,7 +94,8 @@ pub fn precedes_vm_list(text: &str) -> bool {
     text.ends_with(DEPENDENCY_OF)
 }
 
-/// Whether the name of a VM follows this text. Any word can be a VM's name, so only the preceding text identifies one.
+/// Whether the name of a VM follows this text. Any word can be a VM's name, so a name can be recognised only by the
+/// text before it.
 pub fn precedes_vm(text: &str) -> bool {
     ["VM ", "vm start ", "vm show ", "vm discard "].iter().any(|it| text.ends_with(it))
 }

@@ -15,7 +15,7 @@ use crate::placement::balance::Loads;
 use crate::reconcile::is_expected;
 use crate::state::{Node, Run, State, Vm};
 
-/// An agent's report on one incarnation of a VM: the VMM that has one epoch of it.
+/// An agent's report on one incarnation of a VM, that is, on the VMM that runs the VM under one epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VmReport {
     pub vm: VmId,
@@ -63,7 +63,7 @@ pub struct Observed {
     pub gates: BTreeMap<NodeId, FenceDeviceStatus>,
     /// The voting controllers, and which of them are reachable.
     pub voters: Voters,
-    /// Whether takeovers have seen the VMMs of unreachable hosts write their claims.
+    /// Whether the VMMs of unreachable hosts still write their claims, as observed during takeovers.
     pub holders: Holders,
     /// The nodes' reports on their own and each other's storage heartbeats.
     pub witness: Witness,
@@ -73,22 +73,23 @@ pub struct Observed {
     pub fencing: Methods,
     /// The VMs' measured use of CPU and memory.
     pub loads: Loads,
-    /// By node, the watchdog promise that this leader last began to commit.
+    /// For each node, the latest watchdog promise that this leader has proposed.
     promises: BTreeMap<NodeId, NodeWatchdog>,
-    /// By node, the differences between its last report and the state at that time.
+    /// For each node, how its last report differed from the state when the report arrived.
     doubts: BTreeMap<NodeId, Discrepancies>,
 }
 
-/// The differences between a node's report and the state. Planning reads only these, not the reports, so a round is
-/// cheap when there are none. The next report, which follows soon, picks up later changes of the state. They are only
-/// hints: the code that acts on one checks it again.
+/// The differences between a node's report and the state. Planning reads these differences instead of the reports, so a
+/// planning round is cheap when there are none. If the state changes, the node's next report soon updates them. They
+/// are only hints: code that acts on a difference checks it again.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Discrepancies {
     /// VMs that should run on the node, but are not reported as running.
     missing: BTreeSet<VmId>,
     /// VMMs that the state does not expect on the node.
     surplus: BTreeSet<(VmId, Epoch)>,
-    /// VMs that their VMM has paused for a reason that the state does not record, or has resumed since.
+    /// VMs whose pause status differs from the state's record: the reason why the VMM has paused the guest, or `None`
+    /// if the VMM has resumed it.
     held: BTreeMap<VmId, Option<String>>,
     /// VMs whose reported balloon target differs from the configured one.
     asked: BTreeSet<VmId>,
@@ -127,8 +128,8 @@ impl Observed {
 
     /// Whether the watchdog promise in a renewal must be committed before a lease is granted.
     ///
-    /// It need not be committed if a newer renewal has arrived. It must be committed, even if it equals the promise in
-    /// the state, while a different promise is being committed: the one with the higher nonce then wins, in whichever
+    /// The answer is no if a newer renewal has arrived. While a different promise is being committed, the answer is
+    /// yes, even if this promise equals the one in the state. The promise with the higher nonce then wins, in whichever
     /// order the two are committed.
     pub(crate) fn begins_to_commit(&mut self, node: &Node, said: &NodeWatchdog) -> bool {
         let same_boot = |boot_id| said.boot_id == boot_id;
@@ -144,8 +145,8 @@ impl Observed {
         true
     }
 
-    /// The time of a node's last report, in any boot, but no earlier than this leader's election: the node could not
-    /// have reported to it before.
+    /// The time of a node's last report, in any boot. The result is never earlier than this leader's election, because
+    /// the node could not report to this leader before then.
     pub(crate) fn silent_since(&self, node: NodeId, leading_since: u64) -> u64 {
         self.nodes.get(&node).map_or(0, |report| report.heard_at).max(leading_since)
     }
@@ -160,7 +161,8 @@ impl Observed {
         self.doubts.values().flat_map(|doubts| doubts.missing.iter().copied())
     }
 
-    /// The VMs whose VMM has paused or resumed them without the state recording it, each with the reason for the pause.
+    /// The VMs that their VMM has paused or resumed, where the state does not record that yet. Each comes with the
+    /// reason for the pause, or `None` if it was resumed.
     pub(crate) fn held(&self) -> impl Iterator<Item = (NodeId, VmId, Option<&str>)> {
         self.doubts.iter().flat_map(|(node, doubts)| {
             doubts.held.iter().map(|(vm, why)| (*node, *vm, why.as_deref()))
@@ -212,7 +214,7 @@ impl Discrepancies {
     }
 }
 
-/// Whether a VM runs just as the state says.
+/// Whether the report on a running VM matches the state.
 fn is_in_order(seen: &VmReport, run: Run) -> bool {
     seen.epoch == run.epoch
         && seen.state == VmState::Running

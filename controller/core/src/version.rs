@@ -42,9 +42,10 @@ pub const PC: u32 = 2;
 pub const DIRECT: u32 = 2;
 /// From this version on, the results of readiness tests and the expiry of API tokens are recorded.
 pub const READINESS: u32 = 3;
-/// From this version on, references are by ID, and a VM's settings follow it to its copies and to other sites.
+/// From this version on, references are by ID, and a VM's settings are carried over to its copies and to other sites.
 pub const BY_ID: u32 = 3;
-/// From this version on, one join token serves both roles of a host, and no other host.
+/// From this version on, one join token can admit a host both as a node and as a controller. No other host can then use
+/// that token.
 pub const HOST_TOKENS: u32 = 3;
 /// From this version on, all long work is a task, which can outlive its client and its leader.
 pub const TASKS: u32 = 3;

@@ -74,7 +74,8 @@ impl State {
         }
     }
 
-    /// Changes a VM's profile. `change` gets the VM's name, and returns the event if it has changed anything.
+    /// Changes a VM's profile. The closure `change` is given the VM's name. If it changes anything, it returns the
+    /// event to log.
     fn note(
         &mut self,
         at: u64,
@@ -213,8 +214,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Marks the VMs whose last backup is damaged, before the leader falls back to an older backup. A mark lasts until
-    /// the VM's next backup, or until the repository has no damage.
+    /// Marks the VMs whose last backup is damaged. This must happen before the leader replaces that record with an
+    /// older backup. A mark lasts until the VM's next backup, or until the repository has no damage.
     fn note_newest_damaged(&mut self, name: &str) {
         let repository = self.backups.repositories.get_mut(name).filter(|_| self.version >= BY_ID);
         let Some(Repository { damaged, newest_damaged, .. }) = repository else { return };
@@ -243,7 +244,7 @@ impl State {
         let old = std::mem::replace(&mut policy.settings, settings);
         for job in PolicyJob::ALL {
             let new = &policy.settings;
-            // Times of a new schedule that are already past do not count as missed runs.
+            // Start a changed schedule from now, so that its earlier times do not count as missed runs.
             if old.schedule_of(job) != new.schedule_of(job) || old.time_zone != new.time_zone {
                 let runs = policy.runs_mut(job);
                 (runs.handled_until, runs.is_owed) = (now, false);
@@ -342,8 +343,8 @@ impl State {
         vm.check_not_reverting()
     }
 
-    /// Replaces a VM's disks and marks the new volumes as complete, atomically. Old disks whose own restore is
-    /// unfinished are deleted.
+    /// Replaces a VM's disks and marks the new volumes as complete, atomically. Old disks that were still being
+    /// restored from a backup are deleted.
     fn replace_disks(&mut self, at: u64, id: VmId, replacement: Replacement) -> Applied {
         let Replacement {
             disks,
@@ -397,8 +398,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Checks a VM's unfinished restore: it needs its repository and its backup, and may fill only managed disks, which
-    /// can be deleted with the VM.
+    /// Checks a VM whose instant restore is unfinished. The restore needs its repository and its backup. It may fill
+    /// only managed disks, because those can be deleted with the VM.
     pub(crate) fn check_restoring(&self, vm: &Vm) -> Result<(), Rejection> {
         vm.profile.last_backups.keys().try_for_each(|name| self.check_repository_known(name))?;
         let Some(restoring) = &vm.profile.restoring else { return Ok(()) };

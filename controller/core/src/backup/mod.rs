@@ -4,9 +4,8 @@
 //! repository's `revision` rises. The leader then lists the repository and corrects the VMs' last good backups, so
 //! that an interrupted deletion leaves no wrong record behind.
 //!
-//! A data mover deletes only backups that are in the repository's `deleting`, and no backup is both there and the
-//! source of an instant restore. A mover can outlive its request and its leader, so an ID leaves `deleting` only when
-//! the backup is gone.
+//! A data mover deletes only the backups that [`Repository::deleting`] lists. A listed backup is never the source of an
+//! instant restore. A mover can outlive its request and its leader, so an ID stays listed until the backup is gone.
 //!
 //! A policy has two jobs, each with its own [`Runs`]. The leader computes the times, and [`Runs::next_step`] decides:
 //!
@@ -37,15 +36,15 @@ pub const REPOSITORIES_MAX: usize = 32;
 pub const POLICIES_MAX: usize = 256;
 /// The most VMs that one policy can select. The same limit applies to its tags.
 pub const SELECTORS_MAX: usize = 256;
-/// The most VMs that are backed up at one instant.
+/// The most VMs that can be backed up together, as of the same instant.
 pub const GROUP_MAX: usize = 32;
-/// The most damaged backups that are remembered of one repository.
+/// The most damaged backups that are recorded for one repository.
 pub const DAMAGED_MAX: usize = 1_000;
 /// The most deleted VMs whose last names are remembered.
 pub const DELETED_VMS_MAX: usize = 4_096;
 /// A run that begins more than this long after its scheduled time counts as missed.
 pub const LATENESS_MS_MAX: u64 = 30_000;
-/// A stored time that lies further ahead than this comes from a clock that was wrong.
+/// A stored time that is further in the future than this must have come from a wrong clock.
 const CLOCK_LEAD_MS_MAX: u64 = 600_000;
 const KEY_BYTES_MAX: usize = 64 << 10;
 const CERTIFICATES_BYTES_MAX: usize = 256 << 10;
@@ -124,7 +123,7 @@ pub struct Policy {
 pub struct PolicySettings {
     pub repository: String,
     pub vm_ids: BTreeSet<VmId>,
-    /// Names that are not resolved to IDs yet; see `references.rs`.
+    /// The selected VM names that have not been resolved to IDs yet; see `references.rs`.
     pub vms: BTreeSet<String>,
     pub tags: BTreeSet<String>,
     pub schedule: String,
@@ -176,12 +175,13 @@ pub enum RunStep {
     },
     Miss,
     Interrupt,
-    /// The schedule continues from an earlier time, because a clock was set back or another leader's is behind.
+    /// The schedule continues from an earlier time. Either a clock was set back, or a new leader's clock is behind the
+    /// old leader's.
     Rewind,
 }
 
-/// A VM's newest backup in one repository that is not known to be damaged. Until a restored VM has one of its own,
-/// this is the backup that it was restored from.
+/// A VM's last good backup in one repository: the newest one that is not known to be damaged. For a restored VM that
+/// has not been backed up since, it is the backup that the VM was restored from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LastBackup {
     pub id: String,
@@ -215,7 +215,7 @@ pub struct Replacement {
     pub kernel: Option<PathBuf>,
     pub initrd: Option<PathBuf>,
     pub cmdline: String,
-    /// With the firmware, TPM and boot order that go with the disks. The VM keeps its machine type.
+    /// The hardware settings that go with the disks: firmware, TPM and boot order. The VM keeps its machine type.
     pub hardware: Hardware,
     pub volumes: Finished,
     pub restoring: Option<Restoring>,
@@ -225,7 +225,8 @@ pub struct Replacement {
     pub predecessors: Predecessors,
 }
 
-/// Maps the path of each restored disk to the path of the old disk whose name it takes. The old disk is renamed.
+/// Maps the path of each restored disk to the path of the old disk that it replaces. The restored disk takes the old
+/// disk's name, and the old disk is renamed.
 pub type Predecessors = BTreeMap<String, String>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -242,7 +243,8 @@ pub enum BackupChange {
         repository: String,
         backups: BTreeSet<String>,
     },
-    /// The result of listing a repository. Ignored if its revision has risen since.
+    /// Corrects the VMs' last good backups from a listing of the repository. Ignored if the repository's revision has
+    /// risen since the listing.
     CorrectLast {
         repository: String,
         revision: u64,
@@ -261,8 +263,8 @@ pub enum BackupChange {
         repository: String,
         error: String,
     },
-    /// `now`, in this variant and the following ones, is the leader's wall-clock time, which schedules follow. It can
-    /// jump, unlike a command's timestamp.
+    /// Creates or changes a policy. In this variant and the following ones, `now` is the leader's wall-clock time, on
+    /// which schedules are based. That time can jump, unlike a command's timestamp.
     SetPolicy {
         name: String,
         settings: PolicySettings,
@@ -291,7 +293,7 @@ pub enum BackupChange {
         vm: VmId,
         replacement: Replacement,
     },
-    /// The blocks of an instant restore have stopped arriving or, without `error`, are arriving again.
+    /// Records that an instant restore has stalled with `error`. Without `error`, its blocks are arriving again.
     NoteFeed {
         vm: VmId,
         error: Option<String>,
@@ -301,7 +303,8 @@ pub enum BackupChange {
         vm: VmId,
         backup: String,
     },
-    /// A VM that was restored in place of a deleted one takes its place in policies and notification filters.
+    /// Makes the policies and notification filters that selected a deleted VM select the VM that was restored to
+    /// replace it.
     Inherit {
         vm: VmId,
         deleted: VmId,
@@ -330,7 +333,8 @@ impl BackupChange {
 }
 
 impl Repository {
-    /// Refuses an instant restore from a backup that may disappear under the guest.
+    /// Refuses an instant restore from a backup that is being deleted, because the guest could lose its data while it
+    /// runs.
     pub fn check_not_deleting(&self, backup: &str) -> Result<(), Rejection> {
         if self.deleting.contains(backup) {
             Err(Rejection::conflict(format!(

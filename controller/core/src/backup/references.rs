@@ -1,8 +1,9 @@
 //! The VMs that backup policies and notification filters select.
 //!
 //! From cluster version 3 on, policies and filters store VM IDs. They store a name only below that version, or while no
-//! VM has had that name; it is replaced with the ID of the first VM to get the name. The ID of a deleted VM stays, so
-//! that a policy reports the VM as missing and a filter does not widen, until the VM is restored under its own name.
+//! VM has had that name. A stored name is replaced with the ID of the first VM to get that name. The ID of a deleted VM
+//! stays stored until the VM is restored under its own name. Meanwhile a policy reports the VM as missing, and a filter
+//! does not start to match other VMs.
 
 use std::collections::BTreeSet;
 
@@ -38,8 +39,8 @@ impl State {
         self.last_name(id).filter(is_its_own).map_or_else(|| id.to_string(), str::to_owned)
     }
 
-    /// Resolves the names or IDs that an operator typed. Returns the IDs and the unresolved words. `selected` are the
-    /// VMs of the settings that are being replaced, which may include deleted ones.
+    /// Resolves the VM names or IDs that an operator typed. Returns the IDs, and the words that match no VM. `selected`
+    /// holds the VMs that the previous settings selected: a word can match one of those even if it has been deleted.
     pub fn resolve_vms(
         &self,
         typed: Vec<String>,

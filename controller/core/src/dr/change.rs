@@ -24,8 +24,8 @@ pub enum DrChange {
         hash: [u8; 32],
         invitation: Invitation,
     },
-    /// Adds a site, or renews a pairing. If the command names an invitation, that must be valid, and supplies the
-    /// site's name and quota.
+    /// Adds a site, or renews a pairing. If the command names an invitation, the invitation must be valid, and it
+    /// supplies the site's name and quota.
     Pair {
         site: Site,
         invitation: Option<[u8; 32]>,
@@ -38,7 +38,8 @@ pub enum DrChange {
         site: ClusterId,
     },
 
-    /// Creates a replication of generation 1: as its owner if `is_home`, or else as its replica, within the quota.
+    /// Creates a replication at generation 1. This site is the owner if `is_home` is true. Otherwise it holds the
+    /// replica, which must fit the other site's quota.
     Create {
         id: ReplicationId,
         name: String,
@@ -86,7 +87,7 @@ pub enum DrChange {
         generation: u64,
         vms: BTreeSet<VmId>,
     },
-    /// Removes VMs that are still joining, because the other site does not have them in the replication.
+    /// Cancels the addition of VMs to a group, because the other site does not have them in the replication.
     Withdraw {
         id: ReplicationId,
         generation: u64,
@@ -99,11 +100,12 @@ pub enum DrChange {
         is_missed: bool,
         why: String,
     },
-    /// `Owner` becomes `Disabling`.
+    /// Changes the role from `Owner` to `Disabling`.
     Disable {
         id: ReplicationId,
     },
-    /// Changes the role to `Removing`. A site that may run the VMs keeps them; a `Replica` or `Leaving` site does not.
+    /// Changes the role to `Removing`. A site that may run the VMs keeps them. A site in the role `Replica` or
+    /// `Leaving` does not.
     Remove {
         id: ReplicationId,
         generation: u64,
@@ -119,8 +121,8 @@ pub enum DrChange {
         id: ReplicationId,
         by: String,
     },
-    /// Records the other site's view of the replication. A view that `is_fresh`, because this leader asked for it after
-    /// the last `Doubt`, also confirms the ownership.
+    /// Records the other site's view of the replication. `is_fresh` means that this leader requested the view after the
+    /// last `Doubt` command. Such a view also confirms that this site is still the owner.
     Learn {
         id: ReplicationId,
         view: PeerView,
@@ -138,8 +140,8 @@ pub enum DrChange {
         attempt: u64,
         why: String,
     },
-    /// Offers the VMs to the other site. Refused unless each VM is stopped or sealed, and still has the epoch at which
-    /// the final recovery point was read.
+    /// Offers the VMs to the other site. Refused unless each VM is stopped or sealed, and its epoch has not changed
+    /// since the final recovery point was read.
     Surrender {
         id: ReplicationId,
         attempt: u64,
@@ -151,16 +153,16 @@ pub enum DrChange {
         generation: u64,
         prepared: Prepared,
     },
-    /// Answers a surrender permanently: the replica takes the next generation if it has prepared this attempt and there
-    /// is no `objection`, and otherwise records its refusal.
+    /// The replica site's final answer to a surrender. The site takes the next generation if it has committed `Prepare`
+    /// for this attempt and there is no `objection`. Otherwise it records a refusal.
     Accept {
         id: ReplicationId,
         generation: u64,
         attempt: u64,
         objection: Option<String>,
     },
-    /// Takes the next generation without the other site's consent, in the role `Replica` or `Surrendered`. A site that
-    /// had surrendered keeps its own disks.
+    /// Makes this site the owner of the next generation, without the other site's consent. Allowed in the roles
+    /// `Replica` and `Surrendered`. In the role `Surrendered`, the site keeps using its own disks.
     Failover {
         id: ReplicationId,
         generation: u64,
@@ -169,8 +171,8 @@ pub enum DrChange {
         by: String,
         /// See [`Role::Arriving`](super::Role::Arriving).
         quarantines: BTreeMap<VmId, Quarantine>,
-        /// The VMs in the recovery point `number`, or empty. The failover is refused if another VM has joined the group
-        /// meanwhile.
+        /// The VMs in the recovery point `number`, or empty. The failover is refused if the group has meanwhile gained
+        /// a VM that is not listed here.
         vms: BTreeSet<VmId>,
     },
     SetArrivalPlan {
@@ -189,17 +191,18 @@ pub enum DrChange {
         generation: u64,
         vm: Box<Install>,
     },
-    /// All VMs are installed: `Arriving` becomes `Owner`.
+    /// All VMs have been created at this site, so the role changes from `Arriving` to `Owner`.
     Arrived {
         id: ReplicationId,
         generation: u64,
     },
-    /// Sets the desired state of a stopped or saved VM in `to_resume` to running again.
+    /// Restarts a stopped or saved VM after an aborted switchover, by setting its desired state to running. The VM must
+    /// be listed in `Replication::to_resume`.
     Resume {
         id: ReplicationId,
         vm: VmId,
     },
-    /// `Leaving` becomes `Replica`, with these files.
+    /// Changes the role from `Leaving` to `Replica`, and records the replica's files.
     Left {
         id: ReplicationId,
         generation: u64,
@@ -275,7 +278,7 @@ pub struct SiteEdit {
     pub only_mapped_networks: Option<bool>,
 }
 
-/// Creates a VM that arrives, or updates the one that this site has kept.
+/// Creates a VM that arrives from the other site, or updates this site's stopped copy of that VM.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Install {
     pub id: VmId,
@@ -285,7 +288,7 @@ pub struct Install {
     pub rules: VmRules,
     pub arbiter: Arbiter,
     pub profile: Profile,
-    /// By path, the replica's files that become managed volumes.
+    /// The replica's files that become managed volumes, by path.
     pub volumes: BTreeMap<String, Volume>,
     /// The VM's epoch here is raised to at least this.
     pub epoch: Epoch,

@@ -16,7 +16,8 @@ use crate::vm::profile::ProfileChange;
 pub enum Duty {
     /// Do nothing until the state changes.
     Wait,
-    /// Commit this command, which stops, discards, resumes or deletes a VM, or ends a role whose work is done.
+    /// Commit this command. It stops, resumes or deletes a VM, discards a VM's memory, or ends a role whose work is
+    /// done.
     Commit(Change),
     /// Call `CreateReplica`, and commit `Announced`.
     Announce,
@@ -112,7 +113,7 @@ fn request(vm: &Vm, kind: TaskKind) -> TaskRequest {
     TaskRequest { vm: vm.id, kind, node: None, by: Actor::Cluster.into() }
 }
 
-/// The next command that stops a VM or discards its memory; none while a task has to advance first.
+/// The next command that stops a VM or discards its memory. `None` while the VM's task has to advance first.
 fn next_stop_command(state: &State, vm: &Vm) -> Option<Change> {
     const STOP_REASON: &str = "the other site owns the VM";
     let begin =
@@ -122,7 +123,7 @@ fn next_stop_command(state: &State, vm: &Vm) -> Option<Change> {
             Place::Runner(_) => begin(TaskKind::Stop),
             Place::Sealed { .. } => begin(TaskKind::Discard),
             Place::Stopped if vm.desired == Desired::Running => begin(TaskKind::Stop),
-            // The reconciler begins the failover that gets the fence proof for a revoked runner.
+            // Nothing to do. For a revoked runner, the reconciler begins a failover that obtains the fence proof.
             Place::Stopped | Place::Revoked(_) => None,
         };
     };
@@ -132,7 +133,7 @@ fn next_stop_command(state: &State, vm: &Vm) -> Option<Change> {
         (Place::Revoked(_), _) => begin(TaskKind::Stop),
         _ if task.is_waiting() => begin(TaskKind::Stop),
         (Place::Runner(_), _) if task.gives_way_to(TaskKind::Stop) => begin(TaskKind::Stop),
-        // These steps can take minutes, during which the guest would run at both sites.
+        // Cut these steps short: they can take minutes, during which the guest would run at both sites.
         (Place::Runner(_), Step::PreCopy(_)) => {
             advance(StepEvent::Failed { error: STOP_REASON.into(), retry: Retry::Never })
         }
@@ -143,7 +144,8 @@ fn next_stop_command(state: &State, vm: &Vm) -> Option<Change> {
     }
 }
 
-/// The next command that deletes a VM whose disks were a replica, or first removes what would prevent that.
+/// The next command towards deleting a VM whose disks were a replica. Anything that blocks the deletion is removed
+/// first.
 fn delete(state: &State, vm: &Vm) -> Option<Change> {
     if !vm.is_at_rest() {
         return next_stop_command(state, vm);
@@ -172,7 +174,7 @@ pub fn prepare_deletion(state: &State, vm: &Vm) -> Option<Change> {
     if let Some(change) = free_dependent(state, vm) {
         return Some(change);
     }
-    // Checkpoints do not prevent the deletion of a VM whose revert to them is unfinished.
+    // Skip the checkpoint that the VM is being reverted to: it does not block the VM's deletion.
     let is_needed = |it: &&Checkpoint| it.is_coming_back && vm.place != Place::Stopped;
     if let Some(checkpoint) = vm.checkpoints.iter().find(|it| !is_needed(it)) {
         let request = request(vm, TaskKind::DeleteCheckpoint);

@@ -89,12 +89,13 @@ pub struct Site {
     pub public_key: Vec<u8>,
     /// The addresses of the site's controllers, as `HOST:PORT`.
     pub addresses: Vec<String>,
-    /// An operator chose the addresses, so they do not follow what the site reports.
+    /// Whether an operator chose the addresses. If so, they are not updated from what the site reports.
     pub has_fixed_addresses: bool,
-    /// The quota for the site's replicas here and, in `bytes_per_s`, the rate limit for sending to it; 0 for no limit.
+    /// The quota for the site's replicas in this cluster; 0 for no limit. `bytes_per_s` likewise limits the rate of
+    /// sending to the site.
     pub quota_bytes: u64,
     pub bytes_per_s: u64,
-    /// Maps the site's storage names, and in `networks` its network names, to those of this cluster.
+    /// Maps the site's storage names to those of this cluster. `networks` does the same for network names.
     pub storages: BTreeMap<String, String>,
     pub networks: BTreeMap<String, String>,
     /// If true, the site's VMs can use only mapped networks, and not a local network that merely has the same name.

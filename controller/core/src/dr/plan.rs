@@ -6,7 +6,8 @@ use bellwether_types::VmId;
 
 use super::Encoded;
 
-/// The field numbers of `RecoveryPlan.tiers`, `networks` and `addresses`, of `RecoveryTier.vms`, and of a map's entry.
+/// Protocol Buffers field numbers, in this order: `RecoveryPlan.tiers`, `RecoveryPlan.networks`,
+/// `RecoveryPlan.addresses`, `RecoveryTier.vms`, and the fields of a map entry.
 const TIERS: u64 = 2;
 const NETWORKS: u64 = 3;
 const ADDRESSES: u64 = 4;

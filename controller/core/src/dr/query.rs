@@ -33,14 +33,15 @@ impl State {
         self.dr.sites.get(&id).map_or_else(|| id.to_string(), |site| site.name.clone())
     }
 
-    /// The most space that a site's replicas (disks and journals), and the VMs that came from it, can use here.
+    /// The most space that another site's data can use here: its replicas (disks and journals), and the VMs that came
+    /// from that site.
     pub fn site_used_bytes(&self, site: ClusterId) -> u64 {
         let replications = self.dr.replications.values().filter(|it| it.peer == site);
         replications.map(|it| self.used_bytes(it)).fold(0, u64::saturating_add)
     }
 
-    /// The bytes of one replication that count against the other site's quota. VMs that came from that site count even
-    /// while this site owns them; otherwise it could free its quota by switching them over.
+    /// The bytes of one replication that count against the other site's quota. VMs that came from the other site count
+    /// even while this site owns them. Otherwise the other site could free its quota by switching VMs over.
     pub(crate) fn used_bytes(&self, replication: &Replication) -> u64 {
         if replication.is_home && replication.is_own_generation(replication.generation) {
             return 0;
@@ -140,7 +141,7 @@ impl State {
         self.replication_of(vm).is_none_or(|replication| replication.may_run(vm))
     }
 
-    /// The VMs that must run before this one starts. One that has gone to the other site is not waited for.
+    /// The VMs that must run before this one starts. VMs that have moved to the other site are left out.
     pub fn start_dependencies(&self, vm: &Vm) -> impl Iterator<Item = VmId> {
         let is_away = |id: VmId| {
             let is_arriving = |it: &Replication| matches!(it.role, Role::Arriving { .. });
@@ -150,7 +151,8 @@ impl State {
         all.filter(move |id| self.version < version::BY_ID || !is_away(*id))
     }
 
-    /// One warning for each start dependency that a switchover of this replication would leave between two sites.
+    /// One warning for each start dependency whose two VMs would be at different sites after a switchover of this
+    /// replication.
     pub fn separated_dependencies(&self, replication: &Replication) -> Vec<String> {
         let stays = |id: &VmId| !replication.vms.contains_key(id) && self.is_owned(*id);
         let mut pairs = Vec::new();
@@ -202,13 +204,14 @@ impl State {
         filtering.map(warning).collect()
     }
 
-    /// Whether this site's stopped copy of a VM is kept when its replica is deleted. It is kept if it has checkpoints,
-    /// because they are not replicated and exist nowhere else.
+    /// Whether this site's stopped copy of a VM is kept when the replica is deleted. The copy is kept if it has
+    /// checkpoints, because checkpoints are not replicated and exist nowhere else.
     pub(crate) fn outlives_replica(&self, vm: &Vm) -> bool {
         self.version >= version::BY_ID && vm.is_at_rest() && vm.checkpoint_names().next().is_some()
     }
 
-    /// Why a network cannot be deleted although no VM of this site uses it, and the remedy.
+    /// If disaster recovery needs this network, returns why it cannot be deleted, and the remedy. That can be so even
+    /// if no VM of this site uses the network.
     pub(crate) fn recovery_needs_network(&self, name: &str) -> Option<String> {
         if self.version < version::BY_ID {
             return None;
@@ -261,8 +264,8 @@ impl State {
         })
     }
 
-    /// Why a task of this kind may not give a VM a runner. A guest that runs may migrate while the ownership is
-    /// unconfirmed, because that starts nothing.
+    /// Why a task of this kind may not start the VM on any node of this site. A running guest may migrate even while
+    /// the site's ownership is unconfirmed, because a migration starts no new guest.
     pub(crate) fn barred_in(&self, vm: &Vm, kind: Option<TaskKind>) -> Option<String> {
         if self.is_kept_down(vm, kind) {
             return Some(crate::maintenance::shutdown::SHUT_DOWN.into());

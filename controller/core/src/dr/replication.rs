@@ -22,7 +22,8 @@ pub struct Replication {
     pub is_home: bool,
     pub generation: u64,
     pub role: Role,
-    /// A VM has the same ID at both sites. A site has a `Vm` for it once it has been the owner.
+    /// The replicated VMs. A VM has the same ID at both sites. A site has a `Vm` record for it only once that site has
+    /// been the owner.
     pub vms: BTreeMap<VmId, ReplicaVm>,
     /// The VMs of `vms` that were added to the group, and are in no recovery point yet. A failover does not take them
     /// over.
@@ -32,12 +33,14 @@ pub struct Replication {
     pub is_paused: bool,
     /// Whether the other site has been told about the replication.
     pub is_announced: bool,
-    /// The backup repository from which the replica is seeded; empty after seeding, or without it.
+    /// The backup repository from which the replica is seeded. Empty once seeding is done, or if the replica is not
+    /// seeded.
     pub seed_repository: String,
-    /// This site was down, and starts none of the VMs until the other site or an operator confirms that it owns them.
+    /// Set after this site was down. The site then starts none of the VMs until the other site or an operator confirms
+    /// that this site still owns them.
     pub is_unconfirmed: bool,
     pub is_rpo_missed: bool,
-    /// The number of the last switchover that either site has begun, as far as this one knows.
+    /// The number of the last switchover that either site has begun, as far as this site knows.
     pub attempt: u64,
     /// At the owner: the VMs that must still be started again after an aborted switchover.
     pub to_resume: BTreeSet<VmId>,
@@ -97,7 +100,7 @@ impl Replication {
         self.vms.keys().copied().filter(|vm| !self.joining.contains(vm))
     }
 
-    /// The replication as a failover would leave it.
+    /// The replication without the VMs that are still being added, which a failover would not take over.
     pub fn without_joining(mut self) -> Self {
         self.drop_joining();
         self
@@ -156,7 +159,8 @@ impl Replication {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Role {
     Owner,
-    /// The owner is copying data for a switchover. `ran` lists the VMs that were meant to be running when it began.
+    /// The owner is copying data for a switchover. `ran` lists the VMs that were meant to be running when the
+    /// switchover began.
     Switching {
         ran: BTreeSet<VmId>,
     },
@@ -164,20 +168,21 @@ pub enum Role {
     Surrendered {
         ran: BTreeSet<VmId>,
     },
-    /// The other site owns a newer generation. The VMs are being stopped, and their disks made a replica.
+    /// The other site owns a newer generation. This site is stopping the VMs, and turning their disks into a replica.
     Leaving {
         unreplicated: bool,
         base_tokens: BTreeMap<String, String>,
     },
     Replica,
-    /// This site owns the generation, and is creating the VMs. A failover first reverts the replica to the recovery
-    /// point `number` (0 for the newest), and then sets `point` to an encoded `ReplicaPoint`.
+    /// This site has become the owner, and is creating the VMs. In a failover, it first reverts the replica to the
+    /// recovery point `number` (0 for the newest). It then stores that point in `point`, as an encoded `ReplicaPoint`.
     Arriving {
         number: u64,
         point: Option<Encoded>,
         start: bool,
         installed: BTreeSet<VmId>,
-        /// The VM quarantines that began after the recovery point. The point's disks may already contain their cause.
+        /// The VM quarantines that began after the recovery point. They still apply, because whatever caused them may
+        /// already be on the recovered disks.
         quarantines: BTreeMap<VmId, Quarantine>,
     },
     /// An owner that waits for the other site to drop the replica.
@@ -194,10 +199,10 @@ pub enum Role {
 pub struct ReplicaVm {
     /// The VM's name at the owner site.
     pub name: String,
-    /// The files that a replica receives, by their names in a point. Empty for an owner.
+    /// The files that the replica receives, by the name that each has in a recovery point. Empty at the owner site.
     pub files: BTreeMap<String, ReplicaFile>,
-    /// At the owner: the VM's disks when this site took it over. Only these may overwrite the disks that the other site
-    /// has kept.
+    /// At the owner: the disks that the VM had when this site took it over. Only these disks may be replicated onto the
+    /// old disks that the other site has kept.
     pub first_disks: Vec<DiskSpec>,
     /// At the replica: the owner's names for the networks or bridges of the VM's NICs.
     pub networks: BTreeSet<String>,
@@ -254,7 +259,8 @@ impl Settings {
     }
 }
 
-/// Automatic failover. The owner's VMs run only while it has a lease from the other site or the witness.
+/// The settings for automatic failover. The owner site's VMs run only while that site holds a lease from the other site
+/// or the witness.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Automatic {
     pub witness: ClusterId,

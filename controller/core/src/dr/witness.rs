@@ -8,11 +8,11 @@
 //!
 //! The owner needs a lease from either the replica or the witness. The owner measures the lease from before its
 //! request, and the grantor from after it, so no two clocks are compared. All times are milliseconds of one leader's
-//! monotonic clock. A leader grants a lease only after a quorum has confirmed its leadership, so a new leader is safe
-//! if it assumes that a lease was granted at its own election.
+//! monotonic clock. A leader grants a lease only after a quorum has confirmed its leadership. So a new leader can
+//! safely assume that the last lease was granted no later than its own election.
 //!
-//! A vote is final. The replica completes the failover even if the owner returns, because the witness will never
-//! again grant the owner's generation.
+//! A vote is final. The replica completes the failover even if the owner returns, because the witness will never again
+//! grant a lease for the owner's generation.
 
 use bellwether_types::ClusterId;
 
@@ -23,12 +23,12 @@ pub const LEASE_MS: u64 = 10_000;
 /// How long a site lease lasts for the site that granted it, allowing for clock drift.
 pub const EXPIRY_MS: u64 = with_drift(LEASE_MS);
 
-/// Long enough for a clock that is a tenth slower to advance by `ms`.
+/// Extends `ms` to allow for drift: in the returned time, even a clock that is 10% slower advances by `ms`.
 const fn with_drift(ms: u64) -> u64 {
     ms.saturating_add(ms / 8)
 }
 
-/// The owner's permission to run one generation.
+/// The owner site's time-limited permission to run the VMs of one generation.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct SiteLease {
     generation: u64,
@@ -49,7 +49,7 @@ impl SiteLease {
     }
 }
 
-/// The replica site's view of the owner of one generation, kept by its leader.
+/// What the replica site's leader tracks about the owner site, for one generation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Standby {
     promised_at: u64,
@@ -71,13 +71,14 @@ impl Standby {
         LEASE_MS
     }
 
-    /// Whether the owner has been silent for longer than the last promise.
+    /// Whether the owner site has been silent for so long that this site's last promise not to fail over has expired.
     pub fn is_owner_silent(&self, now: u64) -> bool {
         now >= self.promised_at.saturating_add(EXPIRY_MS)
     }
 
-    /// Records that the witness has voted for this site, which then makes no more promises. After a failed failover,
-    /// the vote counts only while the owner is silent: otherwise each new attempt would pause the owner's VMs again.
+    /// Records that the witness has voted for this site. From then on, this site grants the owner no more leases. After
+    /// a failed failover, the vote is recorded only while the owner is silent. Otherwise each retry would pause the
+    /// owner's VMs again.
     pub fn note_vote(&mut self, now: u64) {
         if !self.has_failed || self.is_owner_silent(now) {
             self.voted_at.get_or_insert(now);
@@ -137,8 +138,8 @@ impl Grants {
             self.granted_at = self.granted_at.max(now);
             return WitnessDecision::Grant;
         }
-        // A takeover must follow a generation that the owner has claimed here. An owner that never did may not be in
-        // automatic mode, and would not stop its VMs.
+        // Allow a takeover only if the owner has claimed the preceding generation at this witness. An owner that never
+        // did may not have automatic failover enabled, and would not stop its VMs.
         let follows =
             vote.is_some_and(|vote| vote.owner == claim.peer) && claim.generation - 1 == voted;
         if is_takeover && !(follows && now >= self.granted_at.saturating_add(EXPIRY_MS)) {

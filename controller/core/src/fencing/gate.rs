@@ -47,7 +47,8 @@ pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> 
     }
 }
 
-/// Whether a node is online, and no longer has a stray VMM whose VM another node may have taken over.
+/// Whether a node's storage access can be unblocked. The node must be online and run no stray VMM, because another node
+/// may have taken over that VMM's VM.
 fn may_open(observed: &Observed, node: &Node) -> bool {
     let report = observed.nodes.get(&node.id);
     let is_heard = node.is_online() && report.map(|report| report.boot_id) == node.boot_id;

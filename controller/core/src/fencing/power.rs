@@ -10,8 +10,9 @@
 //!
 //! The grace period covers agent restarts: the guests keep running, so their host must not be powered off.
 //!
-//! A fence device that reports *off* for a host that keeps reporting controls another host, so its *off* would prove
-//! nothing. It is not used until it reports *on* for a host that is reporting ([`is_of_another_host`]).
+//! If a fence device reports *off* while the host's agent keeps reporting, the device must control some other host. Its
+//! *off* would prove nothing, so the device is not used until it reports *on* while the agent is reporting
+//! ([`is_of_another_host`]).
 //!
 //! A host whose controller is needed for quorum is not powered off, and hosts that run a controller are powered off
 //! one at a time ([`crate::members::voters`]).
@@ -52,7 +53,7 @@ pub struct FenceDeviceStatus {
     /// When the device first reported *off* for a host that was online. Cleared when it reports *on* for an online
     /// host.
     denied_at: Option<u64>,
-    /// `said` is the result of a test, not of a fencing attempt.
+    /// Whether the field `said` holds the result of a test rather than of a fencing attempt.
     is_from_test: bool,
 }
 
@@ -112,8 +113,8 @@ impl FenceDeviceStatus {
     }
 }
 
-/// Whether a node has reported after its fence device said that it is off. A node that died just as its fence device
-/// was queried does not report again.
+/// Whether a node's fence device must control some other host, because the node has reported after the device said that
+/// the host is off. A node that died just as its device was queried does not match, because it never reports again.
 pub fn is_of_another_host(observed: &Observed, node: NodeId) -> bool {
     let denied_at = observed.fence_devices.get(&node).and_then(|switch| switch.denied_at);
     let report = observed.nodes.get(&node);
@@ -129,7 +130,8 @@ pub(crate) fn failure<'a>(state: &State, observed: &'a Observed, node: NodeId) -
     }
 }
 
-/// Whether takeovers have seen the VMMs of unreachable hosts write their claims. It is not replicated.
+/// Records whether the VMMs of unreachable hosts still write their claims, as observed during takeovers. It is not
+/// replicated.
 ///
 /// | on the storage | the host |
 /// |---|---|
@@ -146,7 +148,8 @@ struct Holder {
     quiet: u32,
 }
 
-/// The number of consecutive takeovers that must see no write. One is not enough: the storage may have been slow.
+/// How many consecutive takeovers must see no write to the claim before the runner counts as silent. One is not enough:
+/// the storage may have been slow.
 const QUIET_MIN: u32 = 2;
 
 impl Holders {
@@ -158,7 +161,8 @@ impl Holders {
         self.0.insert(vm, Holder { runner: runner.clone(), quiet });
     }
 
-    /// Forgets a VM whose takeover has acquired the locks: powering off the old runner's host would no longer help it.
+    /// Forgets a VM whose takeover has acquired the locks. That VM no longer needs the old runner's host to be powered
+    /// off.
     pub fn forget(&mut self, vm: VmId) {
         self.0.remove(&vm);
     }
@@ -215,8 +219,8 @@ pub fn switch_step(answer: SwitchAnswer, after_ms: u64, confirm_ms: u64) -> Swit
     }
 }
 
-/// The hosts to power off now, each with the boot whose end a failover is waiting for. Empty on a controller that has
-/// never led.
+/// The hosts to power off now, each with the boot ID under which its revoked runners ran. Empty on a controller that
+/// has never been the leader.
 pub fn to_switch_off(
     state: &State,
     observed: &Observed,
@@ -230,7 +234,8 @@ pub fn to_switch_off(
             && observed.fence_devices.get(id).is_some_and(|switch| switch.is_due(now))
             && !is_of_another_host(observed, *id)
     };
-    // Power off one host with a voter at a time, because each quorum check depends on the result of the last.
+    // Among the hosts that run a voting controller, power off one at a time, because each power-off changes the next
+    // quorum check.
     let mut is_first = true;
     let mut has_turn = |(id, _): &(NodeId, BootId)| {
         voters::voter_on(state, observed, *id).is_none() || std::mem::take(&mut is_first)
@@ -238,7 +243,8 @@ pub fn to_switch_off(
     awaited(state, observed, now).into_iter().filter(can).filter(|host| has_turn(host)).collect()
 }
 
-/// Whether a VM waits for this boot of an unreachable host to end, and the host may be powered off.
+/// Whether a VM's failover is waiting for this unreachable host, in this boot, to be powered off, and the power-off is
+/// allowed.
 pub fn is_awaited(
     state: &State,
     observed: &Observed,

@@ -1,8 +1,8 @@
 //! Failover on a storage that can shut a runner out while that runner still holds its locks
 //! ([ADR 0046](../../../docs/dev/adr/0046-fencing-by-ownership.md)).
 //!
-//! Free locks then prove that the old runner cannot write, but not that its guest has stopped. The runner has
-//! promised to pause it, and the leader waits for that before it commits the fence proof:
+//! On such a storage, free locks prove that the old runner cannot write, but not that its guest has stopped. The runner
+//! has promised to pause the guest by a certain time. The leader waits until then before it commits the fence proof:
 //!
 //! ```text
 //!   Prepare: the claim stays quiet, shut out --> TakeOver: held, with the promise --> wait --> commit Held
@@ -19,7 +19,8 @@ use crate::version;
 
 /// The time that a VMM may need to stop its vCPUs.
 const STOP_MS: u64 = 500;
-/// The time for a write that passed the server's permission check just before the runner was shut out.
+/// The time allowed for a write to finish if it passed the server's permission check just before the runner was shut
+/// out.
 const IN_FLIGHT_MS: u64 = 250;
 
 /// The fencing method that a node has reported for one storage.
@@ -80,7 +81,8 @@ pub struct Terms {
 
 /// The fencing parameters for the next attempt to run a VM.
 pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: u64) -> Terms {
-    // An older controller could become the leader, and would not wait for the promise.
+    // Do not shut runners out below this version: a controller of an older release could become the leader, and would
+    // not wait for the pause promise.
     if state.version < version::STORAGE_FENCING {
         return Terms { pause_ms: 0, may_shut_out: false };
     }
@@ -89,7 +91,8 @@ pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: 
         Place::Revoked(old) if state.holds_failover(vm.id, old) => false,
         // Do not shut out a node that is only cut off from the controllers: it hands its VMs over with their memory.
         Place::Revoked(old) => !has_heartbeat(state, observed, old, now),
-        // Do not try to shut out a sealer whose VMM is still reported: watching its claim would only add downtime.
+        // Do not try to shut out the runner that sealed the VM while its node still reports that VMM. Watching its
+        // claim first would only add downtime.
         Place::Sealed { sealer: Some(sealer), .. } if vm.coming_back().is_none() => {
             !is_reported(state, observed, vm.id, sealer)
         }
@@ -98,14 +101,14 @@ pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: 
     Terms { pause_ms: pause_ms(timing), may_shut_out }
 }
 
-/// The length of the pause promise. It is shorter than the lease, so that a runner whose lease is being renewed
-/// promises nothing beyond it.
+/// The length of the pause promise. It is shorter than the lease, so that the promise never outlasts the lease while
+/// renewals succeed.
 pub(crate) fn pause_ms(timing: &Timing) -> u32 {
     u32::try_from(timing.lease_ms.saturating_mul(2) / 3).unwrap_or(u32::MAX)
 }
 
-/// Whether the storage heartbeat of the old runner's node advances. A new leader has not seen it advance yet, and
-/// relies on what its predecessor committed.
+/// Whether the storage heartbeat of the old runner's node is advancing. A new leader has no readings of the heartbeat
+/// yet, so it relies on what the previous leader committed.
 fn has_heartbeat(state: &State, observed: &Observed, old: &Runner, now: u64) -> bool {
     let access = state.nodes.get(&old.node).and_then(|node| node.access.as_ref());
     access.is_some_and(|access| access.beats)
@@ -119,8 +122,8 @@ fn is_reported(state: &State, observed: &Observed, vm: VmId, runner: &Runner) ->
         && observed.report(runner.node, vm, runner.epoch).is_some()
 }
 
-/// The nodes that have not reported that they can shut a runner out of the default storage. Empty if no node has
-/// reported that it can.
+/// The nodes that can fence only through locks: they have not reported that they can shut a runner out of the default
+/// storage. Empty if that is true of every node.
 pub(crate) fn limited_to_locks(state: &State, observed: &Observed) -> BTreeSet<NodeId> {
     let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
     let shuts_out = |node: &NodeId| {
@@ -146,9 +149,10 @@ pub fn stopped_at(promise: PausePromise, lease_ms: u64, granted_at: u64, held_at
     by_lease.min(by_last_write).saturating_add(STOP_MS).max(held_at.saturating_add(IN_FLIGHT_MS))
 }
 
-/// When the leader may commit a takeover that has just found `promise` in the claim of `old`.
+/// The earliest time at which the leader may commit a takeover that has just found `promise` in the claim of `old`.
 ///
-/// Call it once per reply. A node that is back keeps renewing without a grant, so a later call gives a later time.
+/// Call this only once per takeover reply. If the old runner's node comes back, each of its renewals would push the
+/// result later, although the runner gets no new lease.
 pub fn commit_at(
     observed: &Observed,
     timing: &Timing,
@@ -167,8 +171,8 @@ pub fn expected_ms(timing: &Timing) -> u64 {
     stopped_at(promise, timing.lease_ms, 0, held_at)
 }
 
-/// The VMs on a node whose failover would wait for the server's lease, although the node can be shut out of the
-/// default storage.
+/// The VMs on a node whose failover would have to wait for the storage server's lease to expire, even though the node
+/// can be shut out of the default storage.
 pub fn waiting_for_lease<'a>(state: &'a State, observed: &Observed, node: NodeId) -> Vec<&'a Vm> {
     let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
     let default = path.and_then(|path| observed.fencing.of_storage(node, path));

@@ -27,8 +27,8 @@ const LOST_MS: u64 = 30_000;
 const RECOVERED_AGE_MS: u64 = 5_000;
 /// A heartbeat that has not advanced for this long has stopped. Nodes write one each second.
 const STOPPED_MS: u64 = 10_000;
-/// How often a heartbeat must advance to count as alive. The first value that is read may be old, and the second may
-/// have been in flight when the node died.
+/// How many times a heartbeat must advance before its node counts as alive. The first value that is read may be old,
+/// and the second may have been in flight when the node died.
 const ADVANCES_MIN: u32 = 2;
 /// The number of nodes that watch the heartbeat of an unreachable node.
 const WITNESSES: usize = 3;
@@ -74,7 +74,7 @@ pub struct Beat {
     pub node: NodeId,
     pub boot_id: BootId,
     pub count: u64,
-    /// VMs under the lease arbiter that the node has not seen paused or stopped.
+    /// The number of the node's VMs under the lease arbiter that the node has not seen paused or stopped.
     pub leased_running: u32,
 }
 
@@ -102,7 +102,8 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Records what a renewal reports about its own node's heartbeat, and about those that the node watches.
+    /// Records the storage heartbeats that a renewal reports: the sender's own, and those of the nodes that the sender
+    /// watches.
     pub fn record_report(
         &mut self,
         from: NodeId,
@@ -113,8 +114,8 @@ impl Witness {
         let before = self.own.get(&from).and_then(|own| own.well_since);
         let well_since = (report.silent_ms < RECOVERED_AGE_MS).then(|| before.unwrap_or(now));
         self.own.insert(from, OwnReport { report, well_since });
-        // The sender is reachable, so forget its watched heartbeat: readings from one outage say nothing about the
-        // next.
+        // The sender is reachable again, so forget what other nodes have read of its heartbeat. Readings from one
+        // outage say nothing about the next.
         self.others.remove(&from);
         for beat in beats {
             let known = self.others.get(&beat.node).copied();
@@ -143,15 +144,16 @@ impl Witness {
         self.own.get(&node.id).is_some_and(|own| own.report.silent_ms >= for_ms)
     }
 
-    /// Whether a node has had storage access without a break for `for_ms`. After an outage that hit all nodes, one of
-    /// them is the last to recover, and must not be blamed for that.
+    /// Whether a node has had storage access without a break for `for_ms`. The duration matters after an outage of all
+    /// nodes: the last node to recover must not be mistaken for the only faulty one.
     fn has_had_it(&self, node: &Node, for_ms: u64, now: u64) -> bool {
         let since = self.own.get(&node.id).and_then(|own| own.well_since);
         since.is_some_and(|since| now.saturating_sub(since) >= for_ms)
     }
 }
 
-/// The unreachable nodes whose heartbeats the node `asked` must read. Each is watched by the next few online nodes.
+/// The unreachable nodes whose storage heartbeats the node `asked` must read. Each unreachable node is watched by the
+/// next few online nodes.
 pub fn to_watch(state: &State, asked: NodeId) -> Vec<NodeId> {
     let silent = state.nodes.values().filter(|node| is_silent(node));
     let watched = silent.filter(|silent| {
@@ -197,7 +199,7 @@ pub(crate) fn access_updates(
         let beat = node.boot_id.and_then(|boot| witness.beat_of(node.id, boot, now));
         match (is_silent(node), beats, beat) {
             (true, false, Some(_)) => Some(AccessUpdate::Beats),
-            // A new leader first waits for the watchers' reports.
+            // A new leader first waits for reports from the nodes that watch this heartbeat.
             (true, true, None) if now.saturating_sub(leading_since) > STOPPED_MS => {
                 Some(AccessUpdate::BeatsNoMore)
             }
@@ -245,8 +247,8 @@ impl fmt::Display for StorageAccess {
 }
 
 impl StorageAccess {
-    /// Applies an update. Returns `None` if nothing changed, and otherwise whether the event is a warning, and its
-    /// text.
+    /// Applies an update. Returns `None` if nothing changed. Otherwise returns the event to log: whether it is a
+    /// warning, and its text.
     pub(crate) fn take(&mut self, news: AccessUpdate) -> Option<(bool, String)> {
         let cut = |text: String| text.chars().take(REASON_MAX).collect::<String>();
         let is_new = match &news {

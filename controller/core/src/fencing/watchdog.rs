@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A grant by an earlier leader was confirmed by a quorum before this leader was elected, so its timestamp is older
-//! than the election. W is validated against the values that the node's fencer has read back and the lease that this
-//! controller grants ([`WatchdogTiming`]).
+//! than the election. W, the waiting time, is validated against the node's watchdog settings, as its fencer has read
+//! them back, and against this controller's lease duration ([`WatchdogTiming`]).
 //!
 //! The proof applies only to VMs under the lease arbiter: their VMMs stop at their deadline or are killed, or the
 //! host is reset. A VM under the storage arbiter keeps running without a lease, and its node keeps petting the
@@ -23,7 +23,7 @@ use crate::config::Timing;
 use crate::observe::Observed;
 use crate::state::{Node, Runner, State};
 
-/// The watchdog bound that a node's agent reports, or why it has none.
+/// A node's watchdog promise: the time limits that its fencer and watchdog enforce, or why there are none.
 pub type Promise = Result<WatchdogBound, String>;
 
 /// A node's watchdog promise, committed before any lease that relies on it is granted.
@@ -32,7 +32,7 @@ pub struct NodeWatchdog {
     pub boot_id: BootId,
     /// The nonce of the renewal that reported this. A later renewal supersedes it.
     pub nonce: u64,
-    /// The bound, or why the node yields no proof.
+    /// The time limits that the node's fencer and watchdog enforce, or why the node can give no watchdog proof.
     pub promise: Promise,
 }
 
@@ -56,7 +56,7 @@ pub enum ProofEstimate {
     Never(String),
 }
 
-/// The proof for an old runner whose node is silent.
+/// Whether and when the watchdog proof exists for an old runner whose node is silent.
 pub fn watchdog(state: &State, observed: &Observed, old: &Runner, now: u64) -> ProofEstimate {
     let bound = match promise(state, old) {
         Ok(bound) => bound,
@@ -96,9 +96,9 @@ impl LeaderTiming {
     }
 }
 
-/// Returns a reason to withhold the proof if the node's storage heartbeat still reports running VMs under the lease
-/// arbiter. A heartbeat that merely advances is no such reason: a node that is cut off, and whose VMs are paused, need
-/// not be reset.
+/// Returns a reason to withhold the watchdog proof if the node's storage heartbeat says that VMs under the lease
+/// arbiter still run. An advancing heartbeat alone is not a reason: a node that is cut off and has paused its VMs is
+/// not reset, and keeps writing its heartbeat.
 fn contradiction(state: &State, observed: &Observed, old: &Runner, now: u64) -> Option<String> {
     let beat = observed.witness.beat_of(old.node, old.boot_id, now)?;
     (beat.leased_running > 0).then(|| {
@@ -214,7 +214,7 @@ fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Proof
 pub(crate) fn repeats(node: &Node, said: &NodeWatchdog) -> bool {
     match node.watchdog.as_ref().filter(|known| known.boot_id == said.boot_id) {
         Some(known) => known.promise == said.promise,
-        // If no promise is committed, a report that the node has no watchdog is no change.
+        // With no promise on record, a report that the node has no watchdog changes nothing.
         None => said.promise.is_err(),
     }
 }

@@ -112,8 +112,8 @@ impl State {
             MemberRole::Agent => {
                 let node = Node::joining(NodeId(id), name, address, ports.agent);
                 self.nodes.insert(node.id, node);
-                // Rebuild the positions, because the host may have got its site and rack labels while it was only a
-                // controller.
+                // Rebuild the index of node sites and racks, because the host may have been labelled while it was only
+                // a controller.
                 self.index.positions = positions(self);
             }
         }
@@ -135,7 +135,7 @@ impl State {
         Ok(outcome)
     }
 
-    /// Refuses the second use of a host token to anyone but the host that has used it first.
+    /// Refuses the second use of a host token unless it comes from the same host as the first use.
     pub fn check_same_host(
         &self,
         hash: &[u8; 32],
@@ -212,8 +212,8 @@ impl State {
         }
     }
 
-    /// Chooses the ID of a new member. A controller and an agent with the same name share an ID, unless a removed
-    /// member had that ID in this role: its certificate is still valid.
+    /// Chooses the ID of a new member. A controller and an agent with the same name normally share an ID. But an ID is
+    /// not reused in a role in which a removed member had it, because the removed member's certificate is still valid.
     fn member_id(&mut self, role: MemberRole, name: &str) -> u64 {
         let twin = match role {
             MemberRole::Agent => self.controllers.values().find(|m| m.name == name).map(|m| m.id),
@@ -345,7 +345,8 @@ impl State {
         if node.boot_id != Some(said.boot_id) || node.watchdog.as_ref().is_some_and(newer) {
             return Ok(Outcome::Unchanged);
         }
-        // Store an unchanged promise too: its nonce makes an older, different promise be ignored if that arrives later.
+        // Store the promise even if it is unchanged. With the newer nonce on record, an older promise that arrives late
+        // is ignored.
         if watchdog::repeats(node, &said) {
             node.watchdog = Some(said);
             return Ok(Outcome::Done);
@@ -420,7 +421,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records why a VM cannot leave a draining node, with one event. The VM is shown as pending meanwhile.
+    /// Records why a VM cannot leave a draining node, and raises one event. The VM is shown as pending while it stays
+    /// there.
     pub(crate) fn stays(&mut self, at: u64, id: VmId, node: NodeId, why: &str) -> Applied {
         let leaves = self.nodes.get(&node).filter(|node| node.cordoned && node.is_online());
         let (Some(leaves), Some(vm)) = (leaves, self.vms.get_mut(&id)) else {

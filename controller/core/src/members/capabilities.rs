@@ -1,10 +1,10 @@
 //! The capabilities of the software on a node, and which of them a VM needs.
 //!
 //! An agent reports its capabilities and those of its installed VMM as names. The controller needs to know none of them
-//! in advance. A name that begins with [`STATE_PREFIX`] stands for something that the VMM writes into state files, so a
-//! VM that has run there can be migrated to or restored on only a node that reports the same capability. A boot needs
-//! none of these, unless the VM's disks are still being restored from a backup. The requirements of a VM's hardware are
-//! in [`crate::vm::hardware::needs`].
+//! in advance. A name that begins with [`STATE_PREFIX`] stands for something that the VMM writes into state files, so
+//! the memory of a VM that has run on this VMM can be resumed only on a node that reports the same capability. Booting
+//! a VM needs no such capability, unless the VM's disks are still being restored from a backup. The requirements of a
+//! VM's hardware are in [`crate::vm::hardware::needs`].
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,15 @@ use crate::command::{Change, Outcome};
 use crate::state::{Node, Place, State, Vm};
 
 impl Vm {
-    /// A capability that the node lacks, and needs to resume this VM's memory or to fill its disks.
-    /// A running VM that is not `migrating` is being placed for a failover, in which it boots.
+    /// A capability that the node lacks, but needs in order to resume this VM's memory or to finish its instant
+    /// restore. If the VM is running and `migrating` is false, the node is wanted for a failover, in which the VM
+    /// boots.
     pub(crate) fn lacking_on(&self, node: &Node, migrating: bool) -> Option<&str> {
         let has_memory = self.resumes(migrating);
         let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
         // An older VMM would read the blocks that are not restored yet as zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
-        // `needs` contains `PAUSED_START` only once the migration has begun.
+        // Check for a pause here, because `needs` gets the capability `PAUSED_START` only once the migration has begun.
         let is_paused = self.paused && self.place.runner().is_some();
         let for_pause =
             (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
@@ -38,8 +39,7 @@ impl Vm {
         }
     }
 
-    /// Whether the VM's memory comes from the migration of a paused VM, so that the VMM that loads it must not run the
-    /// guest.
+    /// Whether the VM was paused when its migration began. The VMM that loads its memory must then not run the guest.
     pub fn stays_paused(&self) -> bool {
         self.paused && self.needs.contains(PAUSED_START)
     }
@@ -86,7 +86,7 @@ impl State {
         }
     }
 
-    /// Whether a VM cannot migrate because it is paused, as in the first cluster version.
+    /// Whether a VM cannot migrate because it is paused. The first cluster version cannot migrate paused VMs.
     pub fn is_pinned_by_pause(&self, vm: &Vm) -> bool {
         vm.paused && self.version < crate::version::MAINTENANCE
     }

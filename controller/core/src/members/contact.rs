@@ -36,8 +36,8 @@ pub enum Next {
         report: NodeReport,
     },
     Commit(Change),
-    /// Reply with the node's current boot, which a registration must name to replace it. A live agent then retries,
-    /// whereas a delayed message from a dead boot has no effect.
+    /// Reply with the boot ID on record for the node. A registration must name that ID in order to replace it. A live
+    /// agent then registers again with the ID, whereas a delayed message from an ended boot has no effect.
     Known {
         boot_id: BootId,
     },
@@ -150,7 +150,8 @@ impl Contact {
         }
     }
 
-    /// The node's current boot, if this registration would replace that boot without naming it in `replaces`.
+    /// The boot ID on record for the node, if this registration comes from another boot and does not name that ID in
+    /// `replaces`.
     fn unnamed(&self, state: &State) -> Option<BootId> {
         let Message::Register(new) = &self.message else { return None };
         let known = state.nodes.get(&new.node)?.boot_id?;
@@ -188,8 +189,8 @@ impl Contact {
         }
     }
 
-    /// The command that commits a changed watchdog promise. Every later leader must know the promise before a lease is
-    /// granted on the strength of it.
+    /// The command that commits a changed watchdog promise. The promise must be committed before a lease that relies on
+    /// it is granted, so that every later leader knows it.
     fn watchdog_update(&self, state: &State, observed: &mut Observed) -> Option<Change> {
         let Message::Renew { node, boot_id } = self.message else { return None };
         let said = NodeWatchdog { boot_id, nonce: self.nonce, promise: self.promise.clone()? };
@@ -245,7 +246,7 @@ mod tests {
         assert!(matches!(contact.next(&model.state, &mut model.observed, 5), Next::Done { .. }));
     }
 
-    /// The second host registers about once a second, and names the boot that has replaced its own.
+    /// The second host keeps registering, about once a second. Each time it names the boot that has replaced its own.
     #[test]
     fn a_second_host_with_the_identity_of_a_dead_one_does_not_keep_it_online() {
         let mut model = Model::new(1);

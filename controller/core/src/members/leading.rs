@@ -9,23 +9,24 @@ use crate::saga::direct::Via;
 use crate::state::State;
 use crate::tasks::task::{Step, StepEvent, Task};
 
-/// The minimum interval between two stalls of the leader that restart the nodes' timeouts.
+/// A stall of the leader restarts the nodes' timeouts only if this long has passed since the last stall that did.
 const STALL_INTERVAL_MS_MIN: u64 = 10_000;
 /// A longer gap between two iterations of the leader's loop counts as a stall.
 const STALL_MS: u64 = 500;
 /// How long a command to an online node may go unanswered. After that, a step that cannot have started a guest is tried
-/// on another node. Any other step is handled as if the node were lost, and the locks decide.
+/// on another node. Any other step is handled as if the node were lost, and the VM's locks decide which node may run
+/// it.
 const REPLY_TIMEOUT_MS: u64 = 30_000;
-/// The time that a load command is allowed per MiB, which assumes 100 MiB/s. The command is sent a second time before
-/// the timeout, so half of that speed is enough.
+/// The time that a command to load a state file is allowed per MiB, which assumes 100 MiB/s. Half of that speed is
+/// enough, because the command is sent a second time before the task times out.
 const READ_MS_PER_MIB: u64 = 10;
-/// The last transfer over the network may take this many times its forecast.
+/// In a migration over the network, the final transfer of memory may take this many times as long as predicted.
 const TRANSFER_MARGIN: u64 = 4;
 
 /// Tracks since when this leader has been able to receive reports.
 ///
-/// A stalled leader receives nothing, which is not the nodes' fault, so their timeouts restart. That does not happen
-/// twice in a row, or a leader that is always slow would never detect a lost node.
+/// A stalled leader receives nothing, which is not the nodes' fault, so their timeouts restart. They do not restart
+/// twice in quick succession: otherwise a leader that is always slow would never detect a lost node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StallDetector {
     since: u64,
@@ -43,7 +44,8 @@ impl StallDetector {
         self.since
     }
 
-    /// Call once per iteration of the leader's loop. Returns the length of a stall that restarts the timeouts.
+    /// Call once per iteration of the leader's loop. If the leader has stalled and the nodes' timeouts restart, returns
+    /// the length of the stall.
     pub fn round(&mut self, now: u64) -> Option<u64> {
         let stood_still = now.saturating_sub(self.last_round);
         self.last_round = now;
@@ -65,8 +67,8 @@ pub struct StepTimer {
 }
 
 impl StepTimer {
-    /// Records another missing reply, and returns the step's event once the timeout has passed. A seal does not time
-    /// out, however long it takes, while its agent reports it as in progress.
+    /// Records another missing reply. Once the timeout has passed, returns the event with which the step gives up. A
+    /// seal never times out while the agent reports it as in progress.
     pub fn unanswered(
         &mut self,
         state: &State,
@@ -93,10 +95,11 @@ impl StepTimer {
     }
 }
 
-/// How much longer than other commands a load may take: a host without userfaultfd reads all memory before it
-/// replies. A guest that could resume on its source node is not kept paused for that.
+/// The extra time allowed for loading a state file, because a host without userfaultfd reads all memory before it
+/// replies. No time is added for this if the paused guest could resume on its source node instead.
 ///
-/// Over the network, the load also waits for the last transfer. The VMM itself ends one that stalls.
+/// Over the network, the load also waits for the final transfer of memory. The VMM itself aborts a transfer that
+/// stalls.
 pub fn reading_ms(state: &State, task: &Task) -> u64 {
     let forecast_us = task.measures.get("predicted_outage_us").filter(|_| task.via == Via::Network);
     let transfer_ms = forecast_us.map_or(0, |us| (us / 1000).saturating_mul(TRANSFER_MARGIN));

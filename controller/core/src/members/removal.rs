@@ -86,7 +86,7 @@ impl State {
             vm.spec.possible_owners.remove(&id);
             vm.rules.preferred_owners.retain(|owner| *owner != id);
         }
-        // The index holds each VM's most preferred node, which may have changed for many VMs.
+        // Rebuild the index: it depends on each VM's most preferred node, which may have changed for many VMs.
         self.index = Index::of(self);
     }
 }

@@ -10,7 +10,7 @@ use bellwether_types::NodeId;
 use crate::observe::Observed;
 use crate::state::{Member, State};
 
-/// By id, whether each voting controller was reachable recently. Kept only in the leader's memory.
+/// Whether each voting controller was reachable recently, by controller ID. Kept only in the leader's memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Voters(pub BTreeMap<u64, bool>);
 

@@ -203,8 +203,8 @@ impl State {
             return;
         }
         let (mut attachments, _) = self.attachments_for(vm);
-        // Keep the attachments of NICs in checkpoints: a reverted guest resumes with its old addresses, and needs its
-        // rules again.
+        // Keep the network attachments of NICs that the VM's checkpoints contain. A reverted guest resumes with its old
+        // addresses, and needs its firewall rules again.
         let past = past_nics(vm);
         let may_return = |it: &&Attachment| {
             let network = self.catalog.networks.get(&it.network);
@@ -231,7 +231,7 @@ impl State {
         }
     }
 
-    /// Refuses a VM with a NIC for which its network has no address left.
+    /// Refuses a VM if one of its NICs is on a network that has no free address left.
     pub fn check_addresses(&self, vm: &Vm) -> Result<(), Rejection> {
         self.attachments_for(vm).1.map_or(Ok(()), Err)
     }
@@ -258,7 +258,8 @@ impl State {
         (attachments, error)
     }
 
-    /// Filters `wanted` to the attachments whose address no node or other VM has, at most one for each NIC and network.
+    /// The attachments in `wanted` whose address is not taken by a node or another VM. At most one is kept for each
+    /// pair of NIC and network.
     pub(crate) fn available_attachments(
         &self,
         id: VmId,
@@ -286,8 +287,8 @@ impl State {
         attachments
     }
 
-    /// Finds an unused address in a network. Subnets do not overlap, so it need not check which network an address is
-    /// on.
+    /// Finds an unused address in a network. Subnets do not overlap, so the addresses in use need not be filtered by
+    /// network.
     fn free_address(&self, overlay: &Overlay, new: &[Attachment]) -> Option<Ipv4Addr> {
         let all = self.vms.values().flat_map(|vm| &vm.profile.attachments).chain(new);
         let used: BTreeSet<Ipv4Addr> = all.filter_map(|attachment| attachment.address).collect();
@@ -317,7 +318,7 @@ pub fn all_nics(vm: &Vm) -> Vec<(Mac, NicSpec)> {
     of(vm).chain(next.iter().flat_map(of)).collect()
 }
 
-/// The NICs that restoring a checkpoint, or undoing that, would give the VM.
+/// The NICs that the VM would get by restoring a checkpoint, or by undoing such a restore.
 fn past_nics(vm: &Vm) -> Vec<(Mac, NicSpec)> {
     let taken = vm.checkpoints.iter().filter_map(|checkpoint| checkpoint.taken.as_ref());
     let specs = taken.map(|taken| &taken.spec).chain(&vm.untouched);

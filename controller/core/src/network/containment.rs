@@ -24,13 +24,13 @@ use crate::vm::profile::Quarantine;
 #[derive(Default)]
 pub(crate) struct Containment {
     quarantine: Option<Quarantine>,
-    /// The paths of its managed disks, and of those among them that it writes.
+    /// The paths of the VM's managed disks. The next field holds those that the VM writes to.
     disks: BTreeSet<String>,
     written: BTreeSet<String>,
 }
 
 impl State {
-    /// The quarantine with which a disk is marked.
+    /// The quarantine that a disk carries over from a quarantined VM that wrote to it.
     fn quarantine_of_disk(&self, path: &Path) -> Option<&Quarantine> {
         self.catalog.quarantined.get(path.to_str()?)
     }
@@ -51,7 +51,7 @@ impl State {
         found
     }
 
-    /// Updates the marks and the VM's quarantine after a command about that VM.
+    /// After a command about a VM, updates which disks carry a quarantine, and whether the VM itself is quarantined.
     pub(crate) fn settle_containment(&mut self, at: u64, id: VmId, before: Containment) {
         if self.version < version::BY_ID {
             return;
@@ -87,7 +87,7 @@ impl State {
         self.event(at, Level::Warn, EventSubject::vm(id), text);
     }
 
-    /// Refuses a marked disk for a VM that cannot be quarantined.
+    /// Refuses to give a disk that carries a quarantine to a VM that cannot be quarantined.
     pub(crate) fn check_containable(&self, spec: &VmSpec) -> Result<(), Rejection> {
         let has_tap = spec.nics.iter().any(|nic| !nic.options.tap.is_empty());
         let marked = spec.disks.iter().find(|it| self.quarantine_of_disk(&it.path).is_some());

@@ -21,8 +21,8 @@ use crate::command::{Change, Rejection};
 use crate::state::{Liveness, Node, State, Vm};
 use crate::storage::catalog::CatalogChange;
 
-/// How long a gateway's node must be unreachable before the gateway moves. A move breaks the connections through it, so
-/// this is longer than the wait for a failover.
+/// How long a gateway's node must be unreachable before the gateway moves to another node. Moving it breaks the
+/// connections that pass through it, so this is longer than the wait for a failover.
 const GATEWAY_GRACE_MS: u64 = 5_000;
 /// The most addresses at the top of a subnet that are kept for nodes.
 const NODE_ADDRESSES_MAX: u32 = 32;
@@ -133,7 +133,7 @@ impl Overlay {
         self.nodes.iter().find(|(id, _)| *id == node).map(|(_, address)| *address)
     }
 
-    /// Gives each node an address outside the VMs' range, while there are any.
+    /// Gives each node an address outside the VMs' range, until those addresses run out.
     pub(crate) fn assign_nodes(&mut self, nodes: &[NodeId]) {
         self.nodes.retain(|(id, _)| nodes.contains(id));
         self.gateway = self.gateway.filter(|id| nodes.contains(id));

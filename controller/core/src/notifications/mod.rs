@@ -73,7 +73,7 @@ pub struct EventFilter {
     pub level: Level,
     pub nodes: Vec<String>,
     pub vm_ids: BTreeSet<VmId>,
-    /// Names that are not resolved to IDs yet; see `backup/references.rs`.
+    /// The selected VM names that have not been resolved to IDs yet; see `backup/references.rs`.
     pub vms: Vec<String>,
     pub pools: Vec<String>,
     pub text: String,
@@ -159,7 +159,7 @@ impl Target {
 
 impl Channel {
     /// Fills in empty secrets from `old`, if the server stays the same. `origin` returns the server part of a URL.
-    /// Listings show only that part, so a URL that consists of it also stands for the old URL.
+    /// Listings show only that part, so a new URL that equals the old URL's server part means "keep the old URL".
     pub fn keep_secrets(&mut self, old: &Self, origin: impl Fn(&str) -> String) {
         match (self, old) {
             (Self::Webhook(new), Self::Webhook(old)) => {
@@ -199,7 +199,7 @@ impl Channel {
 }
 
 impl EventFilter {
-    /// An event counts for the pool that its VM or disk was in when it happened.
+    /// Whether the filter selects this event. An event's pool is the one that its VM or disk was in at the time.
     pub fn matches(&self, event: &Event) -> bool {
         let is_about = || {
             (self.vm_ids.is_empty() && self.lists().iter().all(|(_, names)| names.is_empty()))

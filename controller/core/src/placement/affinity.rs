@@ -12,7 +12,7 @@ use crate::command::Rejection;
 use crate::state::{State, Vm};
 use crate::text::list_some;
 
-/// The most VMs in an affinity group, and in hard groups that share members.
+/// The most VMs in one affinity group. The same limit applies to the union of hard groups that share members.
 pub const MEMBERS_MAX: usize = 32;
 
 pub type Groups = BTreeMap<String, Strength>;
@@ -30,7 +30,7 @@ impl State {
         is_hard(vm) || self.others_in(group, vm).any(is_hard)
     }
 
-    /// The VMs that must run on the same node as this one, whether they run or not.
+    /// The VMs that hard affinity binds to the same node as this VM, including those that are not running.
     pub fn bound_to(&self, vm: &Vm) -> Vec<&Vm> {
         let mut bound = BTreeMap::<VmId, &Vm>::new();
         let mut open: Vec<&String> = vm.profile.affinity.keys().collect();
@@ -134,8 +134,8 @@ fn check_not_apart(one: &Vm, other: &Vm) -> Result<(), String> {
     })
 }
 
-/// Formats `VM a, VM b and 3 more`. Each name follows the word VM, because the API relies on that to hide it from the
-/// users of other pools.
+/// Formats `VM a, VM b and 3 more`. Each name follows the word "VM", because the API finds names by that word in order
+/// to hide them from the users of other pools.
 pub(crate) fn names_of(vms: &[&Vm]) -> String {
     const NAMED_MAX: usize = 4;
     let mut names: Vec<String> = vms.iter().map(|vm| format!("VM {}", vm.spec.name)).collect();

@@ -12,7 +12,8 @@ use crate::tasks::task::{Task, TaskKind};
 use crate::version;
 use crate::vm::profile::apply::no_vm;
 
-/// A return, or a migration that follows an affinity group, is abandoned after this many failures.
+/// A migration back to a drained node, or to the node of the VM's affinity group, is abandoned after this many
+/// failures.
 const FAILURES_MAX: u32 = 3;
 
 impl State {
@@ -44,7 +45,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Sets a VM's affinity groups and runs `change`, which validates them. Restores the old groups if that fails.
+    /// Sets a VM's affinity groups and runs `change`, which validates them. Restores the old groups if `change` fails.
     fn with_affinity(
         &mut self,
         at: u64,
@@ -66,8 +67,8 @@ impl State {
         Ok(if outcome == Outcome::Unchanged { Outcome::Done } else { outcome })
     }
 
-    /// Updates the pending returns and affinity followers after a command about a VM. `before` is the task that the VM
-    /// had before the command.
+    /// After a command about a VM, updates the pending migrations: returns after a drain, and VMs that must follow
+    /// their affinity group. `before` is the task that the VM had before the command.
     pub(crate) fn settle_moves(&mut self, at: u64, id: VmId, before: Option<TaskId>) {
         if self.version < version::MAINTENANCE {
             return;

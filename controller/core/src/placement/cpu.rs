@@ -2,8 +2,8 @@
 //!
 //! A guest reads its CPU features once. They are recorded in [`Vm::shown`] for as long as its memory exists, in a VMM
 //! or in a state file, and nodes that lack any of them are rejected before the guest is paused
-//! ([`crate::placement::planner`]). An attempt is prepared before it is known whether the guest will boot or resume in
-//! it, so the features for a boot are kept in [`Vm::to_show`] until then.
+//! ([`crate::placement::planner`]). When a VMM is prepared, it is not yet known whether its guest will boot or resume.
+//! Until that is known, the features for a boot are kept in [`Vm::to_show`].
 
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId};

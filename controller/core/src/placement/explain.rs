@@ -32,8 +32,8 @@ pub fn next_place(state: &State, id: VmId) -> Option<String> {
     })
 }
 
-/// The events that led to a task or belong to it: its own, and those of its VM, of its nodes and of
-/// the cluster, from a minute before it began to its end.
+/// The events that led to a task or belong to it. These are the task's own events, and those of its VM, its nodes and
+/// the cluster. The period runs from a minute before the task began until the task ended.
 pub fn events_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Event> {
     let ends = [task.source, task.destination];
     let nodes: Vec<String> = ends.into_iter().flatten().map(|id| state.node_name(id)).collect();

@@ -11,10 +11,10 @@ use crate::state::{Desired, Level, State};
 use crate::tasks::task::{Task, TaskKind};
 
 impl State {
-    /// Updates the followers after a command about a VM. `migration` is the VM's migration that the command ended, if
-    /// any.
+    /// After a command about a VM, updates which VMs must follow their hard affinity group. If the command ended a
+    /// migration of the VM, `migration` is that task.
     pub(crate) fn settle_followers(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
-        // A follower that is sent to a different node stops following, and leads its group to that node instead.
+        // If a VM that should follow its group is sent to a different node, the group follows that VM instead.
         if let Some(node) = self.vms.get(&id).and_then(|vm| destination(self, vm))
             && self.placement.followers.get(&id).is_some_and(|follower| follower.node != node)
         {
@@ -35,7 +35,8 @@ impl State {
             return;
         };
         let Some(node) = destination(self, vm) else { return };
-        // After a takeover or a start, members that run elsewhere stay there.
+        // Only a migration pulls running members along. After a takeover or a start, members that run elsewhere stay
+        // there.
         let task = vm.task.and_then(|task| self.tasks.get(&task));
         let migrates = task.is_some_and(|task| task.kind == TaskKind::Migrate);
         let companions = Planner::new(self).companions(vm, node, migrates);
@@ -74,7 +75,7 @@ impl State {
             && self.bound_to(leader).iter().any(|other| other.id == id)
     }
 
-    /// Stops a VM from following its group to `node`. Returns whether it was going to.
+    /// Cancels the VM's pending migration to its affinity group on `node`. Returns whether there was one.
     pub(crate) fn give_up_following(&mut self, at: u64, id: VmId, node: NodeId, why: &str) -> bool {
         if self.placement.followers.get(&id).is_none_or(|follower| follower.node != node) {
             return false;

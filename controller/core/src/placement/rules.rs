@@ -15,7 +15,7 @@ use crate::version;
 use crate::vm::hardware::{self, HardwareChange, drives, in_words};
 
 impl State {
-    /// Changes a VM. Its rules apply at once, and its hardware changes when it is off.
+    /// Changes a VM. Changes to its rules apply at once. Changes to its hardware apply when the VM is off.
     pub(crate) fn reconfigure(
         &mut self,
         at: u64,
@@ -128,7 +128,8 @@ impl State {
         } else {
             Vm { changes, ..vm.clone() }
         };
-        // Another VM may now write a detached disk, so a new epoch invalidates any copy of the disks in progress.
+        // Another VM may now write to a detached disk. So raise the epoch, which invalidates any copy of the disks that
+        // is in progress.
         let is_kept = |old: &DiskSpec| changed.spec.disks.iter().any(|new| new.path == old.path);
         if self.version >= version::CATALOG && !vm.spec.disks.iter().all(is_kept) {
             changed.next_epoch();
@@ -253,8 +254,8 @@ impl State {
         }
     }
 
-    /// When a task has ended, records its placement decision if the VM reached that node. Otherwise the earlier
-    /// decision stays.
+    /// Records the placement decision of a task that has ended, if the VM reached the chosen node. Otherwise the VM
+    /// keeps its earlier decision.
     pub(crate) fn settle_placement(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
         let Some(placed) = vm.to_place.take() else { return };
@@ -286,7 +287,7 @@ pub fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
     next
 }
 
-/// Resets the restart limit and the halt when an operator starts the VM.
+/// When an operator starts the VM, resets its count of automatic restarts and clears `Vm::halted`.
 pub(crate) fn reset_on_operator_start(vm: &mut Vm, request: &TaskRequest) {
     let starts = matches!(request.kind, TaskKind::Start | TaskKind::Restore);
     if starts && request.actor() != Actor::Cluster {

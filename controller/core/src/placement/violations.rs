@@ -102,8 +102,8 @@ impl State {
         }
     }
 
-    /// Describes how the cluster or an operator can fix a violation. With `detailed` it also plans the migration, which
-    /// costs more, and the text can then name any node or VM.
+    /// Describes how the cluster or an operator can fix a violation. If `detailed` is true, also plans the migration.
+    /// That takes longer, and the text can then name any node or VM.
     pub fn remedy_for(&self, vm: &Vm, violation: &Violation, detailed: bool, now: u64) -> String {
         let name = &vm.spec.name;
         let to = if violation.rule == Rule::Affinity { " --to NODE" } else { "" };

@@ -10,7 +10,7 @@ use crate::command::Outcome;
 use crate::state::{Level, State};
 use crate::text::list_some;
 
-/// If a change affects more VMs of one pool than this, a single event reports it and names only a few of them.
+/// If a change affects more than this many VMs of one pool, a single event reports it and names only a few of the VMs.
 const SINGLE_EVENTS_MAX: usize = 10;
 const NAMED_MAX: usize = 3;
 
@@ -62,8 +62,9 @@ impl State {
         outcome
     }
 
-    /// Raises one event for each VM, or one for all those of a pool if they are many. `one` and `many` are the text
-    /// after the names, in the singular and the plural. The string beside each VM is the cause, or empty.
+    /// Raises one event for each VM, or one event per pool if many of the pool's VMs are affected. `one` and `many` are
+    /// the text after the VM names, in the singular and the plural. The string paired with each VM is the cause, or
+    /// empty.
     fn announce_vms(
         &mut self,
         at: u64,

@@ -8,9 +8,10 @@
 //!            \---- commit a finding <-------/ failed
 //! ```
 //!
-//! Only the findings are replicated, so that the planner has them when the leader's own host fails. A task avoids a
-//! node with a finding, but still tries it last: a finding can be out of date, and must never keep a VM down. Forecasts
-//! and the cluster's own migrations treat that node as not eligible.
+//! A *finding* records that a VM failed its test on a node. Only the findings are replicated, so that the planner still
+//! has them when the leader's own host fails. A task tries a node with a finding last, but does try it: a finding can
+//! be out of date, and must never keep a VM down. Forecasts and the cluster's own migrations treat that node as not
+//! eligible.
 
 pub(crate) mod apply;
 mod survey;
@@ -29,7 +30,8 @@ use crate::state::{State, Vm};
 
 pub use survey::{NodeLossPlan, Probe, ProbeResult, Survey};
 
-/// The most findings that are stored. Beyond it, a VM is reported as not ready, but placement does not know why.
+/// The most failed readiness tests that are stored. Beyond this limit a VM is still reported as not ready, but the
+/// planner does not learn of the failure.
 pub const FINDINGS_MAX: usize = 20_000;
 /// The most VMs that one command is about.
 pub const BATCH_MAX: usize = 1_000;
@@ -54,7 +56,7 @@ impl Protection {
     }
 }
 
-/// Whether one protection of one VM would work. The texts are for an operator.
+/// Whether one way of recovering a VM, such as failover or a restore, would work. The texts are for an operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Status {
     /// The protection is not configured, or does not apply.
@@ -95,9 +97,9 @@ impl Status {
 pub struct Readiness {
     /// Why a VM failed its last test on a node.
     pub findings: Shared<BTreeMap<VmId, BTreeMap<NodeId, String>>>,
-    /// The protections whose failure an event has announced.
+    /// The VMs for which an event has reported that a kind of recovery (`Protection`) would fail.
     pub announced: Shared<BTreeSet<(VmId, Protection)>>,
-    /// True only in a forecast's copy of the state, which treats the findings as final. It is not stored.
+    /// Whether a failed readiness test rules a node out. True only in a forecast's copy of the state, and not stored.
     pub are_findings_certain: bool,
 }
 
@@ -120,8 +122,8 @@ pub enum ReadinessChange {
     NoteFindings {
         findings: Vec<Finding>,
     },
-    /// Raises events about the VMs that have lost this protection, with the reasons, and about those that have it
-    /// again. The VMs in `ended` are cleared without an event.
+    /// Raises events about the VMs for which this kind of recovery would now fail, with the reasons, and about the VMs
+    /// for which it works again. The VMs in `ended` are forgotten without an event.
     Announce {
         protection: Protection,
         lost: Vec<(VmId, String)>,
@@ -130,7 +132,7 @@ pub enum ReadinessChange {
     },
 }
 
-/// The leader's observations of a host that determine what its loss would mean.
+/// The facts about a host that determine the consequences of losing it, as the leader observes them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Host {
     /// The quorum that would remain without the host, if it runs a voting controller.
@@ -155,7 +157,7 @@ impl Host {
 }
 
 impl State {
-    /// Removes the findings of nodes that were removed, and of VMs that are no longer tested.
+    /// The command that removes the failed tests recorded for removed nodes, and for VMs that are no longer tested.
     pub fn obsolete_findings(&self) -> Option<ReadinessChange> {
         let is_active = |vm: &Vm| {
             survey::why_off(vm).is_none() && (vm.place.runner().is_some() || vm.task.is_some())

@@ -15,7 +15,7 @@ use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::version;
 
 const RETEST_MS_MIN: u64 = 20_000;
-/// In a large cluster each VM is tested less often, so that there are about 25 tests a second.
+/// Each VM lengthens the test interval by this much, so that a large cluster runs about 25 tests a second.
 const RETEST_MS_PER_VM: u64 = 40;
 /// A result is out of date once it is older than this many test intervals.
 const RETESTS_MISSED_MAX: u64 = 3;
@@ -41,7 +41,7 @@ pub enum ProbeResult {
 struct Plan {
     /// The node that the VM runs on.
     from: NodeId,
-    /// See [`fingerprint`].
+    /// A hash of the parts of the VM's specification that the test depends on; see [`fingerprint`].
     fingerprint: u64,
     /// The node that would take the VM, with that node's current boot, or why no node would.
     to: Result<(NodeId, Option<BootId>), String>,
@@ -56,8 +56,8 @@ pub struct NodeLossPlan {
     pub probes: Vec<Probe>,
 }
 
-/// The latest plan of each running VM, and the result of the test on the node that would take it. It is kept only in
-/// the leader's memory.
+/// For each running VM, the node that would take it in a failover, and the result of the test on that node. Kept only
+/// in the leader's memory.
 #[derive(Debug, Default)]
 pub struct Survey {
     known: BTreeMap<VmId, (Plan, Option<ProbeResult>)>,
@@ -80,7 +80,7 @@ impl NodeLossPlan {
             let fingerprint = fingerprint(&vm.spec);
             plans.push((vm.id, Plan { from: node, fingerprint, to, tested_at: 0 }));
         };
-        // A VM is placed once the VMs that it starts after are running again.
+        // Place the VMs in passes: a VM is placed only once its start dependencies are running again.
         loop {
             let is_free = |vm: &&Vm| {
                 state.start_dependencies(vm).all(|id| !is_displaced(&id) || placed.contains(&id))
@@ -158,7 +158,8 @@ impl Survey {
         }
     }
 
-    /// Records the test results for one node's loss. After the returned command is committed, the plans may differ.
+    /// Records the test results for one node's loss. Committing the returned command can change where the VMs would
+    /// restart.
     pub fn record(
         &mut self,
         state: &State,

@@ -24,8 +24,8 @@ pub(crate) use moves::{too_fast, why_it_stays};
 /// arrived at least this long after the VM's last change.
 const REPORT_LAG_MS: u64 = 2_000;
 
-/// The commands that bring the observed state to the desired one. `leading_since` is when this leader was elected: it
-/// cannot have received any report before.
+/// The commands that bring the observed state to the desired one. `leading_since` is the time of this leader's
+/// election, before which the leader cannot have received any report.
 pub fn plan(
     state: &State,
     observed: &Observed,
@@ -85,9 +85,9 @@ fn begin(vm: &Vm, need: Need, node: Option<NodeId>) -> Change {
     Change::Begin { request, because: need.because }
 }
 
-/// The command that records why a VMM has paused its guest, or that the guest runs again, unless that is recorded
-/// already. Reports from other nodes than the runner's are ignored: a dead node's last report can describe a guest that
-/// runs elsewhere by now.
+/// The command that records why a VMM has paused its guest, or that the guest runs again. `None` if that is recorded
+/// already. Only a report from the runner's node counts, because a dead node's last report can describe a guest that
+/// now runs elsewhere.
 fn held(state: &State, node: NodeId, id: VmId, why: Option<&str>) -> Option<Change> {
     let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
     let vm = state.vms.get(&id).filter(|vm| vm.task.is_none()).filter(runs_there)?;
@@ -143,7 +143,7 @@ fn needed(
         Place::Runner(runner) if state.awaits_runner(vm.id, runner) => None,
         Place::Runner(runner) => match is_lost(state, runner) {
             true => Some(Need::new(TaskKind::Failover, loss(state, runner))),
-            // The guest cannot write to its disks from this node any more, so waiting would save no data.
+            // Fail over now. The guest can no longer write to its disks from this node, so waiting would save no data.
             false
                 if has_lost_storage(state, runner)
                     && vm.desired == Desired::Running
@@ -217,7 +217,7 @@ fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now:
     let settled_at = changed_at + REPORT_LAG_MS;
     match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
         Seen::Ended => true,
-        // A report can be older than the commit that made this runner.
+        // The report may date from before this runner was committed.
         Seen::Absent | Seen::Waiting => {
             observed.nodes.get(&runner.node).is_some_and(|report| report.heard_at > settled_at)
         }
@@ -242,9 +242,9 @@ pub struct Stray {
     pub epoch: Epoch,
 }
 
-/// The VMMs that agents report, but that the state does not expect. Releasing one is always safe, because nothing
-/// allows it to run. The state must be at least as new as the reports, so a leader calls this only after it has applied
-/// everything that was committed before its term.
+/// The strays: VMMs that agents report, but that the state does not expect. Releasing a stray is always safe, because
+/// it has no permission to run. The state must be at least as new as the reports. So a leader calls this only after it
+/// has applied everything that was committed before its term.
 pub fn strays(state: &State, observed: &Observed) -> Vec<Stray> {
     let surplus = observed.surplus().map(|(node, vm, epoch)| Stray { node, vm, epoch });
     let still = |stray: &Stray| {

@@ -80,7 +80,7 @@ pub(crate) fn too_fast(vm: &Vm) -> String {
     )
 }
 
-/// The command that records why a VM cannot leave its node, unless it has a task or a reason already.
+/// The command that records why a VM cannot leave its node. `None` if the VM has a task, or already shows a reason.
 fn stays(vm: &Vm, why: String) -> Option<Change> {
     let node = vm.runs_on()?;
     let is_new = vm.task.is_none() && vm.pending.is_none();
@@ -93,8 +93,8 @@ fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
     runs && is_free && is_due(vm.retry_at, now)
 }
 
-/// Whether a migration recently gave up because the guest's dirty rate was too high. Each attempt writes all of its
-/// memory, so the next one is delayed.
+/// Whether a migration recently gave up because the guest's dirty rate was too high. Each attempt writes all of the
+/// guest's memory, so the next attempt is delayed.
 fn is_too_busy(vm: &Vm, now: u64) -> bool {
     let known = vm.dirtying.as_ref().filter(|_| vm.rules.pre_copy == PreCopy::GiveUp);
     // Use `abs_diff`, because another leader's clock may have written the time of the measurement.
@@ -162,8 +162,9 @@ impl<'a> Round<'a> {
         Some(self.begin(vm, Target::named(node), because))
     }
 
-    /// Whether a VM may fail back to `node`. That must not break a soft rule that holds now. Nor may it pull a member
-    /// of its hard affinity group off a node that an operator chose, or to which that member would fail back.
+    /// Whether a VM may fail back to `node`. The migration must not break a soft rule that holds now. It also takes the
+    /// VM's hard affinity group along. So it is refused if an operator placed a member of that group, or if a member
+    /// prefers the current node and would fail back to it.
     fn takes_back(&self, vm: &Vm, here: NodeId, node: NodeId) -> bool {
         let bound = self.state.bound_to(vm);
         let running = || bound.iter().filter(|other| other.runs_on().is_some());
@@ -253,7 +254,8 @@ impl<'a> Round<'a> {
     }
 }
 
-/// The planned destination of a migration. Unless `is_named` is set, the planner chooses again once the task has begun.
+/// The planned destination of a migration. If `is_named` is false, the destination is tentative: the planner chooses
+/// again once the task has begun.
 #[derive(Clone, Copy)]
 struct Target {
     node: NodeId,

@@ -2,8 +2,9 @@
 //! the capacity left for the next. Placing each task separately, from the same state, would send all of them to the
 //! same node.
 //!
-//! Shared storage may keep a dead host's locks for a while. A task that runs into them waits briefly and retries. Its
-//! capacity stays reserved meanwhile; otherwise a VM of lower priority could take it before the locks are released.
+//! Shared storage may keep a dead host's locks for a while. A task that finds the locks held waits briefly and retries.
+//! The capacity for its VM stays reserved meanwhile. Otherwise a VM of lower priority could take that capacity before
+//! the locks are released.
 
 use crate::command::Change;
 use crate::fencing::shut_out::limited_to_locks;
@@ -46,7 +47,7 @@ fn waits_for_locks(observed: &Observed, task: &Task, vm: &Vm) -> bool {
     }
 }
 
-/// Whether an eviction is about to free the locks that block a task, so that it retries without a delay.
+/// Whether an eviction is about to free the locks that block a task. If so, the task retries without a delay.
 fn awaits_eviction(observed: &Observed, task: &Task, vm: &Vm) -> bool {
     let Place::Revoked(old) = &vm.place else { return false };
     observed.evictions.is_running(old.node, old.boot_id) && waits_for_locks(observed, task, vm)

@@ -22,7 +22,8 @@ const INTERRUPTED: &str = "ended by the recovery of the cluster";
 const NAME_STEM_MAX: usize = 54;
 
 impl State {
-    /// The ID of the controller that replaces all others. The lost part of the log cannot have used it.
+    /// The ID for the single controller that a recovery starts with. No member can have been given this ID in the lost
+    /// part of the Raft log.
     pub fn restored_member_id(&self) -> u64 {
         self.next_member + MEMBER_MARGIN
     }
@@ -71,7 +72,8 @@ impl State {
         self.event(at, Level::Warn, EventSubject::default(), text);
     }
 
-    /// Ends the cluster tasks. They may have got further than the old state shows, so none may continue by itself.
+    /// Ends the cluster tasks. They may have progressed further than the old state shows, so none may continue
+    /// automatically.
     fn end_cluster_work(&mut self, at: u64) {
         // A CA rotation is not ended, because members may already depend on the new CA.
         let ends = |task: &&ClusterTask| task.kind != ClusterTaskKind::RotateCa;
@@ -149,8 +151,8 @@ impl State {
 
     fn settle_recovered(&mut self, at: u64, verdict: ReconstructedVm) -> Outcome {
         let mut vm = match (self.vms.get(&verdict.vm), &verdict.spec) {
-            // Once the recovery has ended, a failover may have changed the VM's place since the survey. The verdict is
-            // then ignored.
+            // After the recovery has ended, a failover can change the VM's place between the survey and this command.
+            // In that case, ignore the reconstructed state.
             (Some(vm), _) if self.is_recovering() || vm.place == verdict.place => vm.clone(),
             (None, Some(spec)) => {
                 Vm::new(verdict.vm, self.adoptable(verdict.vm, spec), VmRules::default(), at)
@@ -206,8 +208,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Adjusts an adopted VM's specification to this state. Its name may be taken by a VM that was deleted in the lost
-    /// part of the log.
+    /// Adjusts the specification of a VM that the survey found but the old state lacks. In the old state, the VM's name
+    /// may still belong to a VM that was deleted in the lost part of the log.
     fn adoptable(&self, id: VmId, spec: &VmSpec) -> VmSpec {
         let mut spec = spec.clone();
         spec.possible_owners.retain(|node| self.nodes.contains_key(node));
@@ -218,7 +220,8 @@ impl State {
         spec
     }
 
-    /// Forgets the checkpoints whose files are gone, and protects the files of those that are not recorded.
+    /// Forgets the checkpoints whose files are gone. Checkpoint files that the state does not know are protected from
+    /// removal.
     fn settle_checkpoints(&mut self, vm: &mut Vm, verdict: &ReconstructedVm) {
         let found = &verdict.checkpoints;
         vm.checkpoints
@@ -227,8 +230,8 @@ impl State {
         self.recovery.kept_checkpoints.extend(unknown.map(|task| (vm.id, *task)));
     }
 
-    /// Prepares the record of a runner's node that has not answered, so that only a genuine fence proof can fence the
-    /// runner.
+    /// Prepares the record of a node that has not answered the survey, but may run `runner`. Outdated data in that
+    /// record must not be mistaken for a fence proof.
     fn expect_runner(&mut self, at: u64, runner: &Runner) {
         if !self.nodes.contains_key(&runner.node) {
             self.readmit(at, runner.node, placeholder_name(runner.node));
@@ -243,8 +246,9 @@ impl State {
         }
     }
 
-    /// Ends the replication of a VM that ran at this site in the lost part of the log. A replication that still treated
-    /// the other site as the owner would stop the VM, and revert, overwrite or delete its disks.
+    /// Ends the replication of a VM that ran at this site in the lost part of the log. Otherwise the replication would
+    /// still treat the other site as the owner. It would then stop the VM, and revert, overwrite or delete the VM's
+    /// disks.
     fn end_outdated_replication(&mut self, at: u64, id: VmId) {
         let Some(it) = self.replication_of(id).filter(|it| !it.may_run(id)).cloned() else {
             return;
@@ -277,7 +281,7 @@ impl State {
         }
     }
 
-    /// Readmits a node that joined in the lost part of the log. Its certificate proves that it did.
+    /// Readmits a node that joined in the lost part of the log. The node's certificate proves that it has joined.
     pub(crate) fn readmit_registering(&mut self, at: u64, new: &Registration) {
         let is_placeholder = |node: &Node| node.name == placeholder_name(node.id);
         if new.node.0 >= self.recovery.members_below
@@ -306,8 +310,8 @@ impl State {
     }
 }
 
-/// Leaves the VM's next start to an operator. With a revoked runner, `desired` stays unchanged, so that the runner is
-/// reinstated if its node returns.
+/// Disables automatic restarts of the VM until an operator starts it. If the VM's runner is revoked, `desired` stays
+/// unchanged, so that the runner is reinstated if its node returns.
 fn halt(vm: &mut Vm) {
     vm.halted = Some(format!(
         "VM {0} may have been stopped or given other disks before the cluster was recovered; check `bell vm show \
@@ -319,7 +323,8 @@ fn halt(vm: &mut Vm) {
     }
 }
 
-/// Clears everything that a fence proof could be based on: the node may have come back, or disarmed its watchdog.
+/// Clears all data about a node that a fence proof could be based on. That data may be outdated: the node may have come
+/// back since, or disarmed its watchdog.
 fn doubt(node: &mut Node, at: u64) {
     if node.liveness != Liveness::Joining {
         node.liveness = Liveness::Unknown { since: at };

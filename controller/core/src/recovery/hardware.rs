@@ -8,14 +8,16 @@ use super::survey::{Incarnation, Moved};
 use crate::state::{Runner, Vm};
 use crate::storage::disk_move::{DiskMove, MoveVerb};
 
-/// The unfinished disk move for which the runner may be awaiting a decision. The returned move deletes no file.
+/// The VM's unfinished disk move, if any. The runner may be waiting to be told whether to switch to the copy. The
+/// returned move keeps its source file.
 pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option<DiskMove> {
     let recorded = vm.profile.disk_move.as_ref();
     let Some((runner, it)) = vmm.filter(|(_, it)| it.spec.is_some()) else {
         return recorded.map(|it| DiskMove { keep_source: true, ..it.clone() });
     };
     let (disk, verb) = it.moving.as_ref()?;
-    // Until a VMM is told to switch, the source has every write, whatever the lost controllers have committed.
+    // Until the VMM is told to switch to the copy, the source disk has every write, whatever the lost controllers have
+    // committed.
     let is_switched = match verb {
         MoveVerb::Copy { .. } => {
             recorded.is_some_and(|it| it.is_switched && it.disks.first() == Some(disk))
@@ -50,7 +52,8 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
     (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
 }
 
-/// The specification after the disk moves that the state does not know, if there are any, and a note that names them.
+/// Applies the disk moves that the state does not know to the VM's specification. Returns the result and a note that
+/// names the moves, or `None` if there are none.
 pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
     // If both the source and the target of a disk move are attached, the source was attached again after the move.
     let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));

@@ -31,10 +31,12 @@ pub use survey::{
     is_ready, nodes_to_survey,
 };
 
-/// How many epochs of one VM the lost controllers may have issued without leaving a trace. A failover that is retried
-/// uses about one per second. A LUN reservation has 32 bits for the epoch.
+/// A recovery raises each VM's epoch by this much, to skip epochs that the lost controllers may have issued without a
+/// trace. A failover that keeps retrying uses about one epoch per second. The margin cannot be much larger, because a
+/// LUN reservation has only 32 bits for the epoch.
 pub const EPOCH_MARGIN: u64 = 1_000_000;
-/// The corresponding margins for the numbers of tasks, members and networks.
+/// How far a recovery advances the counters of tasks, members and networks, to skip numbers that the lost controllers
+/// may have issued.
 pub const TASK_MARGIN: u64 = 1_000_000;
 pub const MEMBER_MARGIN: u64 = 1_000;
 pub const NETWORK_MARGIN: u32 = 100;
@@ -49,17 +51,18 @@ pub struct Recovery {
     pub backup_at: u64,
     /// Why the backup attempts since `backup_at` have failed.
     pub backup_error: Option<String>,
-    /// The Raft term with which the last recovery began; 0 if there was none. Every lower term is shut out.
+    /// The Raft term with which the last recovery began; 0 if there was none. Controllers with a lower term are
+    /// refused.
     pub term: u64,
     pub began_at: u64,
     pub is_under_way: bool,
     /// A node with a lower number may have joined in the lost part of the log.
     pub members_below: u64,
-    /// The controllers that were given up: their numbers, and `ADDRESS:PORT` of their Raft service.
+    /// The controllers that the recovery gave up as lost: each one's ID, and the `ADDRESS:PORT` of its Raft service.
     pub lost: BTreeSet<(u64, String)>,
     /// The nodes that may run VMs of which the state knows nothing.
     pub unsurveyed: BTreeSet<NodeId>,
-    /// Running VMs that could not be adopted. They are not released as strays.
+    /// Running VMs that the recovery found but could not add to the state. Their VMMs are not released as strays.
     pub spared: BTreeSet<VmId>,
     /// Checkpoints on the storage that the state does not know. They are not removed.
     pub kept_checkpoints: BTreeSet<(VmId, TaskId)>,
@@ -77,12 +80,12 @@ pub enum RecoveryChange {
         error: Option<String>,
     },
     Settle(Box<ReconstructedVm>),
-    /// All VMs on these nodes are settled. The first such command ends the recovery.
+    /// The state now reflects all VMs on these nodes. The first such command ends the recovery.
     Surveyed {
         nodes: BTreeSet<NodeId>,
         spared: BTreeSet<VmId>,
-        /// The replicated VMs that may have run at this site according to their claims, although their
-        /// `ReconstructedVm` does not show that.
+        /// The replicated VMs whose claim shows that they may have run at this site, although their `ReconstructedVm`
+        /// does not say so.
         arrived: BTreeSet<VmId>,
         next_task: u64,
         summary: String,
@@ -98,13 +101,15 @@ pub struct ReconstructedVm {
     pub desired: Desired,
     pub paused: bool,
     pub arbiter: Arbiter,
-    /// The VM's hardware according to its agent or to the recorded disk moves, if the state differs or lacks the VM.
+    /// The VM's hardware according to its agent, or to the disk moves recorded on the storage. Set only if the old
+    /// state has different hardware, or lacks the VM.
     pub spec: Option<VmSpec>,
     pub disk_move: Option<DiskMove>,
-    /// The VM is recorded as running, but may have been stopped or given other disks since. Only an operator restarts
-    /// it.
+    /// Whether only an operator may restart the VM. It is recorded as running, but may have been stopped or given other
+    /// disks since.
     pub halts: bool,
-    /// The VM's claim has an epoch whose outcome the old state did not know, so a guest may have run since.
+    /// Whether a guest may have run since the old state was written. True if the VM's claim has an epoch whose outcome
+    /// the old state does not record.
     pub has_run: bool,
     /// The VM's checkpoints on the storage, by the task that took each.
     pub checkpoints: BTreeSet<TaskId>,
@@ -121,8 +126,9 @@ impl RecoveryChange {
     }
 }
 
-/// A term above all that the lost controllers had or can reach. The clock orders recoveries that start from the same
-/// old state. It stays below 2^53, and so exact in JSON, for another two centuries.
+/// A Raft term higher than any that the lost controllers had or can reach. It includes the time, so that of two
+/// recoveries from the same old state, the later gets the higher term. The term stays below 2^53, and so is exact in
+/// JSON, for another two centuries.
 pub fn term_after(old: u64, unix_s: u64) -> u64 {
     old.saturating_add(1 << 24).max(unix_s.saturating_mul(1 << 20))
 }
@@ -146,7 +152,7 @@ impl State {
         self.recovery.term > 0 && vm.halted.is_some()
     }
 
-    /// The checkpoints of a VM that only the lost part of the log knew.
+    /// The VM's checkpoints that exist on the storage, but were recorded only in the lost part of the log.
     pub fn unknown_checkpoints(&self, vm: VmId) -> impl Iterator<Item = TaskId> {
         let of_vm = (vm, TaskId(0))..=(vm, TaskId(u64::MAX));
         self.recovery.kept_checkpoints.range(of_vm).map(|(_, task)| *task)

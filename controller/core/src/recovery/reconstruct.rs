@@ -65,8 +65,8 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
     settled.chain([surveyed]).map(Change::Recovery).collect()
 }
 
-/// The replicated VMs that may have run at this site. A site has a claim for such a VM only once it has owned it, and a
-/// damaged claim does not show when that was.
+/// The replicated VMs that may have run at this site. A site has a claim for a replicated VM only if the site has owned
+/// that VM at some time. A damaged claim does not show when, so it counts too.
 fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
     let may_have_run = |(id, seen): &(&VmId, &ClaimSeen)| {
         let Some(replication) = state.replication_of(**id) else { return false };
@@ -176,15 +176,15 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// The verdict for a VM whose runner's node was surveyed after the recovery had ended. The failover then reinstates
-    /// the runner.
+    /// Reconstructs a VM whose runner's node was surveyed only after the recovery had ended. The VM's failover then
+    /// reinstates the runner.
     fn judge_late(&self, vm: &Vm) -> Option<ReconstructedVm> {
         let (runner, _) = self.last_vmm()?;
         let place = Place::Revoked(runner.clone());
         (vm.place == place).then(|| ReconstructedVm { place, epoch: vm.epoch, ..self.judge(vm) })
     }
 
-    /// The verdict for a VM that was created in the lost part of the log.
+    /// Reconstructs a VM that was created in the lost part of the log.
     fn adopt(&self) -> Option<ReconstructedVm> {
         let spec = self.last_vmm()?.1.spec.clone().filter(|spec| spec.validate().is_ok())?;
         let vm = Vm::new(self.id, spec.clone(), Default::default(), 0);
@@ -192,7 +192,8 @@ impl<'a> Evidence<'a> {
         Some(ReconstructedVm { spec: Some(spec), note, ..self.judge(&vm) })
     }
 
-    /// The VMM that has the VM's memory, unless it has been superseded or has given the VM up.
+    /// The VMM that holds the VM's current memory. A VMM does not count if a later one has claimed the VM, or if it has
+    /// handed the VM over.
     fn last_vmm(&self) -> Option<(&'a Runner, &'a Incarnation)> {
         let counts = |(runner, it): &&(Runner, &Incarnation)| {
             let is_last = match self.claim {
@@ -207,7 +208,7 @@ impl<'a> Evidence<'a> {
                 matches!(it.state, VmState::Stopped | VmState::Failed | VmState::Stopping);
             is_last && it.may_have_run && !has_ended
         };
-        // A VMM that still waits for the locks does not displace one whose guest runs.
+        // Prefer a VMM whose guest is alive to one that is still waiting for the locks.
         let is_alive = |it: &Incarnation| matches!(it.state, VmState::Running | VmState::Paused);
         let vmms = self.traces.vmms.iter().filter(counts);
         let last = vmms.max_by_key(|(runner, it)| (is_alive(it), runner.epoch));
@@ -216,14 +217,15 @@ impl<'a> Evidence<'a> {
 
     fn by_vmm(&self, vm: &Vm, runner: &Runner, it: &Incarnation) -> Finding {
         let is_known = vm.place.runner() == Some(runner);
-        // The state knows that this site has given the VM up, and is stopping it.
+        // The old state already records that the other site owns the VM, and that this site is stopping it.
         let is_leaving = !self.state.is_owned(vm.id) && runner.epoch < self.horizon(vm);
         let desired = if is_leaving { vm.desired } else { Desired::Running };
         let is_valid = |file: &StateFileRef| {
             let cluster = self.state.cluster.as_ref();
             cluster.is_some_and(|it| state_file::check(&it.storage, vm.id, runner, file).is_ok())
         };
-        // State that was sent over the network is in no file. The failover has its sealer resume it.
+        // Memory that was sent over the network is in no state file. In that case the failover tells the VMM that
+        // sealed the guest to resume it.
         match (it.state, it.sealed.clone().filter(|file| is_valid(file) && !file.is_direct())) {
             (VmState::Running | VmState::Paused, _) => {
                 let note = if is_known { "" } else { "was found running on NODE" };
@@ -261,14 +263,15 @@ impl<'a> Evidence<'a> {
             }
         }
         let file = recorded.filter(|_| matches!(vm.place, Place::Sealed { .. }))?;
-        // A checkpoint's state file gets this name only when the disks are reverted, so during a revert it may be
-        // missing.
+        // Accept a missing file during a revert to a checkpoint: the checkpoint's state file gets this name only once
+        // the disks are reverted.
         let is_there = exists(file) || vm.coming_back().is_some();
         (is_there && self.claim.is_some() && !self.was_claimed_since(vm))
             .then(|| (sealed(file), saved_unless_running(vm), ""))
     }
 
-    /// The state file that the claim names, unless a later VMM holds the claim and cannot be asked.
+    /// The handed-over state file that the claim names. `None` if a later VMM holds the claim and its node was not
+    /// surveyed, because that VMM may resume the guest.
     fn handed_over(&self) -> Option<StateFileRef> {
         let (claim, cluster) = (self.claim?, self.state.cluster.as_ref()?);
         let handover = claim.handover?;

@@ -13,8 +13,8 @@ use crate::observe::NodeReport;
 use crate::state::{Liveness, Runner, State};
 use crate::storage::disk_move::{MoveVerb, Relocation};
 
-/// After this many lease periods, every agent that reaches the storage has read that the lost controllers are shut out,
-/// and every pause promise to them has run out.
+/// After this many lease periods, every agent that reaches the storage has read there that it must refuse the lost
+/// controllers. Every pause promise that was made under those controllers has expired, too.
 const SHUT_OUT_LEASES: u64 = 2;
 /// After this many lease periods, the recovery continues without the nodes that have not answered.
 const NODES_LEASES_MAX: u64 = 5;
@@ -107,7 +107,8 @@ impl NodeSurvey {
     }
 }
 
-/// Whether to survey now. `shut_out_ms` is the time since an agent recorded the recovery on the storage.
+/// Whether to survey the nodes now. `shut_out_ms` is the time since an agent recorded on the storage that the lost
+/// controllers must be refused.
 pub fn is_ready(state: &State, timing: &Timing, shut_out_ms: u64) -> bool {
     let is_awaited = |liveness: &Liveness| matches!(liveness, Liveness::Unknown { .. });
     let are_all_here = !state.nodes.values().any(|node| is_awaited(&node.liveness));

@@ -34,7 +34,7 @@ pub fn failure(kind: Kind, error: String) -> Failure {
     }
 }
 
-/// Interprets the error of a command that starts the guest. Only one kind of error proves that it has not run.
+/// Interprets the error of a command that starts the guest. Only [`Kind::NeverRan`] proves that the guest has not run.
 pub fn uncertain(kind: Kind, error: String) -> Result<StepEvent, Failure> {
     match kind {
         Kind::NeverRan => Err(Failure::Refused { error, retry: Retry::OtherNode }),

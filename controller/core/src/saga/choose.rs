@@ -81,7 +81,7 @@ impl Transition<'_> {
         if self.task.kind == TaskKind::Migrate {
             return match self.vm.place {
                 Place::Runner(_) => Next::Failed(reason),
-                // The VM was running, so it may resume on any node, whichever was requested.
+                // The VM was running before this task, so it may resume on any node, even if the request named one.
                 _ => {
                     self.task.wanted = None;
                     Next::Later(reason)

@@ -44,13 +44,14 @@
 //!
 //! A sealed runner stays sealed: only a claim back resumes it, and none is sent under its epoch before `Sealed` is
 //! committed. So the reply to a second Seal is as valid as the first, however late it comes, as long as the place is
-//! `Revoked` with that same epoch. Any runner since then has changed the place first (`Held`, `Proven`), which
+//! `Revoked` with that same epoch. Before any later runner starts, `Held` or `Proven` changes the place, which
 //! invalidates the file. A crash at any point leaves the place Revoked (the Seal is sent again) or Sealed (the claim
 //! back, or another node's Load, is sent again).
 //!
-//! `SealedFor` commits a seal and the claim on it together, while the destination loads the file
-//! ([ADR 0032](../../../docs/dev/adr/0032-seal-and-runner-in-one-commit.md)). The step is then `Resume`, in
-//! which only the leader that committed it sends commands. Until it has sent one, the guest has not run since the seal.
+//! `SealedFor` commits the seal and makes the destination the runner in one step, while the destination loads the file
+//! ([ADR 0032](../../../docs/dev/adr/0032-seal-and-runner-in-one-commit.md)). The next step is `Resume`. Only the
+//! leader that committed this step sends commands in it. Until that leader has sent one, the guest has not run since
+//! the seal.
 //!
 //! A takeover whose claim names a sealed file sets the place to `Sealed`, if the lost runner sealed that file
 //! (`HeldWithState`) or was about to resume from it (`HeldUnresumed`). The name is erased before any guest runs.
@@ -61,7 +62,7 @@
 //! State that was sent over the network is in no file, so the place never stays `Sealed` with it
 //! ([`crate::saga::direct`]).
 //!
-//! A sealed VM that is waiting for a node is claimed back as soon as its sealer is reachable again.
+//! A sealed VM that is waiting for a node is claimed back as soon as the node that sealed it is reachable again.
 //!
 //! PreCopy does not change who may run the VM. A seal after a broken pre-copy fails, and the guest keeps running.
 //! A VM's rules can skip PreCopy; the seal then writes all memory.
@@ -129,7 +130,7 @@ pub enum Action {
         source: Runner,
         load_at: Option<Attempt>,
     },
-    /// The runner seals the VM. In a migration, the destination then loads the file while the seal is being committed.
+    /// The runner seals the VM. In a migration, the destination loads the state file while the seal is being committed.
     Seal {
         source: Runner,
         load_at: Option<Attempt>,
@@ -138,7 +139,8 @@ pub enum Action {
         attempt: Attempt,
         file: StateFileRef,
     },
-    /// Release the source and start the attempt concurrently; the locks serialise them.
+    /// Release the source and start the attempt concurrently. The VM's locks ensure that the guest starts only after
+    /// the source has released it.
     Activate {
         attempt: Attempt,
         release: Option<Runner>,
@@ -166,7 +168,7 @@ pub enum Action {
         checkpoint: TaskId,
         file: StateFileRef,
     },
-    /// Have the runner copy a disk, or tell it the decision on that copy.
+    /// Have the runner copy a disk, or tell the runner whether to switch to that copy or drop it.
     MoveDisk {
         runner: Runner,
         disk: Relocation,
@@ -204,8 +206,8 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         Step::Activate { attempt, from, file } => {
             Action::Activate { attempt: *attempt, release: from.clone(), file: file.clone() }
         }
-        // The executor that committed this step continues without calling this function. So the caller is another
-        // executor, which must adopt the step.
+        // The executor that committed this step carries it out without calling this function. So the caller must be a
+        // different executor, which has to take the step over.
         Step::Resume { .. } => Action::Advance(StepEvent::Adopted),
         Step::Reap { attempt, .. } => Action::Release(*attempt),
         Step::ClaimBack { source, sealed, file, .. } => {
@@ -234,8 +236,8 @@ fn lost_runner<'a>(state: &State, vm: &'a Vm) -> Option<&'a Runner> {
 }
 
 /// Whether the executor can stop waiting for the reply to a step's command, because the node is lost or the task has
-/// moved on. Waiting for the connection to break would only cost time. The command's effect is then established as
-/// after any lost reply.
+/// moved on. Waiting for the connection to break would only cost time. The task then finds out whether the command took
+/// effect, as it does after any lost reply.
 pub fn is_overtaken(state: &State, observed: &Observed, task: &Task, now: u64) -> bool {
     let Some(current) = state.tasks.get(&task.id) else { return true };
     match current.step_no.cmp(&task.step_no) {
@@ -282,15 +284,15 @@ fn choose(state: &State, observed: &Observed, task: &Task, vm: &Vm, now: u64) ->
     }
 }
 
-/// Chooses the node that removes a VM's files: one that reaches the storage and, after a failure, a different one.
+/// Chooses the node that removes a VM's files. The node must reach the storage. After a failure, a different node is
+/// chosen.
 fn remover(state: &State, task: &Task) -> Option<NodeId> {
     let online = state.nodes.values().filter(|node| node.is_online());
     let doubts = |node: &&Node| (node.storage_refusal().is_some(), task.tried.contains(&node.id));
     online.min_by_key(doubts).map(|node| node.id)
 }
 
-/// Whether a task waits for a node and nothing else, so that the leader's next round of planning
-/// can find one for it.
+/// Whether a task is waiting only for a node, so that the leader's next planning round can choose one.
 pub(crate) fn needs_node(state: &State, observed: &Observed, task: &Task, vm: &Vm) -> bool {
     task.is_waiting()
         && lost_runner(state, vm).is_none()
@@ -300,7 +302,8 @@ pub(crate) fn needs_node(state: &State, observed: &Observed, task: &Task, vm: &V
 /// Whether the task must deal with the old runner first, so that choosing a node would be premature.
 fn is_about_proof(state: &State, observed: &Observed, task: &Task, vm: &Vm) -> bool {
     match (&vm.place, &task.proof) {
-        // The time does not matter here: waiting for a proof and having one give the same answer.
+        // Any time will do as the last argument: `prove` returns `Some` whether the proof exists already or must be
+        // waited for.
         (Place::Revoked(old), None) => prove(state, observed, task, vm, old, 0).is_some(),
         _ => false,
     }
@@ -316,8 +319,8 @@ pub fn own_action(state: &State, observed: &Observed, task: &Task, now: u64) -> 
     }
 }
 
-/// Whether this reason is already recorded, so that committing it again would only grow the log. False if the VM's
-/// sealer is back, because any event then triggers the claim back.
+/// Whether this reason for waiting is already recorded, so that committing it again would only grow the log. False if
+/// the node that sealed the VM is back, because an event must then be committed to trigger the claim back.
 pub(crate) fn is_known(state: &State, task: &Task, vm: &Vm, reason: &str) -> bool {
     task.tried.is_empty()
         && vm.pending.as_deref() == Some(reason)
@@ -331,8 +334,8 @@ fn place(state: &State, request: &planner::PlacementRequest<'_>) -> StepEvent {
     }
 }
 
-/// Looks for a fence proof that needs no lock, the cheapest first. Actions that preserve the guest's memory take
-/// precedence.
+/// Looks for a fence proof that needs no lock, trying the cheapest proof first. Actions that preserve the guest's
+/// memory take precedence.
 fn prove(
     state: &State,
     observed: &Observed,
@@ -357,8 +360,8 @@ fn prove(
         Liveness::Online if state.recovery.unsurveyed.contains(&node.id) => {
             Some(Action::Wait { until: u64::MAX })
         }
-        // The guest is blocked on a storage that other nodes can reach. Release it on this node, and restart it
-        // elsewhere.
+        // The guest is blocked, because its node cannot reach the storage while other nodes can. Release the VM on this
+        // node, and restart it elsewhere.
         Liveness::Online if node.has_lost_storage() => {
             Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
@@ -368,8 +371,8 @@ fn prove(
     }
 }
 
-/// Waits for a proof for a VM under the lease arbiter. Locks prove nothing there, so it needs a watchdog, a fence
-/// device or an operator.
+/// Waits for a fence proof for a VM under the lease arbiter. Locks prove nothing for such a VM, so the proof must come
+/// from a watchdog, a fence device or an operator.
 fn await_proof(
     state: &State,
     observed: &Observed,
@@ -423,7 +426,7 @@ fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
 
 /// The next action for an old runner whose node is back in the same boot.
 fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Runner) -> Action {
-    // A refused seal marks the node as tried; there is then no memory left to preserve.
+    // If the node has refused a seal, it is in `task.tried`, and there is no memory left to preserve.
     let may_be_sealed = vm.desired == Desired::Running && !task.tried.contains(&old.node);
     match reported(observed, vm, old) {
         // The save either completes or the guest resumes. Wait for the report that shows which.
@@ -504,8 +507,9 @@ fn load(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     }
 }
 
-/// Abandons an attempt. If the guest runs at the source, the command cancels its migration there, and is repeated until
-/// it is answered. Otherwise a lost node is not waited for: its leftover VMM is released when it returns.
+/// Abandons an attempt. If the guest still runs at the source, the command also cancels the migration there, so it is
+/// repeated until it is answered. Otherwise the task does not wait for a lost node: that node's leftover VMM is
+/// released when the node returns.
 fn abandon(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     match vm.place {
         Place::Runner(_) => Action::Abandon(attempt),
@@ -539,8 +543,8 @@ pub(crate) fn await_guest(observed: &Observed, vm: &Vm) -> Action {
 }
 
 /// The timeout event for a task that has waited at its step for `waited_ms` by this leader's clock; `None` to keep
-/// waiting. A guest's timeout is the difference of two timestamps of one leader, so a new leader, whose clock may
-/// differ, grants the full timeout again.
+/// waiting. The allowed time is the difference of two timestamps that one leader wrote, so it does not depend on this
+/// leader's clock. A new leader allows the full time again.
 pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent> {
     let vm = state.vms.get(&task.vm)?;
     match task.step {
@@ -555,7 +559,8 @@ pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent
 /// locks.
 fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Runner) -> Action {
     let lost = state.nodes.get(&runner.node).is_none_or(|node| !node.is_online());
-    // The seal completed after its task had ended. Nobody stopped the VM, so preserve its memory.
+    // A seal completed after its task had ended. Nobody asked to stop the VM, so start a failover, which preserves the
+    // memory.
     let unwanted_seal = task.kind == TaskKind::Settle
         && vm.desired == Desired::Running
         && vm.place.runner() == Some(runner)
@@ -569,7 +574,7 @@ fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Ru
     }
 }
 
-/// The event for a step whose command has had no reply for too long; none to keep retrying.
+/// The event for a step whose command has had no reply for too long; `None` to keep retrying.
 pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> {
     let vm = state.vms.get(&task.vm)?;
     match (&task.step, &vm.place) {
@@ -577,7 +582,7 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
         (Step::Resume { .. }, _) => Some(StepEvent::Failed { error, retry: Retry::OtherNode }),
         (_, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => None,
         (Step::Choose, Place::Revoked(old)) if state.holds_failover(vm.id, old) => None,
-        // Silence proves nothing, so try the locks: they stay held for as long as the old runner lives.
+        // Silence proves nothing, so try to take the VM's locks. That fails for as long as the old runner lives.
         (Step::Choose, Place::Revoked(old))
             if task.proof.is_none() && vm.arbiter() == Arbiter::Storage =>
         {
@@ -606,8 +611,8 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
         // The failover then reinstates a guest that kept running, or recovers the state of one that is sealed.
         (Step::Seal(_), Place::Runner(runner)) => Some(StepEvent::RunnerLost { node: runner.node }),
         (Step::AskGuest, _) => Some(StepEvent::TimedOut),
-        // Keep retrying these steps. For example, a hotplugged disk that the state does not record would be missing
-        // from the VM's next VMM.
+        // Keep retrying these steps, because their outcome must be known. For example, a hotplugged disk that the state
+        // does not record would be missing from the VM's next VMM.
         (
             Step::Choose
             | Step::Seal(_)
@@ -621,7 +626,8 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
     }
 }
 
-/// The sealer and its file, if the VM was running, and the sealer still holds it and may resume it.
+/// The runner that sealed the VM, and the state file, if a claim back is possible. That requires that the VM was
+/// running, and that this runner still holds the VM and may resume it.
 pub(crate) fn can_claim_back(
     state: &State,
     task: &Task,
@@ -633,7 +639,7 @@ pub(crate) fn can_claim_back(
     (was_running && may_run).then(|| (sealer.clone(), file.clone()))
 }
 
-/// The sealer of a VM and its file, if the sealer's node is online in the same boot.
+/// The runner that sealed the VM, and the state file, if that runner's node is online in the same boot.
 pub(crate) fn live_sealer<'a>(state: &State, vm: &'a Vm) -> Option<(&'a Runner, &'a StateFileRef)> {
     let Place::Sealed { file, sealer: Some(sealer) } = &vm.place else {
         return None;

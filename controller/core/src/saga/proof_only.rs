@@ -1,5 +1,5 @@
-//! A failover whose VM was stopped meanwhile. It starts no guest and needs only the fence proof, which any node with
-//! access to shared storage can obtain by taking the VM's locks.
+//! A failover whose VM an operator has stopped in the meantime. Such a failover starts no guest, and needs only the
+//! fence proof. Any node with access to shared storage can obtain the proof by taking the VM's locks.
 
 use std::cmp::Reverse;
 
@@ -12,16 +12,17 @@ use crate::tasks::task::StepEvent;
 /// The most memory that a VMM is created with when it only takes locks.
 const MEMORY_MIB_MAX: u64 = 64;
 
-/// Whether the VM's old runner must be proven gone, and nothing starts afterwards. This holds until the failover
-/// ends, because a start is refused while a task owns the VM.
+/// Whether the VM's failover needs only a fence proof, and starts no guest afterwards. Once true, this stays true until
+/// the failover ends, because a start is refused while a task owns the VM.
 fn is_proof_only(vm: &Vm) -> bool {
     matches!(vm.place, Place::Revoked(_)) && vm.desired == Desired::Stopped
 }
 
-/// The event when no node could run the VM. Usually the task waits, but a node that only takes the locks need not be
-/// able to run it.
+/// The event for a task whose VM no node can run. Usually the task must wait. But if it needs only a fence proof, a
+/// node is chosen anyway, because that node only takes the locks.
 ///
-/// The event is `Chosen`, because `State::apply` checks a `Placed` node against the placement rules again.
+/// The event is then `Chosen` rather than `Placed`, because `State::apply` would check a `Placed` node against the
+/// placement rules again.
 pub(crate) fn without_placement(
     state: &State,
     request: &PlacementRequest<'_>,
@@ -54,15 +55,16 @@ pub(crate) fn without_placement(
     }
 }
 
-/// The machine to prepare for an attempt that only takes the VM's locks, or `None` if a guest may run in the attempt.
-/// It has the VM's disks and nothing that the node could lack: no bridge, CPU feature, PC hardware or large memory.
+/// The specification for a VMM that only takes the VM's locks, or `None` if the VMM may also run the guest. The
+/// specification has the VM's disks, and nothing that a node could lack: no bridge, CPU feature, PC hardware or large
+/// memory.
 pub fn proof_only_spec(vm: &Vm) -> Option<VmSpec> {
     let on_virtio = |disk: &DiskSpec| {
         let options = DiskOptions { bus: DiskBus::Virtio, ..disk.options.clone() };
         DiskSpec { options, ..disk.clone() }
     };
     let mut options = VmOptions::default();
-    // Only a PC is valid with nothing to boot from.
+    // The machine type `pc-1` is the only one that is valid with neither a disk nor a kernel.
     if vm.spec.disks.is_empty() && vm.spec.kernel.is_none() {
         options.hardware.machine = vm.spec.options.hardware.machine;
     }

@@ -19,7 +19,8 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// Handles a lost runner that turns out to have sealed the VM. The VM resumes from that state, on whichever node.
+    /// Handles a lost runner that turns out to have sealed the VM. The VM resumes from the sealed state, on that
+    /// runner's node or on another.
     pub(crate) fn recovered(&mut self, file: StateFileRef, measures: Measures) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         if file.epoch != old.epoch {
@@ -44,8 +45,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Lets the sealer resume the VM if it is reachable again before any other node has loaded the memory, which it
-    /// still holds.
+    /// Begins a claim back if the runner that sealed the VM is reachable again, and no other node has loaded the state
+    /// yet. That runner still holds the guest's memory.
     pub(crate) fn taken_back(&mut self) -> Option<Next> {
         let (sealer, file) = saga::can_claim_back(self.state, &self.task, &self.vm)?;
         self.say(format!(
@@ -57,11 +58,12 @@ impl Transition<'_> {
         Some(self.claim_back(&sealer, file, error))
     }
 
-    /// Handles a takeover that finds, in the claim, a state file that the old runner sealed. From here on the task is a
-    /// restore, by this attempt or by any other.
+    /// Handles a takeover that finds that the claim names a state file sealed by the old runner. From here on, the task
+    /// restores the VM from that file, in this attempt or a later one.
     pub(crate) fn handed_over(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
-        // Ignore a file of another runner. A VM that is not to run does not need its memory.
+        // Ignore the file if another runner sealed it, or if the VM is not meant to run and so does not need its
+        // memory.
         if file.epoch != old.epoch || self.vm.desired != Desired::Running {
             return self.held(attempt);
         }
@@ -79,8 +81,8 @@ impl Transition<'_> {
         Next::Step(Step::Load(attempt))
     }
 
-    /// Handles a takeover that finds that the old runner was lost before it resumed the guest, so that the state file
-    /// is still current.
+    /// Handles a takeover whose claim shows that the old runner was lost before it resumed the guest. The state file is
+    /// therefore still current.
     pub(crate) fn unresumed(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
         let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         if self.vm.desired != Desired::Running {
@@ -114,7 +116,7 @@ impl Transition<'_> {
                 self.task.measures.extend(measures);
                 self.assign(attempt)
             }
-            // Only `unresumed` leads to a sealed VM with this proof.
+            // A sealed VM has a `Storage` proof only after the method `unresumed` has run, so this is a failover.
             StepEvent::Failed { error, .. }
                 if matches!(self.task.proof, Some(FenceProof::Storage { .. })) =>
             {
@@ -170,9 +172,9 @@ impl Transition<'_> {
         }
     }
 
-    /// Discards a state file that a failover could not load, and boots the VM instead. The load is tried only once:
-    /// perhaps no remaining node can load the file, and the VM must not wait for one, since its old runner is proven
-    /// gone.
+    /// Discards a state file that a failover could not load, and boots the VM instead. The load is tried only once,
+    /// because perhaps no remaining node can load the file. The old runner is proven gone, so the VM should not stay
+    /// down waiting for such a node.
     fn boot_instead(&mut self, attempt: Attempt, error: String) -> Next {
         self.say(format!("{error}; the saved memory is discarded"));
         self.vm.place = Place::Stopped;

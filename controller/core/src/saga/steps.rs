@@ -9,7 +9,7 @@ use crate::state::{Desired, Place, Runner, Wait};
 use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, Then};
 use crate::version::FACTS;
 
-/// A VM that ran for this long before it ended has its count of failures reset.
+/// If a VM ran for this long before it ended, its count of failures is reset.
 const STABLE_RUN_MS: u64 = 300_000;
 
 impl Transition<'_> {
@@ -33,7 +33,8 @@ impl Transition<'_> {
                 let seal = StepEvent::Sealed { file, measures };
                 self.sealed_for((attempt, term), seal)
             }
-            // Logs from before the step `PreCopy` existed go straight from `Prepared` to the result of the seal.
+            // In Raft logs written before the step `PreCopy` existed, the result of the seal directly follows
+            // `Prepared`. So accept that result in either step.
             (Step::Seal(attempt) | Step::PreCopy(attempt), event) => self.sealed(attempt, event),
             (Step::Checkpoint, event) => self.kept(event),
             (Step::Cancel(error), _) => Next::Failed(error),
@@ -42,7 +43,7 @@ impl Transition<'_> {
             (Step::Resume { attempt, from, file, .. }, event) => {
                 self.resumed((attempt, from, file), event)
             }
-            // The source was told to release the VM, so only a failover can find out whether it has.
+            // The source was told to release the VM, but only a failover can find out whether the source has done so.
             (
                 Step::Activate { attempt, from: Some(from), file: Some(file) },
                 StepEvent::Failed { error, .. },
@@ -263,8 +264,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Restores the place after an attempt that never ran. A state file is still current, but the source was told to
-    /// release the VM at the same time, and so can no longer claim it back.
+    /// Resets the VM's place after an attempt whose guest never ran. The state file, if any, is still current. But no
+    /// claim back is possible, because the source was told to release the VM when the attempt was told to start.
     fn never_ran(&mut self, file: Option<StateFileRef>) {
         self.vm.place = match file {
             Some(file) => Place::Sealed { file, sealer: None },
@@ -273,8 +274,8 @@ impl Transition<'_> {
         self.task.proof = self.task.proof.take().filter(|_| self.vm.place == Place::Stopped);
     }
 
-    /// Retries a failed removal on another node, because the storage may be unreachable from this one. When all nodes
-    /// have failed, they are tried again.
+    /// Retries a failed removal of files on another node, because the failed node may not reach the storage. When all
+    /// nodes have failed, they are all tried again.
     fn not_removed(&mut self, node: NodeId, error: String) -> Next {
         if !self.task.tried.insert(node) {
             self.task.tried = [node].into();
@@ -373,8 +374,8 @@ impl Transition<'_> {
     }
 }
 
-/// Whether the old runner may still have locks despite this proof: nobody knows when an NFS server releases those of a
-/// host that is off. The retry delay stays short meanwhile.
+/// Whether the storage may still hold the old runner's locks despite this fence proof. An NFS server releases the locks
+/// of a powered-off host at an unknown time, so the task keeps its retry delay short.
 fn may_meet_locks(proof: Option<&FenceProof>) -> bool {
     use FenceProof::{Operator, Power, Watchdog};
     matches!(proof, Some(Operator { .. } | Power { .. } | Watchdog { .. }))

@@ -1,5 +1,5 @@
-//! The actions, while failover is suspended ([`crate::fencing::ha`]), of a failover that has no fence proof and of a
-//! migration that has lost its destination.
+//! What two kinds of task do while failover is suspended ([`crate::fencing::ha`]): a failover that has no fence proof,
+//! and a migration that has lost its destination.
 
 use super::{Action, ask_living, asks_claim_first};
 use crate::legacy::{STRANDED, SUSPENDED};
@@ -27,8 +27,8 @@ pub(super) fn hold(
     Some(wait_because(vm, SUSPENDED.into()))
 }
 
-/// Whether a migration is stuck: its destination is already the runner, is unreachable, and is not failed over because
-/// of a suspension.
+/// Whether a migration is stuck on an unreachable destination. The destination is already the runner, and a suspension
+/// prevents the failover from it.
 pub(crate) fn is_stranded(state: &State, task: &Task) -> bool {
     let runner = state.vms.get(&task.vm).and_then(|vm| vm.place.runner());
     task.kind == TaskKind::Migrate
@@ -47,8 +47,8 @@ pub(super) fn wait_of(state: &State, task: &Task, vm: &Vm) -> Wait {
     }
 }
 
-/// Waits for an unreachable runner. The guest of a stranded migration may be paused meanwhile, so the reason is
-/// recorded for the operator.
+/// Waits for an unreachable runner. If a migration is stuck on that runner, the guest may be paused meanwhile, so the
+/// reason is recorded for the operator.
 pub(super) fn await_runner(state: &State, task: &Task, vm: &Vm, lost: &Runner) -> Action {
     if !is_stranded(state, task) {
         return Action::Wait { until: u64::MAX };

@@ -1,5 +1,4 @@
-//! Applies one event to a task: a [`Transition`] decides on copies of the task and its VM, which are then written
-//! back.
+//! Applies one event to a task. A [`Transition`] changes copies of the task and its VM, which are then written back.
 
 use std::time::Duration;
 
@@ -81,7 +80,8 @@ impl State {
         let next = transition.query_devices(next);
         let Transition { task, mut vm, .. } = transition;
         if matches!(next, Next::Ignore) {
-            // Even an ignored event can mean that a checkpoint restore has written a disk.
+            // Keep `untouched` even if the event is ignored: the event can still mean that a checkpoint restore has
+            // written to a disk.
             self.vms.entry(vm.id).and_modify(|kept| kept.untouched = vm.untouched);
             return Ok(Outcome::Unchanged);
         }
@@ -188,7 +188,8 @@ pub(crate) fn is_from_another_clock(at: u64, now: u64) -> bool {
     at.saturating_sub(now) > BACKOFF_MS_MAX
 }
 
-/// The delay after this many failures: 0, 1, 2, 4 … seconds, up to a minute. The first crash is restarted at once.
+/// The delay after this many failures: 0, 1, 2, 4 … seconds, up to a minute. After its first crash, a VM is restarted
+/// at once.
 pub(crate) fn backoff_ms(failures: u32) -> u64 {
     failures.checked_sub(1).map_or(0, |retries| pause_ms(RETRY_MS, retries))
 }

@@ -1,5 +1,6 @@
-//! Handles a runner that is lost while it is about to resume from a sealed file. Only the claim shows whether its guest
-//! has run: the sealer recorded the file there, and every start erases that record first (ADR 0037).
+//! Handles a runner that is lost while it is about to resume from a sealed file. Only the claim shows whether the guest
+//! has run since. The runner that sealed the file recorded it in the claim, and a VMM erases that record before it runs
+//! the guest (ADR 0037).
 
 use bellwether_types::{Arbiter, StateFileRef, VmId, VmState};
 
@@ -9,9 +10,10 @@ use crate::placement::planner;
 use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::tasks::task::{Step, StepEvent, Task};
 
-/// Whether to try a takeover before releasing an old runner whose node is back, and reports that the guest has not
-/// resumed from its file. A release would give a proof but lose the memory, whereas the claim can show that the file is
-/// still current. It is tried only once, since this node may hold the locks, and only if some node has capacity now.
+/// Whether to try a takeover instead of releasing an old runner. This applies when the runner's node is back, and
+/// reports that the guest has not yet resumed from its state file. A release would give a fence proof but lose the
+/// memory. A takeover reads the claim, which can show that the file is still current. The takeover is tried only if
+/// some node has capacity now, and only once, because the old runner may hold the locks.
 pub(super) fn asks_claim_first(
     state: &State,
     observed: &Observed,
@@ -26,7 +28,8 @@ pub(super) fn asks_claim_first(
         && planner::choose(state, &planner::PlacementRequest::of(task, vm)).is_ok()
 }
 
-/// The file from which a runner was about to resume when it was lost. Only the task that failed then records it.
+/// The state file from which a runner was about to resume when it was lost. The only record of that file is in the task
+/// that failed at the time.
 fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a StateFileRef> {
     let failed = |task: &&Task| task.vm == vm.id && matches!(task.outcome, Some(Err(_)));
     state.tasks.values().rev().filter(failed).find_map(|task| match &task.step {

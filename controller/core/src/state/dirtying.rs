@@ -1,6 +1,6 @@
-//! A guest's dirty rate: the load that its node's storage link must carry while the guest is migrated. It is measured
-//! during the pre-copy of each migration and save, where that costs nothing extra; continuous tracking would slow
-//! every guest down. A VM that has never been pre-copied has no measurement, and counts as having a dirty rate of 0.
+//! A guest's dirty rate: the load that its node's storage link must carry while the guest is migrated. The rate is
+//! measured during the pre-copy of each migration and save, at no extra cost; continuous tracking would slow every
+//! guest down. A VM that has never been pre-copied has no measurement, and counts as having a dirty rate of 0.
 
 use crate::tasks::task::Measures;
 
@@ -26,8 +26,8 @@ impl Dirtying {
         Some(Self { bytes_per_s, bandwidth_bytes_per_s, at })
     }
 
-    /// The dirty rate in ten-thousandths of the storage bandwidth. It is capped at the whole bandwidth, at which a
-    /// pre-copy already fails to converge.
+    /// The dirty rate in ten-thousandths of the storage bandwidth. The result is capped at the whole bandwidth, because
+    /// a pre-copy cannot converge at that rate or above.
     pub fn permyriad(&self) -> u64 {
         let part = u128::from(self.bytes_per_s) * u128::from(ALL)
             / u128::from(self.bandwidth_bytes_per_s.max(1));

@@ -27,7 +27,8 @@ pub struct NodeLoad {
     pub vms: usize,
     /// The sum of their dirty rates, in ten-thousandths of the storage bandwidth. It can exceed the bandwidth.
     pub dirty_permyriad: u64,
-    /// The number of VMs that the node may run, has sealed and still holds, or gets back if their migration fails.
+    /// The number of VMs that keep the node from being empty: VMs that it may run, VMs that it has sealed and still
+    /// holds, and VMs that return to it if their migration fails.
     pub(crate) keep_it_busy: usize,
 }
 
@@ -44,18 +45,19 @@ pub(crate) struct Members {
     pub hard: u32,
 }
 
-/// The fields of a running VM that each lease renewal reads. They are copied into the index, where the entries of one
-/// node are adjacent, whereas its VMs are scattered over the state.
+/// The fields of a running VM that each lease renewal reads. They are copied into the index for speed: there, the
+/// entries of one node are adjacent, whereas the node's `Vm` records are scattered over the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Run {
     pub boot_id: BootId,
     pub epoch: Epoch,
-    /// Whether [`Vm::held_for`] has a reason.
+    /// Whether the state records that the VMM has paused the guest; see [`Vm::held_for`].
     pub is_held: bool,
     pub asked_back_mib: u64,
 }
 
-/// A normalised path. Keys are equal if their paths are, but comparing them does not parse them again.
+/// A normalised path. Two keys are equal if their paths are equal, but keys compare faster, because they need no
+/// parsing.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct PathKey(OsString);
 
@@ -71,7 +73,7 @@ impl PathKey {
 pub struct Index {
     names: BTreeMap<String, VmId>,
     disks: BTreeMap<PathKey, BTreeSet<VmId>>,
-    /// Like `disks`, with the files of checkpoints.
+    /// Pairs of a file and a VM that refers to it. Unlike `disks`, this includes the files of checkpoints.
     referrers: BTreeSet<(PathKey, VmId)>,
     loads: BTreeMap<NodeId, NodeLoad>,
     /// The site and rack of each labelled node. Rebuilt when a label changes, and when a node joins or is removed.
@@ -90,7 +92,7 @@ pub struct Index {
     away: BTreeSet<VmId>,
     /// VMs whose disks are being filled from a backup.
     restoring: BTreeSet<VmId>,
-    /// VMs with a disk move, with or without its task.
+    /// VMs with an unfinished disk move, even if the move's task has ended.
     moving_disks: BTreeSet<VmId>,
     sealed: BTreeSet<VmId>,
     /// The replication of each VM, even of one that has no `Vm` at this site.
@@ -353,7 +355,7 @@ impl Index {
         self.after.range(first..).take_while(move |(of, _)| *of == vm).map(|(_, waits)| *waits)
     }
 
-    /// The boots of nodes under which VMs run.
+    /// Each node and boot ID under which at least one VM runs.
     pub(crate) fn runners(&self) -> impl Iterator<Item = (NodeId, BootId)> {
         self.runners.keys().copied()
     }

@@ -163,9 +163,10 @@ pub struct Token {
     pub used_by: Option<String>,
     /// Whether the token admits its host both as a node and as a controller, whatever `role` is.
     pub for_host: bool,
-    /// The node that has used the token, and whose host may still use it to join as a controller.
+    /// The node that has used this host token. The node's host may use the token once more, to join as a controller.
     pub kept_for: Option<NodeId>,
-    /// The hash of the secret with which that controller proves that it is on the node's host.
+    /// The hash of a secret. A controller that joins with this token presents the secret to prove that it is on the
+    /// same host as the node in `kept_for`.
     pub host_secret_hash: Option<[u8; 32]>,
 }
 
@@ -305,7 +306,8 @@ pub enum Place {
     /// No node may run the VM, and no memory is kept.
     Stopped,
     Runner(Runner),
-    /// No node may run the VM, and its memory is in `file`. `sealer`, which wrote the file, may still hold the locks.
+    /// No node may run the VM, and its memory is in `file`. `sealer` is the runner that wrote the file, and may still
+    /// hold the VM's locks.
     Sealed {
         file: StateFileRef,
         sealer: Option<Runner>,
@@ -322,7 +324,8 @@ impl Place {
         }
     }
 
-    /// Forgets the sealer, which is no longer needed. If it still holds the locks, it is then released.
+    /// Forgets the runner that sealed the VM, once that runner is no longer needed. If its VMM still holds the locks,
+    /// the VMM is then released.
     pub(crate) fn forget_sealer(&mut self) {
         if let Self::Sealed { sealer, .. } = self {
             *sealer = None;
@@ -372,10 +375,10 @@ pub struct Vm {
     pub to_show: Option<Processor>,
     /// Its checkpoints, the oldest first, including one that is being taken.
     pub checkpoints: Vec<Checkpoint>,
-    /// The VM's specification from before a checkpoint restore. Set while that restore has written no disk, and so can
-    /// still be undone.
+    /// The specification that the VM had before a checkpoint restore began. Set only until the restore writes to a
+    /// disk, because up to then the restore can be undone.
     pub untouched: Option<VmSpec>,
-    /// The placement under way. It becomes `placed` if the VM arrives.
+    /// The placement decision of the task under way. It moves to `placed` if the VM arrives on that node.
     pub to_place: Option<Placed>,
     /// The capabilities that a node needs to resume the VM's memory.
     pub needs: BTreeSet<String>,
@@ -445,8 +448,8 @@ impl Vm {
         self.dirtying.as_ref().map_or(0, Dirtying::permyriad)
     }
 
-    /// The VM's arbiter: the storage, unless an operator has chosen otherwise. Locks on the disks then exclude a second
-    /// runner, and for a VM without a writable disk the lock on the claim file does.
+    /// The VM's arbiter, which is `storage` unless an operator has chosen otherwise. Under `storage`, the disk locks
+    /// exclude a second runner. For a VM without a writable disk, the lock on the claim file does that.
     pub fn arbiter(&self) -> Arbiter {
         self.arbiter
     }
@@ -462,8 +465,8 @@ impl Vm {
         }
     }
 
-    /// Whether the planner placed the VM on a node other than its most preferred one, and its rules ask for failback. A
-    /// VM whose node an operator chose stays.
+    /// Whether the VM should fail back: its rules ask for failback, and the planner placed it on a node other than its
+    /// most preferred one. False if an operator chose the node.
     pub(crate) fn is_away(&self) -> bool {
         let by_planner = || self.placed.as_ref().is_some_and(|it| !it.is_operators_choice());
         let Some(runner) = self.place.runner() else { return false };
@@ -507,10 +510,10 @@ pub struct Event {
     pub node: Option<String>,
     pub task: Option<TaskId>,
     pub text: String,
-    /// The beginning of `text`, set if the rest may describe controllers, repositories or other sites. The users of a
-    /// pool see only this part.
+    /// The part of `text` that the users of a pool may see. Set only if the rest of `text` may describe controllers,
+    /// repositories or other sites.
     pub summary: Option<String>,
-    /// The pool that its VM or disk was in; empty for none.
+    /// The pool that the event's VM or disk was in; empty for none.
     pub pool: String,
 }
 
@@ -557,12 +560,12 @@ impl State {
         self.index.sealed().filter_map(|id| self.vms.get(&id))
     }
 
-    /// Whether a new task can begin: the VM has no task, or one that yields to any other.
+    /// Whether a new task can begin: the VM has no task, or has one that any new task may replace.
     pub(crate) fn is_free(&self, vm: &Vm) -> bool {
         vm.task.and_then(|id| self.tasks.get(&id)).is_none_or(Task::gives_way)
     }
 
-    /// Whether a VM runs, and is not just being started.
+    /// Whether a VM is running and has finished starting.
     pub fn is_up(&self, id: VmId) -> bool {
         let Some(vm) = self.vms.get(&id).filter(|vm| vm.place.runner().is_some()) else {
             return false;

@@ -10,7 +10,8 @@ pub enum Wait {
     Paused(String),
     /// The VM's failover has begun, and waits for the end of a suspension.
     Suspension,
-    /// The VM's migration waits for an unreachable destination, which is not failed over.
+    /// The VM's migration waits for an unreachable destination, because a suspension prevents the failover from that
+    /// node.
     Destination,
     Other,
 }

@@ -1,4 +1,4 @@
-//! The part of the index that finds affinity groups, and violations of hard rules without a scan of all VMs.
+//! The part of the index that finds affinity groups and violations of hard rules without scanning all VMs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,12 @@ use super::{Members, Vm};
 
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct RuleIndex {
-    /// All members of each affinity group, with the node that runs them.
+    /// All members of each affinity group, each with the node that runs it.
     affinity: BTreeMap<String, BTreeMap<VmId, (Strength, Option<NodeId>)>>,
     /// Hard affinity groups that run on more than one node.
     pub split: BTreeSet<String>,
-    /// Nodes that have, or are getting, VMs that a hard anti-affinity group keeps apart.
+    /// Pairs of a node and a hard anti-affinity group, where several members of the group are on that node or on their
+    /// way to it.
     pub crowded: BTreeSet<(NodeId, String)>,
     /// VMs that run on a node that is not among their possible owners.
     pub misplaced: BTreeSet<VmId>,

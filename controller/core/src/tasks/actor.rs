@@ -10,7 +10,7 @@ use crate::legacy;
 pub enum Actor {
     /// The cluster itself. Its tasks are exempt from admission checks, and are retried indefinitely.
     Cluster,
-    /// A clone of a running VM, which takes a checkpoint and deletes it afterwards.
+    /// The operation that clones a running VM. It takes a checkpoint, and deletes the checkpoint afterwards.
     Clone,
     /// A switchover to another site, with the name of whoever requested that.
     Switchover(String),
@@ -19,7 +19,8 @@ pub enum Actor {
 }
 
 impl Actor {
-    /// An authenticated caller. A name that would be read as another actor is qualified with the `kind` of login.
+    /// The actor for an authenticated caller. If `name` could be mistaken for another actor, such as the cluster, the
+    /// `kind` of login is added to it.
     pub fn user(kind: &str, name: &str) -> Self {
         match Self::from(name) {
             user @ Self::User(_) => user,

@@ -11,7 +11,7 @@ use crate::TaskKind;
 use crate::command::Rejection;
 use crate::state::State;
 
-/// The effect of conflicting running work on new work.
+/// What happens to a new operation when it conflicts with a running one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rule {
     Refused,
@@ -52,8 +52,8 @@ const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (USES_PLAN, USES_PLAN, Rule::Refused),
     (DELETES_BACKUPS, DELETES_BACKUPS, Rule::Waits),
 ];
-/// The operations that wait while one of their VMs has a task, such as a migration. The table does not make any other
-/// operation wait: the VM's task refuses it, like any other change of the VM.
+/// The operations that wait while one of their VMs has a task, such as a migration. Other operations do not wait: they
+/// are refused while the VM has a task, like any other change of the VM.
 const WAIT_FOR_VM_TASKS: &[Operation] = &[Operation::Backup, Operation::Switchover];
 
 fn rule(new: Operation, running: Running) -> Option<Rule> {
@@ -118,8 +118,8 @@ impl State {
         let of_vm = |id| {
             let task = self.tasks.get(&self.vms.get(&id)?.task?)?;
             let text = self.busy_text(&self.vm_name(id), task.id);
-            // A backup need not wait for a start that has no node yet, which can take days and touches no disk
-            // meanwhile.
+            // A backup need not wait for a start that has no node yet. Such a start can wait for days, and touches no
+            // disk meanwhile.
             let is_idle = work.operation == Operation::Backup && self.waits_while_off(id);
             (!is_idle).then_some(Obstacle { task: task.id, key: String::new(), text })
         };
@@ -127,7 +127,8 @@ impl State {
         self.active_cluster_tasks().chain(local).find_map(of_work).or_else(|| vms.find_map(of_vm))
     }
 
-    /// Refuses work whose VM is being deleted, or whose name was taken, since its request was checked.
+    /// Refuses work if, since its request was checked, the deletion of its VM has begun or the name that it needs was
+    /// taken.
     pub fn check_targets(&self, work: &Work) -> Result<(), Rejection> {
         let uses_disks =
             [READS_DISKS, REPLACES_DISKS].iter().any(|it| it.contains(&work.operation));
@@ -173,8 +174,8 @@ impl State {
         })
     }
 
-    /// The description of a task that the users of these VMs may see. For work outside their pool, it is only the name
-    /// of the operation.
+    /// The description of a task that may be shown to the users of these VMs. If the task is work outside their pool,
+    /// they see only the name of the operation.
     fn subject_for<'a>(
         &self,
         vms: impl IntoIterator<Item = VmId>,

@@ -151,8 +151,8 @@ pub enum Step {
     Purge(NodeId),
     /// The runner writes memory while its guest runs; in a migration the destination prefetches it.
     PreCopy(Option<Attempt>),
-    /// The VMM hotplugs the disks and NICs that it can. Without `ask` it only reports its devices, as is needed after
-    /// an interrupted hotplug.
+    /// The VMM hotplugs the disks and NICs that it can. If `ask` is false, the VMM only reports which devices it has.
+    /// That is needed after an interrupted hotplug.
     Plug {
         ask: bool,
     },
@@ -166,9 +166,9 @@ pub enum Step {
     SettleDisk {
         switch: bool,
     },
-    /// The attempt is committed as the runner, and is reading the sealed file. In this step only the leader of `term`,
-    /// which committed it, sends commands, so that leader knows whether the attempt was told to run. Any other leader
-    /// changes the step to `Activate` first.
+    /// The attempt is committed as the runner, and is reading the sealed file. Only the leader of the Raft term `term`,
+    /// which committed this step, sends commands in it. So that leader knows whether the attempt was told to run the
+    /// guest. Any other leader first changes the step to `Activate`.
     Resume {
         attempt: Attempt,
         from: Runner,
@@ -179,7 +179,7 @@ pub enum Step {
     Cancel(String),
 }
 
-/// The task's next move after an abandoned attempt.
+/// What the task does after an abandoned attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Then {
     Retry,
@@ -323,7 +323,7 @@ pub enum StepEvent {
     },
     /// All files of a checkpoint are complete.
     Kept {
-        /// The state file with memory and devices, under the name that a restore uses.
+        /// The state file with memory and devices. Its path is the one that a restore of the checkpoint will load.
         file: StateFileRef,
         /// The total size of the checkpoint's files.
         bytes: u64,
@@ -343,8 +343,8 @@ pub enum StepEvent {
         term: u64,
         measures: Measures,
     },
-    /// The step `Resume` is continued by another executor than the one that committed it, or it is unknown whether the
-    /// attempt was told to run.
+    /// The step `Resume` must continue as `Activate`. Either a different executor has taken the step over, or it is
+    /// unknown whether the attempt was told to run the guest.
     Adopted,
     /// The attempt holds all locks of the VM. The old runner was about to resume from this file, and the claim says
     /// that no guest has run since it was sealed.
@@ -393,19 +393,20 @@ pub struct Task {
     pub destination: Option<NodeId>,
     pub proof: Option<FenceProof>,
     pub outcome: Option<Result<(), String>>,
-    /// When the VM was last changed before this task, by the leader's clock then.
+    /// When the VM was last changed before this task began, by the clock of the leader at that time.
     pub since: u64,
     pub created_at: u64,
     pub ended_at: u64,
     pub measures: Measures,
     pub log: Vec<(u64, String)>,
-    /// The pool that its VM was in; empty for none.
+    /// The pool that the task's VM was in; empty for none.
     pub pool: String,
     /// Whether the task has ended, or is cleaning up, because it was cancelled rather than because something failed.
     pub is_cancelled: bool,
-    /// The route of a migration's memory: the one to try and, after the seal, the one that was used.
+    /// The route of a migration's memory. Before the seal, this is the route to try. After the seal, it is the route
+    /// that was used.
     pub via: Via,
-    /// Why the VMM that this task released has exited. Set from cluster version 3 on; see [`Task::exit_reason`].
+    /// The exit reason of the VMM that this task released. Set from cluster version 3 on; see [`Task::exit_reason`].
     pub exit: Option<VmmReason>,
     /// A sentence for each disk that this task has moved. Set from cluster version 3 on.
     pub results: Vec<String>,
@@ -429,7 +430,8 @@ impl Task {
         self.step == Step::Choose && !self.kind.only_removes()
     }
 
-    /// Whether this task yields to any new task of its VM, because it only removes files that are no longer needed.
+    /// Whether any new task of the VM may replace this one. That is so if this task only removes files that are no
+    /// longer needed.
     pub(crate) fn gives_way(&self) -> bool {
         matches!(self.kind, TaskKind::Discard | TaskKind::DeleteCheckpoint)
     }

@@ -109,7 +109,7 @@ impl Operation {
     }
 }
 
-/// A resource that work uses. The leader cleans up nothing that is a target of running work.
+/// A resource that long-running work uses. The leader's clean-up skips every resource that running work uses.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Target {
     Vm(VmId),
@@ -132,7 +132,7 @@ pub enum Target {
 pub struct Work {
     /// A UUID that identifies the work on the leader before it has a task number.
     pub key: String,
-    /// The permission that the request needed. Cancelling it needs the same.
+    /// The permission that the request needed. Cancelling the work needs the same permission.
     pub permission: String,
     /// The user who has asked to cancel the work. The task ends when the work has cleaned up.
     pub cancelled_by: Option<String>,
@@ -172,7 +172,8 @@ pub struct WorkStep {
     pub value: Vec<u8>,
     /// The resources that the work uses from this step on.
     pub targets: BTreeSet<Target>,
-    /// Whether the step is irreversible. Such a step is refused after a cancellation, and prevents any later one.
+    /// Whether the step is irreversible. Such a step is refused if the work was cancelled. Once the step is taken, the
+    /// work can no longer be cancelled.
     pub is_final: bool,
 }
 

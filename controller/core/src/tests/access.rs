@@ -1,4 +1,5 @@
-//! Storage access as a second sign of life: a node that loses shared storage, and one with only its heartbeat left.
+//! The storage heartbeat as a second sign of life. Tests a node that loses shared storage, and a node that is
+//! unreachable but still writes its heartbeat.
 
 use bellwether_types::{Arbiter, NodeId, VmId};
 
@@ -103,7 +104,8 @@ fn other_nodes_watch_a_silent_nodes_heartbeat_and_one_event_reports_it() {
     model.settle(8);
     let asked = (1..=5).filter(|id| to_watch(&model.state, NodeId(*id)) == [node]);
     assert_eq!(asked.collect::<Vec<_>>(), [2, 3, 4]);
-    // The old value, and a write that was in flight when the node fell silent, do not show that it is alive.
+    // Neither the first value that is read nor a single advance shows that the node is alive: that write may have been
+    // in flight when the node fell silent.
     for count in [7, 7, 8] {
         tell(&mut model, NodeId(2), (node, count, 0));
         model.settle(1);

@@ -10,7 +10,7 @@ use crate::state::Dirtying;
 use crate::tasks::task::TaskRequest;
 use crate::{TaskKind, Timing, version};
 
-/// A test cluster whose VMs are each given by their node, their memory, and their CPU use in percent of a node.
+/// A test cluster. Each VM is specified by its node, its memory, and its CPU use as a percentage of a node's CPU.
 struct Cluster {
     model: Model,
     vms: Vec<(VmId, u64)>,
@@ -31,7 +31,7 @@ impl Cluster {
         Self { model, vms }
     }
 
-    /// Measures for `minutes`, up to now. The guests touch almost no memory.
+    /// The loads that result from measuring the VMs for the last `minutes`. The guests touch almost no memory.
     fn loads(&self, minutes: u64) -> Loads {
         let (mut loads, state) = (Loads::default(), &self.model.state);
         for at in (0..=minutes).rev().map(|ago| self.model.now - ago * 60_000) {

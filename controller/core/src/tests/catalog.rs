@@ -78,7 +78,8 @@ pub(super) fn provision(
     (id, model.apply(Change::Provision { id, spec, rules, arbiter, profile, volumes, copied }))
 }
 
-/// A cluster of three nodes, of which `managers` manage networks, and a network with two addresses for VMs.
+/// A cluster of three nodes, and a network with two addresses for VMs. Only the nodes in `managers` can manage
+/// networks.
 pub(super) fn with_network(managers: &[u64]) -> Model {
     let mut model = Model::new(3);
     for node in managers.iter().copied().map(NodeId) {

@@ -259,7 +259,8 @@ fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
     }
 }
 
-/// A command to remove the files of all epochs so far, such as a discard sends, may still be in flight.
+/// A delayed command, for example from a discard, may still remove the state files of all earlier epochs. So the
+/// restore's file must be named with a new epoch.
 #[test]
 fn a_restore_names_its_file_so_that_no_earlier_purge_removes_it() {
     let (mut model, vm, _) = kept("a");

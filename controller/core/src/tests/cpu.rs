@@ -83,8 +83,8 @@ fn a_migration_to_an_incompatible_cpu_fails_early_and_names_the_features() {
     let error = task.outcome.clone().unwrap().unwrap_err();
     assert!(error.contains("n2 (lacks") && error.contains("CPU features of the guest"), "{error}");
     assert_eq!((task.step.name(), model.running(vm).len()), ("choose", 1));
-    // Only the guest's memory depends on those CPU features. After the loss of its node, the VM boots with other
-    // features.
+    // Only a guest that resumes needs the same CPU features. After the loss of its node the VM boots, so a node with
+    // other features can take it.
     model.power_off(NodeId(1));
     model.settle(20);
     assert_eq!(model.place(vm).runner().unwrap().node, NodeId(2));

@@ -27,7 +27,7 @@ fn start(model: &mut Model, vm: VmId) -> NodeId {
     node_of(model, vm)
 }
 
-/// By memory and vCPUs alone the third VM would join the small one.
+/// If only memory and vCPUs counted, the third VM would be placed on the small VM's node.
 #[test]
 fn a_guest_with_a_high_dirty_rate_goes_to_the_node_with_the_lowest() {
     for percent in [0, 90] {
@@ -94,7 +94,7 @@ fn a_forecast_shows_that_a_high_dirty_rate_slows_or_prevents_migration() {
     assert_eq!(moved(whole, PreCopy::GiveUp), None);
 }
 
-/// Each attempt writes all of the guest's memory to the storage, so it must not be repeated every few seconds
+/// Each attempt writes all of the guest's memory to the storage, so the migration must not be retried every few seconds
 /// (simulation seed 165).
 #[test]
 fn a_drain_skips_a_guest_with_too_high_a_dirty_rate_and_records_why() {

@@ -113,7 +113,8 @@ impl Model {
         duty(&self.state, self.replication())
     }
 
-    /// Commits the duties that need no I/O and lets the tasks run, and returns the duty that is left.
+    /// Commits the leader's next replication actions (`Duty`) and runs the tasks, for as long as no I/O is needed.
+    /// Returns the action that remains.
     #[track_caller]
     fn do_duties(&mut self) -> Duty {
         for _ in 0..20 {
@@ -157,7 +158,7 @@ impl Model {
         DrChange::Surrender { id: id(), attempt: self.replication().attempt, epochs }
     }
 
-    /// Commits a forced failover up to the point at which the VM can be installed.
+    /// Commits the steps of a forced failover, up to but not including the creation of the VM.
     fn promote(&mut self) {
         self.once(failover(self.replication().generation));
         assert_eq!(self.duty(), Duty::Promote);
@@ -170,7 +171,7 @@ impl Model {
         DrChange::Install { id: id(), generation: self.replication().generation, vm: Box::new(vm) }
     }
 
-    /// Installs a VM, and lets it start.
+    /// Creates a VM that arrives from the other site, and lets it start.
     fn arrive(&mut self, vm: Install) {
         assert_eq!(self.duty(), Duty::Install(vm.id));
         self.once(self.install(vm));

@@ -1,5 +1,5 @@
-//! Decisions follow the recorded facts, not the message texts. Only at the cluster version of an earlier release do
-//! they follow the text, as that release does.
+//! Decisions are based on the facts that the state records, not on message texts. At the cluster version of an earlier
+//! release, they are based on the texts, as in that release.
 
 use bellwether_types::{Arbiter, FenceProof, NodeId, VmId, VmmReason};
 

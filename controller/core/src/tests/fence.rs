@@ -260,7 +260,8 @@ fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("fence_ipmilan will power off"), "{pending}");
-    // This `NoNode` is not a placement, so the task's own executor records it, and not a planning round.
+    // This `NoNode` event is about a missing fence proof, not about placement. So the task's own executor records it,
+    // and a planning round does not.
     model.state.vms.get_mut(&vm).unwrap().pending = None;
     let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
     let action = next_action(&model.state, &model.observed, task, u64::MAX);
@@ -353,7 +354,7 @@ fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on(
         let switch = model.observed.fence_devices.get_mut(&node).unwrap();
         switch.record_report(model.now, Ok(is_on), is_online)
     };
-    // Only the first such status returns true.
+    // `record_report` returns true only the first time that the device reports the live host as off.
     assert!(record_report(&mut model, false) && !record_report(&mut model, false));
     model.settle(4);
     let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
@@ -485,8 +486,8 @@ fn a_dead_host_is_powered_off_and_blocked_from_storage_until_it_returns() {
         model.settle(1);
     }
     assert!(matches!(model.place(vm), Place::Revoked(_)));
-    // Until it is powered off, the host may be alive, and its guest runs until its own clock shows that the server's
-    // lease has expired.
+    // Until the host is powered off, it may be alive. Its guest would then run until the host's clock shows that the
+    // storage server's lease has expired.
     assert_eq!((wanted(&model), turns(&model)), (vec![node], vec![]));
     model.power_off(node);
     assert_eq!(switched_off(&mut model, node), Outcome::Done);
@@ -545,7 +546,7 @@ fn a_host_is_not_powered_off_while_a_revoked_runner_writes_its_claim() {
     assert_eq!(wanted(&model), [node]);
 }
 
-/// Starts VMs until one runs there.
+/// Starts VMs until one is placed on `node`.
 fn start_on(model: &mut Model, node: NodeId) -> VmId {
     for number in 0..9 {
         let vm = model.create(&format!("db{number}"));

@@ -87,7 +87,7 @@ fn setting_the_current_value_cancels_a_pending_change() {
     assert_eq!(model.state.vms[&vm].changes, []);
 }
 
-/// A start that waits for capacity benefits from a smaller VM only if the change applies at once.
+/// A VM may be made smaller so that it fits on a node. That helps a waiting start only if the change applies at once.
 #[test]
 fn a_vm_that_waits_for_a_node_changes_at_once() {
     let mut model = Model::new(1);
@@ -169,7 +169,8 @@ fn a_failed_unplug_stays_pending_and_can_be_retried() {
     assert_eq!((disks(&model, vm), model.state.vms[&vm].changes.len()), (vec!["/b".into()], 0));
 }
 
-/// The node is cut off after the disk is plugged in and before the leader knows. It seals the guest and hands it over.
+/// The node is cut off after the disk is plugged in, but before the leader learns of that. The node then seals the
+/// guest and hands it over.
 #[test]
 fn a_guest_handed_over_during_hotplug_keeps_the_new_disk() {
     let mut model = Model::new(2);

@@ -42,7 +42,8 @@ pub struct Incarnation {
     from: Option<Epoch>,
     /// The VMM sealed the VM before it ended, and its agent remembers the file.
     kept: bool,
-    /// The identity of the VMM's memory: the boot of the guest that it comes from; 0 before it has any.
+    /// Identifies the contents of the VMM's memory, by the guest boot that they come from. 0 until the VMM has booted
+    /// or loaded a guest.
     pub memory: u64,
 }
 
@@ -70,7 +71,8 @@ pub enum Delivery {
     AnswerLost,
     /// The command never arrives.
     Lost,
-    /// No reply arrives. A seal has only begun by then, whereas any other command is executed completely.
+    /// No reply arrives in time. A seal command has only begun when the leader stops waiting. Any other command is
+    /// executed completely.
     Slow,
     /// The agent reports that it could not execute the command.
     Refused,
@@ -328,8 +330,8 @@ impl Model {
         moved
     }
 
-    /// Runs the step `Resume` as the leader that committed it, which knows what it has sent since. `Delivery::Slow`
-    /// stands for a change of leader.
+    /// Runs the step `Resume` as the leader that committed this step, and so knows which commands were sent since.
+    /// `Delivery::Slow` stands for a change of leader.
     fn resume(&mut self, vm: VmId, step: &Step, delivery: Delivery) -> Option<StepEvent> {
         let Step::Resume { attempt, from, file, .. } = step else { return None };
         let is_lost = !self.state.nodes[&attempt.node].is_online();
@@ -409,8 +411,8 @@ impl Model {
         }))
     }
 
-    /// Whether an agent could refuse this command. It says that a guest has not run only if that is true, and never
-    /// refuses a release.
+    /// Whether a real agent could refuse this command. An agent never falsely reports that a guest has not run, and
+    /// never refuses a release.
     fn may_refuse(&self, vm: VmId, action: &Action) -> bool {
         let not_run = |at: &Attempt, epoch: Epoch| {
             let vmm = self.hosts[&at.node].vmms.get(&(vm, epoch));
@@ -499,7 +501,7 @@ impl Model {
     fn prepare(&mut self, vm: VmId, attempt: Attempt) -> Result<StepEvent, Miss> {
         let host = self.host(attempt.node);
         let has_passed = host.floors.get(&vm).is_some_and(|floor| attempt.epoch <= *floor);
-        // An earlier incarnation that may have run blocks this one until it is released.
+        // An earlier incarnation whose guest may have run blocks the new attempt until that incarnation is released.
         let lower_lives = host.vmms.iter().any(|((of, epoch), vmm)| {
             let may_have_run = matches!(vmm.phase, Phase::Running | Phase::Sealing | Phase::Sealed);
             *of == vm && *epoch < attempt.epoch && may_have_run
@@ -686,7 +688,7 @@ impl Model {
         self.kill_vmm(node, vm, epoch);
     }
 
-    /// The state file of this epoch arrives from another site, with the disks that belong to it.
+    /// Simulates the arrival of this epoch's state file from another site, together with the matching disks.
     pub fn receive(&mut self, from: &Self, vm: VmId, epoch: Epoch) {
         let key = (vm, epoch);
         self.files.insert(key, from.files[&key]);
@@ -702,7 +704,7 @@ impl Model {
         }
     }
 
-    /// Hotplugs devices. The guest releases those that are removed, unless `clinging` is set.
+    /// Hotplugs devices. The guest releases the devices that are being removed, unless `self.clinging` is set.
     fn plug(&mut self, vm: VmId, runner: &Runner, ask: bool) -> Result<StepEvent, Miss> {
         let vmm = self.host(runner.node).vmms.get(&(vm, runner.epoch));
         if vmm.is_none_or(|vmm| vmm.phase != Phase::Running) {
@@ -831,7 +833,7 @@ impl Model {
         }
     }
 
-    /// The identity of the running guest's memory: the boot that it comes from.
+    /// Identifies the contents of the running guest's memory, by the guest boot that they come from.
     pub fn memory(&self, vm: VmId) -> Option<u64> {
         let (node, epoch) = self.running(vm).first().copied()?;
         Some(self.hosts[&node].vmms[&(vm, epoch)].memory)

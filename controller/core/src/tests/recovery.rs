@@ -42,7 +42,7 @@ impl Case {
         Self { model, vm, recorded, survey: Survey::default() }
     }
 
-    /// A runner that only the lost part of the log knew.
+    /// A runner that was recorded only in the lost part of the log.
     fn later(&self) -> Runner {
         let (node, host) = self.model.hosts.iter().find(|it| *it.0 != self.recorded.node).unwrap();
         Runner { node: *node, epoch: Epoch(50), boot_id: host.boot }
@@ -253,7 +253,7 @@ fn a_vm_that_is_not_running_follows_the_disk_moves_that_the_state_does_not_know(
     for (recorded, are_known, expected) in [
         (&["/s/a", "/s/x"][..], false, &["/s/c", "/s/x"][..]),
         (&["/s/b"], false, &["/s/c"]),
-        // An operator has attached a source again.
+        // An operator has attached the source disk of a move again.
         (&["/s/a"], true, &["/s/a"]),
         (&["/s/c", "/s/b"], false, &["/s/c", "/s/b"]),
     ] {

@@ -368,7 +368,7 @@ fn losses_outside_the_window_cause_no_quarantine() {
     assert_eq!(model.state.nodes[&NodeId(1)].quarantined_until, None);
 }
 
-/// Each of three nodes has capacity for 8 VMs by its vCPUs, so 16 VMs fit after the loss of one node.
+/// Each of the three nodes has enough vCPUs for 8 VMs, so 16 VMs fit after the loss of one node.
 #[test]
 fn a_start_that_would_use_the_reserve_is_refused_with_the_numbers() {
     let mut model = Model::new(3);
@@ -442,8 +442,8 @@ fn concurrent_placements_do_not_overcommit_a_node() {
     assert_eq!(nodes, [1, 2, 3]);
 }
 
-/// An NFS server keeps the locks of a dead host for 90 s. Attempts back off meanwhile, and another VM must not take
-/// their capacity.
+/// An NFS server keeps the locks of a dead host for 90 s. The failover backs off meanwhile, and another VM must not
+/// take the capacity that it needs.
 #[test]
 fn the_higher_priority_vm_keeps_its_capacity_while_it_waits_for_locks() {
     for rounds in 0..40 {

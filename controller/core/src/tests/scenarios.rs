@@ -25,7 +25,7 @@ pub fn until(model: &mut Model, vm: bellwether_types::VmId, step: &str) {
     }
 }
 
-/// Runs a migration until its destination is the runner, and then has a new leader adopt it.
+/// Runs a migration until its destination is the runner, and then lets a new leader take the task over.
 pub fn until_adopted(model: &mut Model, vm: bellwether_types::VmId) {
     until(model, vm, "resume");
     model.step(model.state.vms[&vm].task.unwrap(), Delivery::Slow);
@@ -249,8 +249,8 @@ fn a_pause_for_a_disk_error_is_reported_until_the_guest_resumes() {
     assert_eq!(report(&mut model, VmState::Paused, "administrator"), [""; 0]);
 }
 
-/// A dead node's last report stays for as long as the leader leads. Committing it in each round would start the next
-/// round at once, in an endless loop.
+/// The leader keeps a dead node's last report for its whole term. If each planning round committed something from that
+/// report, the commit would trigger the next round, in an endless loop.
 #[test]
 fn a_dead_nodes_last_report_is_not_committed_repeatedly() {
     let (mut model, vm, node) = running();
@@ -369,8 +369,8 @@ fn a_late_registration_of_an_ended_boot_is_no_proof() {
     assert_eq!(model.running(vm).len(), 1);
 }
 
-/// The cluster never knew the late registration's boot, so that is not among the node's past boots. It must still not
-/// displace the live boot (simulation seed 536).
+/// A late registration comes from a boot that the cluster never saw, so the boot is not in `past_boots`. The
+/// registration must still not replace the live boot (simulation seed 536).
 #[test]
 fn a_late_registration_of_an_unknown_boot_does_not_replace_the_live_one() {
     let (mut model, _, node) = running();
@@ -403,8 +403,8 @@ fn a_delayed_report_is_ignored() {
     assert_eq!(model.observed.nodes[&node], now);
 }
 
-/// The registration lists no VMs, because the agent sent it at its start. Arriving late, it must not end a VM that has
-/// started there since.
+/// The registration lists no VMs, because the agent sent it when the agent started. If it arrives late, it must not end
+/// a VM that has started on the node since.
 #[test]
 fn a_delayed_registration_does_not_end_running_vms() {
     let (mut model, vm, node) = running();

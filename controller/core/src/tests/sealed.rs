@@ -11,10 +11,11 @@ use crate::saga::held_with;
 use crate::tasks::task::TaskRequest;
 use crate::{Outcome, Place, Step, StepEvent, TaskKind, reconcile};
 
-/// Rounds of the model (250 ms) in which the reply timeout expires, with some to spare.
+/// The number of model rounds, of 250 ms each, that is a little longer than the reply timeout.
 const REPLY_TIMEOUT_ROUNDS: usize = 140;
 
-/// A migration whose seal command has this outcome. Its source is then cut off until the leader has revoked it.
+/// Begins a migration whose seal command has the outcome `delivery`. The source node is then cut off until the leader
+/// has revoked its runner.
 fn lost_in_seal(delivery: Delivery) -> (Model, VmId, NodeId, u64) {
     let (mut model, vm, node) = running();
     let memory = model.memory(vm).unwrap();
@@ -238,7 +239,7 @@ fn a_sealed_vm_that_was_stopped_meanwhile_is_released() {
     assert_eq!((model.place(vm), model.running(vm).len()), (&Place::Stopped, 0));
 }
 
-/// The node had already returned its file when the stop was requested.
+/// The node had already replied with its sealed state file when the stop was requested.
 #[test]
 fn a_seal_reply_after_a_stop_starts_nothing() {
     let (mut model, vm, node, _) = lost_in_seal(Delivery::AnswerLost);
@@ -483,7 +484,8 @@ fn the_source_resumes_if_the_destination_cannot_load_the_file() {
     assert_eq!(model.memory(vm), memory);
 }
 
-/// A deposed leader reports a failure because it has sent no command, but its successor may have sent one.
+/// A deposed leader reports the step as failed, because it has not told the destination to run. But the new leader may
+/// have done so.
 #[test]
 fn a_deposed_leaders_failure_of_the_resume_step_is_ignored() {
     let (mut model, vm, _) = running();
@@ -513,7 +515,7 @@ fn waits_sealed() -> (Model, VmId, NodeId, u64) {
     (model, vm, node, memory)
 }
 
-/// The source, which is back, still holds the claim.
+/// The source node is reachable again, and still holds the claim.
 #[test]
 fn a_vm_whose_migration_waits_after_its_seal_can_be_deleted() {
     let (mut model, vm, node, _) = waits_sealed();

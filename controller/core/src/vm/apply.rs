@@ -95,7 +95,7 @@ impl State {
         }
     }
 
-    /// Refuses incomplete volumes, and disks that another VM has unless both only read them.
+    /// Refuses incomplete volumes. Also refuses a disk that another VM has, unless both VMs only read the disk.
     pub fn check_disks_free(&self, spec: &VmSpec) -> Result<(), Rejection> {
         self.check_volumes_usable(spec)?;
         self.check_containable(spec)?;
@@ -148,7 +148,7 @@ impl State {
             return Err(Rejection::not_found(format!("there is no VM {id}")));
         };
         let name = vm.spec.name.clone();
-        // A task that is preparing the VM on another node has already read the old link state.
+        // Refuse during a task: one that is preparing the VM on another node has already read the old link state.
         if let Some(task) = vm.task {
             return Err(self.busy(&name, task));
         }
@@ -239,7 +239,8 @@ impl State {
         Ok(Outcome::Task(self.insert_task(at, request, step, because)))
     }
 
-    /// Handles a stop of a VM that is off: it cancels the restart that may be pending after a crash.
+    /// Handles a request to stop a VM that is already off. The request cancels any restart that is pending after a
+    /// crash.
     fn stay_off(&mut self, at: u64, request: &TaskRequest) -> Outcome {
         let is_halted = self.vms.get(&request.vm).is_some_and(|vm| self.is_halted_by_recovery(vm));
         let waits = |vm: &&mut Vm| {
@@ -259,8 +260,9 @@ impl State {
         Outcome::Done
     }
 
-    /// Ends a task that yields to a new one. A discard leaves its remaining files to the VM's next start or deletion. A
-    /// stop applies the remaining changes of a hotplug, and cancels a checkpoint.
+    /// Ends the VM's current task, which the new request replaces. If that task is a discard, the VM's next start or
+    /// deletion removes the remaining files. If the request is a stop, it applies the remaining changes of a hotplug,
+    /// and cancels a checkpoint that is being taken.
     fn leave_removal(&mut self, at: u64, request: &TaskRequest) {
         let Some(vm) = self.vms.get_mut(&request.vm) else { return };
         let Some(task) = vm.task.take().and_then(|id| self.tasks.get_mut(&id)) else { return };
@@ -314,7 +316,7 @@ impl State {
         let Some(task) = self.tasks.get_mut(&id).filter(gives_way) else {
             return Err(self.busy(&name, id));
         };
-        // A delete of a running VM would be rejected later, so it must not cancel anything.
+        // A delete of a running VM is rejected later on, so that request must not cancel a task here.
         if request.kind == TaskKind::Delete && vm.place.runner().is_some() {
             return Err(self.busy(&name, id));
         }
@@ -370,7 +372,7 @@ impl State {
             TaskKind::Migrate | TaskKind::Save if vm.paused => {
                 _ = vm.needs.insert(PAUSED_START.into())
             }
-            // The claim cannot be removed while somebody holds it.
+            // The claim cannot be removed while a VMM holds it, so have the VMM that sealed the VM released.
             TaskKind::Delete => vm.place.forget_sealer(),
             _ => {}
         }

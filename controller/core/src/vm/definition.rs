@@ -34,7 +34,7 @@ pub enum Purpose {
     RestoreAs,
     /// The same VM at the other site.
     Replica,
-    /// The copy of a test failover, which backup policies and the placement of other VMs must ignore.
+    /// A copy for a test failover. Backup policies, and the placement rules of other VMs, must ignore it.
     Test,
 }
 
@@ -159,7 +159,8 @@ impl Definition {
             // A forwarded port can belong to only one VM, and no site may open ports at another.
             forwards: only_if(purpose == Purpose::Restore, forwards),
             quarantine,
-            // In another cluster, or at another time, the name may be that of someone else's pool.
+            // Only a clone keeps the pool. In another cluster, or at a later time, the same name may belong to someone
+            // else's pool.
             pool: only_if(purpose == Purpose::Clone, pool),
         }
     }
@@ -234,8 +235,9 @@ impl State {
         forwards
     }
 
-    /// Drops the rules of a copy that contradict those of this cluster's VMs, with a note for each. An anti-affinity
-    /// group wins over an affinity group, because it is there for availability.
+    /// Drops those placement rules of a copied VM that contradict the rules of this cluster's VMs. Returns a note for
+    /// each dropped rule. An anti-affinity group wins over an affinity group, because anti-affinity protects
+    /// availability.
     pub fn drop_conflicting_rules(&self, vm: &mut Vm) -> Vec<String> {
         let mut notes = Vec::new();
         for (group, strength) in std::mem::take(&mut vm.profile.affinity) {

@@ -14,8 +14,8 @@ pub fn handed_over(storage: &Path, vm: VmId, handover: &Handover) -> StateFileRe
     StateFileRef { path, hash, epoch, bytes }
 }
 
-/// Returns the file under a second name, with an epoch that was issued only for that name. A command to remove older
-/// files, which may be in flight, then does not match it.
+/// Returns a reference to the same file under a second name. That name contains a newly issued epoch, so that a delayed
+/// command to remove the files of earlier epochs does not match it.
 pub(crate) fn renamed(file: StateFileRef, vm: VmId, epoch: Epoch, generation: u64) -> StateFileRef {
     let path = file.path.with_file_name(name(vm, epoch, generation));
     StateFileRef { path, ..file }
@@ -25,8 +25,8 @@ fn name(vm: VmId, epoch: Epoch, generation: u64) -> String {
     format!("{vm}.{epoch}.{generation}.state")
 }
 
-/// Checks that a file that a runner has sealed is `<storage>/state/<vm>.<epoch>.<n>.state`. State that was sent
-/// over the network has the same name with another extension.
+/// Checks that the path of a runner's sealed file is `<storage>/state/<vm>.<epoch>.<n>.state`. State that was sent over
+/// the network has the same name with another extension.
 pub fn check(storage: &Path, vm: VmId, runner: &Runner, file: &StateFileRef) -> Result<(), String> {
     let prefix = format!("{vm}.{}.", runner.epoch);
     let is_number = |text: &str| text.parse::<u64>().is_ok_and(|n| n.to_string() == text);

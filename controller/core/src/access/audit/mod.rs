@@ -29,8 +29,8 @@ pub struct Audit {
 /// The audit entries and key changes that the leader has queued since its last commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuditChange {
-    /// The expected number of the log's newest entry. A mismatch rejects the change, so the leader knows which numbers
-    /// the new entries get.
+    /// The number that the leader expects the log's newest entry to have. The change is rejected if that is wrong. This
+    /// way the leader knows which numbers the new entries get.
     pub after: u64,
     /// The entries to append. Their numbers and hashes are assigned when the change is applied.
     pub entries: Vec<Entry>,
@@ -110,8 +110,8 @@ impl Log {
         self.entries().next_back().map(|entry| (entry.seq, entry.hash)).unwrap_or_default()
     }
 
-    /// Adds an entry that already has its number and hash. Segments begin at fixed numbers, so that a log that was
-    /// loaded from a snapshot drops the same entries as the others.
+    /// Adds an entry that already has its number and hash. Segments begin at fixed numbers, so that all controllers
+    /// drop the same entries, even one that loaded its log from a snapshot.
     pub fn push(&mut self, entry: Entry) {
         self.bytes += entry.bytes();
         let seq = entry.seq;
@@ -167,8 +167,8 @@ impl Keys {
         }
     }
 
-    /// Drops expired keys. Above the size limit, it evicts the oldest key of the caller who uses the most space, so
-    /// that nobody can displace the keys of others.
+    /// Drops expired keys. While the keys exceed the size limit, also evicts the oldest key of the caller who uses the
+    /// most space. So no caller can displace the keys of others.
     pub(crate) fn trim(&mut self, now_ms: u64) {
         self.0.retain(|_, own| {
             while let Some(bytes) =

@@ -2,8 +2,8 @@
 
 use super::{AdminCertificate, ApiToken, CustomRole, Grant, LoginMethod, PasswordHash, Secret};
 
-/// The credentials that the leader verified before it proposed a change. The change is rejected if they are out of
-/// date.
+/// The credentials that the leader verified before it proposed a change. The change is rejected if the credentials are
+/// no longer valid when it is applied.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct PasswordProof {
     /// The salt of the password that matched.
@@ -96,6 +96,6 @@ pub enum AuthChange {
     },
     /// Removes expired sessions, and tokens that expired long ago.
     Expire,
-    /// Raises an event for each token that expires soon, once.
+    /// Raises one event for each API token that expires soon and has not had that event yet.
     AnnounceExpiry,
 }

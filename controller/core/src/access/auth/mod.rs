@@ -25,7 +25,8 @@ pub const DESCRIPTION_BYTES_MAX: usize = 256;
 /// The longest `USER@DIRECTORY` or `GROUP@DIRECTORY`.
 pub const SUBJECT_BYTES_MAX: usize = 320;
 pub const SESSION_MS: u64 = DAY_MS / 2;
-/// A login beyond either limit ends the oldest session, so that a full table locks nobody out.
+/// The most sessions in total and, below, per user. A login beyond either limit ends the oldest session, so that a full
+/// table locks nobody out.
 pub const SESSIONS_MAX: usize = 10_000;
 pub const SESSIONS_PER_USER_MAX: usize = 32;
 pub const SESSION_GROUPS_MAX: usize = 128;
@@ -33,11 +34,12 @@ pub const TOKENS_MAX: usize = 4096;
 pub const TOKENS_PER_USER_MAX: usize = 64;
 pub const TOKEN_DEFAULT_MS: u64 = 90 * DAY_MS;
 pub const TOKEN_MS_MAX: u64 = 3653 * DAY_MS;
-/// An event announces a token's expiry this long before, or when a quarter of its lifetime is left if that is later.
+/// How long before a token's expiry an event warns of it. For a short-lived token, the warning comes only when a
+/// quarter of its lifetime is left.
 const TOKEN_WARNING_MS: u64 = 14 * DAY_MS;
 /// An expired token stays listed this long, so that its owner can see why a script fails.
 pub const EXPIRED_TOKEN_KEPT_MS: u64 = 30 * DAY_MS;
-/// The most known certificates, and also the most revoked names.
+/// The most administrator certificates that the state records. The same limit applies to revoked names.
 pub const CERTIFICATES_MAX: usize = 1024;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -54,7 +56,7 @@ pub struct Auth {
     /// The administrator certificates that have been used, by serial number.
     pub certificates: Shared<BTreeMap<String, AdminCertificate>>,
     pub revoked_names: Shared<BTreeMap<String, RevokedName>>,
-    /// Where each controller serves the console, by its ID.
+    /// The URL of each controller's web console, by controller ID.
     pub web_urls: BTreeMap<u64, String>,
 }
 
@@ -92,7 +94,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An Argon2id hash with its parameters, so that a later release can raise them.
+/// An Argon2id hash. Its cost parameters are stored with it, so that a later release can use higher ones.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct PasswordHash {
     pub memory_kib: u32,
@@ -162,7 +164,8 @@ pub struct ApiToken {
     pub groups: Vec<String>,
     /// The certificate whose revocation deletes this token.
     pub certificate: Option<CertificateId>,
-    /// The permissions that its creator had in the token's scope. The token gains no others when its role grows.
+    /// The permissions that the token's creator had in the token's scope. The token never gets more than these, even if
+    /// permissions are added to its role.
     pub ceiling: BTreeSet<String>,
     pub created_at_ms: u64,
     pub expires_ms: u64,
@@ -170,7 +173,7 @@ pub struct ApiToken {
     pub is_expiry_announced: bool,
 }
 
-/// A renewal keeps the name and the start of validity, so these two identify a certificate with all its renewals.
+/// Identifies a certificate together with all its renewals. A renewal keeps the name and the start of validity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertificateId {
     pub name: String,
@@ -188,7 +191,7 @@ pub struct AdminCertificate {
     pub revoked_ms: Option<u64>,
 }
 
-/// The revocation of all certificates that had been issued to one administrator.
+/// Revokes all certificates that were issued to one administrator up to a given time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RevokedName {
     /// The revocation covers the certificates whose validity starts at this time or earlier.

@@ -56,7 +56,8 @@ impl Auth {
         rights
     }
 
-    /// The permissions of the token's role that its creator had, and that its owner still has.
+    /// The rights of an API token: its role's permissions, limited to those that the token's creator had and that the
+    /// token's owner still has.
     pub fn rights_of_token(&self, token: &ApiToken) -> Rights {
         let pool = token.pool.as_deref();
         let owner = token.owner.as_ref().map(|name| self.rights_of(name, &token.groups));

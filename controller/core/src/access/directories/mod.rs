@@ -142,7 +142,8 @@ impl Directory {
         matches!(self.source, Source::Ldap(_))
     }
 
-    /// Fills in an empty secret from `old`, unless it would then be sent to another server or unencrypted.
+    /// Fills in an empty secret from `old`. Does nothing if the new settings would send the old secret to another
+    /// server, or without encryption.
     pub fn keep_secret(&mut self, old: &Self) {
         match (&mut self.source, &old.source) {
             (Source::Ldap(new), Source::Ldap(old))

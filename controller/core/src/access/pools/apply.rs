@@ -17,7 +17,7 @@ use crate::vm::profile::check_text;
 const POOLS_MAX: usize = 1_000;
 /// The most networks that one pool can be granted. The same limit applies to its images and to its storages.
 const GRANTED_MAX: usize = 256;
-/// The longest pool name. It must fit into the names of the pool's anti-affinity groups, which begin with it.
+/// The longest pool name. It is limited because the pool's name is the prefix of its anti-affinity groups' names.
 const NAME_LEN_MAX: usize = 40;
 
 impl State {
@@ -81,7 +81,8 @@ impl State {
         }
         self.pools.all.remove(name);
         self.auth.forget_pool(name);
-        // The users of a later pool of this name must not see the history of this one.
+        // Detach past events and tasks from the pool, so that the users of a later pool with the same name cannot see
+        // them.
         let of_events = self.events.iter_mut().map(|event| &mut event.pool);
         let of_tasks = self.tasks.values_mut().map(|task| &mut task.pool);
         of_events.chain(of_tasks).filter(|pool| pool.as_str() == name).for_each(String::clear);
@@ -99,7 +100,8 @@ impl State {
         if let Some(task) = vm.task.and_then(|task| self.tasks.get_mut(&task)) {
             task.pool.clone_from(&pool);
         }
-        // An event belongs to the pool that its VM is in at that moment.
+        // An event is visible only in the pool that its VM is in when the event is raised. So raise the event for the
+        // old pool before the VM is moved.
         if !old.is_empty() {
             self.event(
                 at,
@@ -159,7 +161,8 @@ impl State {
         outcome
     }
 
-    /// Records or replaces a volume. All changes of volumes go through this, so that the index follows them.
+    /// Records or replaces a volume. Every change of a volume goes through this function, which keeps the index up to
+    /// date.
     pub(crate) fn put_volume(&mut self, path: String, mut volume: Volume) {
         if volume.state == VolumeState::Deleting {
             volume.pool.clear();
@@ -178,7 +181,7 @@ impl State {
         }
     }
 
-    /// The pool of a VM, if it has one, and what it takes from the quota.
+    /// The pool of a VM, if it has one, and how much of that pool's quota the VM uses.
     pub(crate) fn pool_share(&self, id: VmId) -> Option<(String, Amounts)> {
         let vm = self.vms.get(&id).filter(|vm| !vm.profile.pool.is_empty())?;
         Some((vm.profile.pool.clone(), vm.share()))
@@ -194,8 +197,9 @@ impl State {
         }
     }
 
-    /// Moves a VM's volumes into its pool. A volume that it shared with a VM of another pool moves with the first
-    /// change after the sharing has ended, regardless of the quota, because the VM already uses it.
+    /// Moves a VM's volumes into the VM's pool. A volume that is shared with a VM of another pool stays where it is
+    /// until the first change after the sharing ends. The quota is not checked, because the VM already uses the
+    /// volumes.
     pub(crate) fn move_volumes_to_pool(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id).filter(|_| !self.pools.all.is_empty()) else { return };
         let pool = vm.profile.pool.clone();
@@ -206,8 +210,8 @@ impl State {
     }
 }
 
-/// Checks that newly granted names exist. Names that the pool already has are not checked, so that an image can be
-/// replaced.
+/// Checks that the networks, images and storages newly granted to a pool exist. Names that were granted before are not
+/// checked, so that an image can be deleted and replaced.
 fn check_granted(
     what: &str,
     names: &BTreeSet<String>,

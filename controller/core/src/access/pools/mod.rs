@@ -1,7 +1,8 @@
 //! Pools: sets of VMs and managed disks with a quota, on which roles can be granted.
 //!
-//! A VM names its pool in its profile, and a volume in its record. A volume follows the VMs that use it: when all
-//! of them are in one pool, or in none, so is the volume. A VM that has a disk only in a checkpoint does not count.
+//! A VM's pool is stored in its profile, and a volume's pool in the volume's record. If all VMs that use a volume are
+//! in the same pool, the volume is in that pool too. If all of them are in no pool, neither is the volume. A VM that
+//! has the volume only in a checkpoint does not count as using it.
 //!
 //! The index tracks each pool's usage. `apply` rejects a command that would raise it beyond the quota, so
 //! concurrent requests cannot exceed it together. A pool that is above a lowered quota keeps what it has.
@@ -123,7 +124,8 @@ pub enum PoolChange {
         vm: VmId,
         pool: String,
     },
-    /// Sets [`Volume::peak_bytes`], to reserve quota before a disk is grown, or to release it if growing has failed.
+    /// Sets [`Volume::peak_bytes`]. This reserves quota before a disk is grown, or releases that quota if growing the
+    /// disk has failed.
     Reserve {
         path: String,
         bytes: u64,
@@ -140,8 +142,8 @@ impl PoolChange {
 }
 
 impl Vm {
-    /// The VM's quota usage, without its volumes. It counts the largest of the current size, the size after pending
-    /// changes, and the size that undoing a checkpoint restore would give it.
+    /// The VM's quota usage, without its volumes. The largest of three sizes counts: the current one, the one after the
+    /// pending changes, and the one that the VM gets back if a checkpoint restore is undone.
     pub fn share(&self) -> Amounts {
         let (mut vcpus, mut memory_mib) = (self.spec.vcpus, self.spec.memory_mib);
         if let Some(before) = &self.untouched {
@@ -226,7 +228,7 @@ impl State {
         volumes.map(|volume| volume.bytes).fold(0, u64::saturating_add)
     }
 
-    /// The volumes that are to follow a VM into its pool, with their paths.
+    /// The volumes that must move into the VM's pool, with their paths.
     pub(crate) fn volumes_joining(&self, vm: &Vm) -> Vec<(&String, &Volume)> {
         let (pool, files) = (&vm.profile.pool, vm.referenced_files().into_iter());
         let volumes = files.filter_map(|path| self.catalog.volumes.get_key_value(path.to_str()?));
@@ -243,7 +245,7 @@ impl State {
         volumes.filter(joins).collect()
     }
 
-    /// Refuses a checkpoint's specification that would give a VM back a disk from outside its pool.
+    /// Refuses a revert to a checkpoint's `spec` if that would reattach a disk that is now outside the VM's pool.
     pub(crate) fn check_disks_in_pool(&self, vm: &Vm, spec: &VmSpec) -> Result<(), Rejection> {
         let returning = spec.disks.iter().filter(|disk| !vm.has_disk_at(&disk.path));
         let mut volumes = returning.filter_map(|disk| self.volume_at(&disk.path));

@@ -6,8 +6,8 @@
 //!   replica:       AddVms ---- a point with the VMs is durable ---> Joined
 //! ```
 //!
-//! A failover takes over the VMs that have joined at the replica, and the replica's `PeerView` lists them. So the old
-//! owner knows which of its joining VMs it has to stop, and which it keeps.
+//! A failover takes over only the VMs for which the replica site has committed `Joined`. That site's `PeerView` lists
+//! these VMs. From the list, the old owner site learns which of the newly added VMs to stop, and which to keep.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +60,7 @@ impl Update<'_> {
         } else if !it.joining.is_empty() {
             self.still_joining()
         } else if it.automatic.is_some() {
-            // The witness would not know which VMs it protects.
+            // Refuse, because the witness site would not know which VMs its vote covers.
             format!(
                 "its failover is automatic; run `bell replication set {name} --no-witness`, add the VM, and set \
                  the witness again"
@@ -97,8 +97,8 @@ impl Update<'_> {
         warn(text)
     }
 
-    /// Refuses a failover to a recovery point whose `vms` lack a member of the group, because that member could then
-    /// never be installed.
+    /// Refuses a failover if `vms`, the VMs in the recovery point, lack a member of the group. That member could never
+    /// be created at this site.
     pub(super) fn check_members(&self, vms: &BTreeSet<VmId>) -> Result<(), Rejection> {
         let lacking = BTreeSet::from_iter(self.replication.joined().filter(|vm| !vms.contains(vm)));
         if vms.is_empty() || lacking.is_empty() {

@@ -1,4 +1,4 @@
-//! Turns a replica into VMs at the site that has taken it over.
+//! Creates VMs from a replica, at the site that has become their owner.
 
 use std::collections::BTreeMap;
 
@@ -144,7 +144,8 @@ impl State {
         rules
             .start_after
             .retain(|vm| self.vms.contains_key(vm) || replication.vms.contains_key(vm));
-        // Automatic failover needs the lease arbiter, but the recovery point may predate the setting of the witness.
+        // Automatic failover needs the lease arbiter. Enforce that here, because the recovery point may date from
+        // before the witness site was configured.
         let arbiter = replication.automatic.map_or(arbiter, |_| bellwether_types::Arbiter::Lease);
         if replication.automatic.is_some() {
             changes.retain(|change| !matches!(change, HardwareChange::Arbiter(_)));
@@ -184,14 +185,15 @@ impl State {
         }
         self.check_disks_free(&vm.spec)?;
         self.check_addresses(vm)?;
-        // Skip start dependencies on unknown VMs: they may be members of the group that are installed later.
+        // Skip start dependencies on unknown VMs: those may be members of the group that are created later.
         let mut rules = vm.rules.clone();
         rules.start_after.retain(|other| *other == vm.id || self.vms.contains_key(other));
         self.check_rules(vm.id, name, &rules)
     }
 
-    /// Builds the profile of an arriving VM. Its backups, checkpoints and pool stay as this site recorded them. A NIC
-    /// keeps its earlier address at this site unless `given` has one, and gets a free address if that is taken.
+    /// Builds the profile of a VM that arrives from the other site. The VM keeps the backups, checkpoints and pool that
+    /// this site has recorded for it. Each NIC gets its address from `given`, or else the address that it last had at
+    /// this site. If that address is taken, the NIC gets a free one.
     fn arriving_profile(&self, id: VmId, given: Profile) -> Profile {
         let kept = self.vms.get(&id).map(|vm| vm.profile.clone()).unwrap_or_default();
         let wanted = given.attachments.into_iter().chain(kept.attachments);
@@ -226,8 +228,8 @@ impl State {
         Ok(())
     }
 
-    /// Records a replica's files as managed volumes. A known volume only gets its new size. A name that is taken gets a
-    /// numeric suffix, so that it does not block a recovery.
+    /// Records a replica's files as managed volumes. For a volume that is already recorded, only the size is updated.
+    /// If a name is taken, a number is appended, so that the conflict does not block a recovery.
     fn adopt_volumes(&mut self, at: u64, volumes: BTreeMap<String, Volume>) {
         for (path, volume) in volumes {
             let mut name = volume.name.clone();
@@ -246,7 +248,7 @@ impl State {
     }
 }
 
-/// Whether the VM still has all disks of a checkpoint with memory.
+/// Whether the VM still has every disk that this checkpoint contains. CDs are ignored.
 fn still_fits(checkpoint: &Checkpoint, vm: &Vm) -> bool {
     checkpoint.taken.as_ref().is_some_and(|taken| {
         let mut disks = taken.spec.disks.iter().filter(|disk| !drives::is_cd(disk));

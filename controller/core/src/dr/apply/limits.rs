@@ -1,4 +1,5 @@
-//! Bounds on what the state stores for disaster recovery. Much of it comes from other sites, which are not trusted.
+//! Size limits for the disaster recovery data in the state. Much of that data comes from other sites, which are not
+//! trusted.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -67,8 +68,8 @@ pub(super) fn check_id(id: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Returns the change-tracking tokens, or none if they are invalid: bad tokens must not block a change of owner.
-/// Without tokens, the disks are compared completely.
+/// Returns the tokens of changed-block tracking, or an empty map if they are invalid. Invalid tokens must not block a
+/// change of owner. Without tokens, the disks are compared in full.
 pub(super) fn valid_tokens(tokens: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let is_valid = tokens.len() <= VMS_MAX * FILES_MAX
         && tokens.iter().all(|(file, token)| file.len().max(token.len()) <= TOKEN_BYTES_MAX);

@@ -9,11 +9,13 @@ use crate::state::State;
 use crate::version;
 
 impl State {
-    /// Resolves each VM name in a plan to its current ID. A name that matches no VM is looked up when the plan runs.
+    /// Resolves each VM name in a plan to its current ID. A name that matches no VM now is looked up again when the
+    /// plan runs.
     pub(super) fn bound(&self, plan: Plan) -> Plan {
         let bind = |name: &str| Some((name.to_owned(), self.find_replicated_vm(name).ok()?.1));
         let mut vms = BTreeMap::from_iter(plan.vm_names().filter_map(bind));
-        // Addresses are keyed by the VM name without its site, which is unique only among the plan's VMs.
+        // The plan's addresses are keyed by the VM name without the `SITE/` prefix. Such a name is unique only among
+        // the plan's VMs.
         for name in plan.addressed_names() {
             let is_it = |id: &VmId| self.replicated_name(*id) == Some(name);
             let found = vms.values().copied().find(is_it);
@@ -36,8 +38,8 @@ impl State {
         }
     }
 
-    /// Renames a VM in its replication. A replication that is named after its only VM takes the new name too, if that
-    /// is free. The replica learns both names from the owner's stream.
+    /// Renames a VM in its replication. A replication that is named after its only VM is renamed too, unless the new
+    /// name is taken. The replica site learns both names from the data that the owner sends.
     pub(crate) fn rename_replicated_vm(&mut self, vm: VmId, name: &str) {
         let owned = self.replication_of(vm).filter(|it| it.may_run(vm));
         let Some(mut replication) = owned.filter(|_| self.version >= version::BY_ID).cloned()

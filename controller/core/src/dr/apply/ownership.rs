@@ -32,8 +32,8 @@ impl State {
     pub(super) fn doubt(&mut self, at: u64) -> Applied {
         let mut count = 0;
         for it in self.dr.replications.values_mut() {
-            // Include `Surrendered`: a refusal by the other site would make this site the owner again, although that
-            // refusal may predate a failover.
+            // Include `Surrendered`. A site in that role becomes the owner again if the other site has refused the
+            // switchover, but the other site may have failed over since refusing.
             let may_own = it.owns() || matches!(it.role, Role::Surrendered { .. });
             // Until the replication is announced, the other site has no replica to fail over to.
             if may_own && it.is_announced && !it.is_unconfirmed {
@@ -83,8 +83,8 @@ impl Update<'_> {
                     "site {site} refused the switchover of {name}, which stays here: {why}"
                 ))
             }
-            // After a failover, the other site has its change-tracking tokens only once it has reverted its replica, so
-            // they can arrive late.
+            // The tokens of changed-block tracking can arrive late: after a failover, the other site has them only once
+            // it has reverted its replica.
             Role::Leaving { base_tokens, .. } if is_current && base_tokens.is_empty() => {
                 *base_tokens = valid_tokens(view.base_tokens);
                 Ok(None)
@@ -166,8 +166,8 @@ impl Update<'_> {
         let generation = it.next_generation();
         self.replication.enter(generation, role);
         self.replication.to_resume = to_resume;
-        // A site that had surrendered installs no VM, so record its disks here: the other site may have accepted the
-        // surrender, and have disks of its own.
+        // A site that had surrendered keeps its own VMs and skips `Install`, so record their disks here. The other site
+        // may have accepted the surrender, and may now have different disks.
         if self.replication.role == Role::Owner {
             for (id, member) in &mut self.replication.vms {
                 let disks = self.state.vms.get(id).map(|vm| vm.spec.disks.clone());

@@ -98,8 +98,8 @@ impl State {
         vm.check_not_restoring("replicate")
     }
 
-    /// Refuses a VM ID from another site that is already in use here, so that the site cannot take over a VM by naming
-    /// its ID. The error reveals nothing about that VM.
+    /// Refuses a VM ID that another site has sent if the ID is already in use here. Otherwise that site could take over
+    /// a local VM by naming its ID. The error reveals nothing about the local VM.
     pub(super) fn check_foreign(&self, id: VmId, name: &str) -> Result<(), Rejection> {
         if self.vms.contains_key(&id) || self.replication_of(id).is_some() {
             let text = format!(
@@ -110,7 +110,7 @@ impl State {
         Ok(())
     }
 
-    /// A file that is new to a replica must be on a known storage, and no other VM may have it.
+    /// Checks each file that is new to a replica: it must be on a known storage, and must not belong to another VM.
     pub(super) fn check_files(&self, new: &Replication) -> Result<(), Rejection> {
         let old = self.dr.replications.get(&new.id);
         let is_known = |path: &str| old.is_some_and(|old| old.files().any(|it| it.path == path));
@@ -131,8 +131,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks a replica against its site's quota. One that does not grow is accepted even if the quota was lowered
-    /// below the current usage.
+    /// Checks a replica against its site's quota. A replica that does not grow is accepted even if the quota was
+    /// lowered below the current usage.
     pub(super) fn check_site_quota(&self, new: &Replication) -> Result<(), Rejection> {
         let site = self.paired(new.peer)?;
         let before = self.dr.replications.get(&new.id).map_or(0, |old| self.used_bytes(old));
@@ -296,14 +296,15 @@ impl Update<'_> {
         self.check_generation(generation)?;
         let keeps_vms = match self.replication.role.clone() {
             Role::Removing { .. } => return Ok(None),
-            // Only an operator's failover can decide whether these VMs stay.
+            // The other site may have taken the VMs over. Only a failover by an operator can decide that they stay
+            // here.
             Role::Surrendered { .. } => return Err(self.wrong_role("disable the replication of")),
             Role::Switching { ran } => {
                 self.replication.to_resume = ran;
                 true
             }
             Role::Owner | Role::Disabling => true,
-            // The replica's files are the only current copy, and no VM has them yet.
+            // The replica's files are the only current copy of the disks, and are not attached to a VM yet.
             Role::Arriving { .. } => return Err(self.wrong_role("disable the replication of")),
             Role::Leaving { .. } | Role::Replica => false,
         };
@@ -311,8 +312,8 @@ impl Update<'_> {
         replication.role = Role::Removing { keeps_vms };
         (replication.is_unconfirmed, replication.automatic, replication.prepared) =
             (false, None, None);
-        // The files that remain listed will be deleted, so remove the disks that a VM has used at this site from the
-        // list.
+        // Every file that stays in the list will be deleted. So take off the list the disks that a VM has used at this
+        // site.
         let is_disk = |path: &str| {
             state.catalog.volumes.contains_key(path) || state.users_of(path).next().is_some()
         };

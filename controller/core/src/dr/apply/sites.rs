@@ -44,8 +44,8 @@ impl State {
         self.done(at, "an invitation for one site was created".into())
     }
 
-    /// Drops expired invitations. One that a paired site has used is kept, so that site can repeat an interrupted
-    /// pairing.
+    /// Drops expired invitations. An invitation that a paired site has used is kept, so that the site can repeat an
+    /// interrupted pairing.
     fn drop_old_invitations(&mut self, at: u64) {
         let sites = &self.dr.sites;
         let is_paired = |key: &Vec<u8>| sites.values().any(|site| site.public_key == *key);
@@ -219,8 +219,9 @@ impl State {
     }
 }
 
-/// A site that pairs again keeps its limits and mappings. Any cluster can claim the ID of a paired site, and would get
-/// its replicas, so new credentials count only if an operator has named that site.
+/// Updates the record of a site that pairs again. The site keeps its limits and mappings. New credentials are accepted
+/// only if an operator has named the site (`is_named`). Otherwise any cluster could claim a paired site's ID, and get
+/// that site's replicas.
 fn renewed(old: &Site, new: Site, is_named: bool) -> Result<Site, Rejection> {
     let is_same = old.public_key == new.public_key && old.ca_pin == new.ca_pin;
     let is_meant = is_named && old.name == new.name;

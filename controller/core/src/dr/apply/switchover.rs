@@ -1,5 +1,5 @@
-//! The steps of a switchover at both sites. The target's answer to an attempt is final, so the source can rely on a
-//! refusal however late the other commands of that attempt arrive.
+//! The steps of a switchover at both sites. Once the target site has refused an attempt, it never accepts that attempt.
+//! So the source site can rely on a refusal, even if other commands of the attempt arrive late.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,7 +155,8 @@ impl Update<'_> {
 }
 
 impl State {
-    /// Checks that a VM's disks are still those of the final point, and that no task can change them or run the guest.
+    /// Checks that a VM's disks have not changed since the switchover's final recovery point, and that no task can
+    /// change them or run the guest.
     fn check_final(&self, vm: &Vm, epoch: Option<Epoch>) -> Result<(), Rejection> {
         let name = &vm.spec.name;
         let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });
@@ -185,7 +186,7 @@ impl State {
             replication.to_resume.remove(&vm);
             return Ok(Outcome::Done);
         };
-        // A save or shutdown that ends later would leave the VM off.
+        // Wait for the VM's task: a save or shutdown that finished after this command would leave the VM off.
         if let Some(task) = record.task {
             return Err(self.busy(&self.vm_name(vm), task));
         }

@@ -21,13 +21,13 @@ impl State {
         if !is_current || self.ceph_clients.contains(&new) {
             return false;
         }
-        // Replace an older record of the same mount. A mount survives a change of boot ID only if the node is not a
-        // whole host.
+        // Replace an older record of the same mount. Such a record can have another boot ID only if the node is not a
+        // whole host, so that its mounts survive its reboot.
         let is_replaced = |it: &CephClient| it.node == new.node && it.is_same_mount(&new);
         self.ceph_clients.retain(|it| self.nodes.contains_key(&it.node) && !is_replaced(it));
         let of_node = || self.ceph_clients.iter().filter(|it| it.node == new.node);
-        // At the limit, drop the oldest client, which has the lowest ID. If it is still mounted, its node reports it
-        // again.
+        // At the limit, drop the oldest client, which has the lowest ID. If that client is still mounted, its node will
+        // report it again.
         let surplus = of_node().min_by_key(|it| it.id).filter(|_| of_node().count() >= CLIENTS_MAX);
         if let Some(oldest) = surplus.cloned() {
             self.ceph_clients.remove(&oldest);

@@ -10,8 +10,8 @@
 //!   Ceph has no session for it -------------------------------------------> Gone
 //! ```
 //!
-//! An eviction is no fence proof. It frees the locks, and the takeover that follows is the proof. A node without VMs
-//! is evicted too, because its client can block other nodes' access to any file that it has used.
+//! An eviction is not a fence proof. It only frees the locks, and the takeover that follows is the proof. A node
+//! without VMs is evicted too, because its Ceph client can block other nodes from any file that the client has used.
 
 pub(crate) mod apply;
 
@@ -27,11 +27,12 @@ use crate::version;
 
 /// The most clients that are kept for a node.
 pub const CLIENTS_MAX: usize = 16;
-/// The most clients that one renewal may report. The remaining slots hold those of earlier boots and mounts.
+/// The most Ceph clients that one renewal may report. It is below `CLIENTS_MAX`, to leave space for the clients of
+/// earlier boots and mounts.
 pub const REPORTED_MAX: usize = 8;
 /// The shortest time for which a node must be seen to write nothing before it is evicted: two storage heartbeats.
 const QUIET_MIN_MS: u64 = 2_000;
-/// The delay before another attempt grows by this, up to the maximum.
+/// The delay between eviction attempts grows by this much with each attempt, up to the maximum below.
 const RETRY_STEP_MS: u64 = 500;
 const RETRY_MAX_MS: u64 = 5_000;
 
@@ -55,7 +56,7 @@ impl CephClient {
 pub enum CephChange {
     Mounted(CephClient),
     Evicted(CephClient),
-    /// The client was unmounted, or Ceph evicted it by itself.
+    /// The client was unmounted, or Ceph evicted it without being asked to.
     Gone(CephClient),
 }
 
@@ -89,8 +90,8 @@ pub struct Watch {
 }
 
 impl Eviction {
-    /// The commands to commit once the clients in `evicted` are blocklisted, and the others were found to have no
-    /// session.
+    /// The commands that record the result of this eviction. `evicted` lists the clients that were blocklisted. Ceph
+    /// had no session for the others.
     pub fn changes(&self, evicted: &[u64]) -> Vec<Change> {
         let change = |id: &u64| {
             let (node, boot_id, fsid) = (self.node, self.boot_id, self.fsid.clone());
@@ -148,7 +149,7 @@ impl Evictions {
         new.map(|client| Change::Ceph(CephChange::Mounted(client))).collect()
     }
 
-    /// The evictions to carry out now. None of them is returned again before [`Self::end`].
+    /// The evictions to carry out now. An eviction is not returned again until [`Self::end`] has been called for it.
     pub fn begin(&mut self, state: &State, timing: &Timing, now: u64) -> Vec<Eviction> {
         let mut lost: BTreeMap<(NodeId, BootId, &str), Vec<u64>> = BTreeMap::new();
         for client in state.ceph_clients.iter().filter(|client| is_lost(state, client, now)) {
@@ -201,8 +202,8 @@ fn is_online_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.is_online() && node.boot_id == Some(boot_id))
 }
 
-/// Whether a client should be evicted. Nodes on one kernel can share a client, which is then lost only when none of
-/// them is online.
+/// Whether a Ceph client should be evicted. Nodes on one kernel can share a client. A shared client is lost only when
+/// none of those nodes is online.
 fn is_lost(state: &State, client: &CephClient, now: u64) -> bool {
     let is_online = |it: &CephClient| is_online_in(state, it.node, it.boot_id);
     let is_suspended = |node: &Node| {
@@ -226,7 +227,8 @@ fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Optio
         Place::Stopped | Place::Sealed { sealer: None, .. } => false,
     };
     let vms: Vec<&Vm> = state.vms.values().filter(holds_claim).collect();
-    // VMs under the lease arbiter write nothing while their agent is down, and cannot fail over this early anyway.
+    // Watch for longer if all VMs are under the lease arbiter. Such VMs write nothing while their agent is down, and
+    // cannot fail over any sooner anyway.
     let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
     let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
     Some(Watch { quiet_ms: quiet_ms.max(QUIET_MIN_MS), vms: vms.iter().map(|vm| vm.id).collect() })

@@ -19,8 +19,8 @@
 //! A migration whose destination is lost after the seal resumes at the source, unless the destination may have been
 //! told to run. Then only fencing can make it safe, and the migration waits.
 //!
-//! A failover that is under way finishes its current attempt, which may have shut the old runner out already, and
-//! begins no other. If the old runner returns, it is reinstated.
+//! A failover that is under way finishes its current attempt, because that attempt may have shut the old runner out
+//! already. It begins no further attempt. If the old runner returns, it is reinstated.
 
 pub(crate) mod apply;
 
@@ -54,8 +54,8 @@ impl Suspension {
         self.until.saturating_sub(now.max(self.since))
     }
 
-    /// Whether the suspension has expired. A leader whose clock is far behind cannot tell how long it has lasted, and
-    /// treats it as expired.
+    /// Whether the suspension has expired. A leader whose clock is far behind cannot tell how long the suspension has
+    /// lasted, and treats it as expired.
     fn is_over(&self, now: u64) -> bool {
         self.until <= now || is_from_another_clock(self.since, now)
     }
@@ -104,7 +104,8 @@ pub enum HaChange {
     },
 }
 
-/// For how long an agent that becomes isolated must not hand its VMs over. It is sent with every reply to a renewal.
+/// How long an agent must refrain from handing its VMs over if it becomes isolated. The leader sends this in every
+/// reply to a renewal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HandoverHold {
     pub all_ms: u64,
@@ -127,13 +128,13 @@ impl State {
         if self.failover_suspended(vm.id, now) { 0 } else { vm.profile.heartbeat_restart_s }
     }
 
-    /// Whether this site must not ask the witness for a replication's VMs.
+    /// Whether this site must not ask the witness site for permission to fail over a replication's VMs.
     pub fn site_failover_suspended(&self, replication: &Replication, now: u64) -> bool {
         replication.vms.keys().any(|vm| self.failover_suspended(*vm, now))
     }
 
     /// Whether a suspension delays the failover from this runner. The delay lasts until the end of the suspension is
-    /// committed, so the planner and the task's executor agree without a clock.
+    /// committed. So the planner and the task's executor reach the same answer without reading a clock.
     pub(crate) fn holds_failover(&self, vm: VmId, runner: &Runner) -> bool {
         let is_waiting = |node: &crate::Node| !matches!(node.liveness, Liveness::Fenced { .. });
         (self.is_shut_down() || self.ha.covering(vm).is_some())
@@ -149,11 +150,13 @@ impl State {
         self.holds_failover(vm, runner) && self.nodes.get(&runner.node).is_some_and(is_silent)
     }
 
-    /// Whether an unreachable node must not be evicted, because fencing is suspended or the failover of all its VMs is.
+    /// Whether an unreachable node must not be evicted. That is so if fencing is suspended, or if failover is suspended
+    /// for every VM on the node.
     pub(crate) fn withholds_eviction(&self, node: NodeId, now: u64) -> bool {
         let has_only_suspended = || {
             let mut suspended = self.vms_of(node).map(|vm| self.failover_suspended(vm.id, now));
-            // A revoked runner counts towards the node's load, but is not among its VMs.
+            // Equal counts show that no failover is under way: a revoked runner counts in `used_on`, but not in
+            // `vms_of`.
             suspended.all(|it| it) && self.vms_of(node).count() == self.used_on(node).vms.max(1)
         };
         self.fencing_suspended(now) || has_only_suspended()
@@ -175,7 +178,7 @@ impl State {
         }
     }
 
-    /// The handover hold to send in the reply to a node's renewal.
+    /// The reply to a node's renewal about how long it must not hand its VMs over.
     pub fn handover_hold(&self, node: NodeId, now: u64) -> HandoverHold {
         let all_ms = if self.is_shut_down() {
             DURATION_MS_MAX

@@ -54,7 +54,8 @@ impl State {
         if let Some(id) = hosts.iter().find(|id| !self.nodes.contains_key(id)) {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         }
-        // This replaces a failed maintenance, if any. For the host that was left drained, it is the second attempt.
+        // The new maintenance replaces a failed one, if any. If the failed one left the first host drained, this counts
+        // as that host's second attempt.
         let drained = self.maintenance.take().and_then(|it| it.drained);
         let drained = drained.filter(|it| hosts.first() == Some(it));
         let task = self.begin_cluster_task(at, ClusterTaskKind::Maintain, work.to_string(), by);
@@ -129,7 +130,8 @@ impl State {
     fn enter_step(&mut self, at: u64, mut it: Maintenance, step: HostStep) {
         (it.step, it.step_no) = (step, it.step_no + 1);
         let Some(id) = it.host() else { return };
-        // The drain of a host that is shutting down would end with its reboot, so this task takes it over.
+        // A host that is shutting down is drained only until it reboots. So do not count it as already drained: this
+        // task drains it itself.
         let is_leaving = self.shutdown.leaving.get(&id).is_some_and(|mark| !mark.is_drained);
         let is_cordoned = !is_leaving && self.nodes.get(&id).is_some_and(|node| node.cordoned);
         let is_ours = it.drained == Some(id);
@@ -151,7 +153,7 @@ impl State {
         it.drained = it.drained.filter(|_| step != HostStep::Return || !is_ours);
         self.maintenance = Some(it);
         if step == HostStep::Return && is_ours {
-            // Resuming fails only for a node that was removed, which the step then skips.
+            // Resuming fails only if the node was removed, and the step skips a removed node.
             let _removed = self.resume_node(at, id, true);
         }
     }
@@ -179,7 +181,8 @@ impl State {
                     let _removed = self.resume_node(at, node, true);
                 }
             }
-            // A resumed host that was not validated must not get VMs. The task can be resumed again.
+            // The failed maintenance was resumed, and this host has not passed validation, so it must not get VMs. The
+            // operator can still resume the maintenance again.
             HostStep::Check | HostStep::MoveLeadership | HostStep::Drain => {
                 self.log_host(at, &it, "left as it is");
             }
@@ -199,7 +202,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Called before a node is resumed. Refuses the resume while the maintenance may be about to reboot the host.
+    /// Called before an operator ends a node's drain. Refuses that while the maintenance may be about to reboot the
+    /// host.
     pub(crate) fn release_from_maintenance(&mut self, node: NodeId) -> Result<(), Rejection> {
         let holds = |it: &&Maintenance| {
             it.host() == Some(node) && (HostStep::Drain..=HostStep::Validate).contains(&it.step)
@@ -223,7 +227,7 @@ impl State {
         }
     }
 
-    /// Shows the step in the task, and logs `text` unless it is empty.
+    /// Updates the step that the cluster task displays, and logs `text` unless it is empty.
     fn log_host(&mut self, at: u64, it: &Maintenance, text: &str) {
         let name = self.host_name(it);
         let (number, all) = (it.hosts_done + 1, it.hosts_done as usize + it.hosts.len());

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! The step is replicated, so a new leader repeats it. That is safe, because an agent runs a command at most once for
-//! each attempt. A resumed host is checked and drained again, but a command or reboot that succeeded is not repeated.
+//! each attempt. When a failed maintenance is resumed, the current host is checked and drained again, but a command or
+//! reboot that succeeded is not repeated.
 
 pub(crate) mod apply;
 mod next;
@@ -100,13 +101,13 @@ pub struct Maintenance {
     pub step: HostStep,
     /// Counts the steps, so that a late result is ignored.
     pub step_no: u32,
-    /// Counts the attempts on the current host. It rises with each resume.
+    /// Counts the attempts on the current host. It rises each time the maintenance is resumed after a failure.
     pub attempt: u32,
     /// Whether the command has succeeded on the current host.
     pub has_run: bool,
     /// The boot ID that the current host had before its reboot.
     pub reboot_from: Option<BootId>,
-    /// The current host, if this task has drained it and so has to resume it.
+    /// The current host, if this task has drained it and so must return it to service.
     pub drained: Option<NodeId>,
     /// The operator who asked to stop after the current host.
     pub cancelled_by: Option<String>,

@@ -38,12 +38,12 @@ pub enum Action {
     /// The step is not done yet, for this reason.
     Wait(String),
     Fail(String),
-    /// The step is done if [`super::check_capacity`] passes, which is too slow for the leader's loop.
+    /// The step is done if [`super::check_capacity`] passes. That check is too slow to run in the leader's loop.
     CheckCapacity,
     MoveLeadership {
         to: u64,
     },
-    /// Starts the command in this boot, or asks for its result.
+    /// Starts the maintenance command on the host, in this boot, or asks for the command's result.
     Run {
         command: String,
         boot_id: BootId,
@@ -102,7 +102,7 @@ fn step(
     }
 }
 
-/// Moves the leadership off this host. It prefers a controller whose host needs no more maintenance, so that one
+/// Moves the Raft leadership off this host. Prefers a controller whose host is not waiting for maintenance, so that one
 /// transfer is enough.
 fn move_leadership(
     maintenance: &Maintenance,
@@ -153,7 +153,8 @@ fn check_back(controllers: &Controllers, node: &Node) -> Result<(), String> {
 fn check_returned(state: &State, node: &Node) -> Result<(), String> {
     let migrations = state.active_tasks().filter(|task| task.kind == TaskKind::Migrate);
     let arriving = migrations.filter(|task| task.wanted == Some(node.id)).count();
-    // A node that was drained before the maintenance keeps its record of VMs until the operator resumes it.
+    // Do not wait for a node that was drained before the maintenance: its VMs return only when the operator resumes the
+    // node.
     let waiting = if node.cordoned { 0 } else { state.returning_to(node.id).len() };
     match waiting.max(arriving) {
         0 => Ok(()),

@@ -25,8 +25,9 @@ pub struct HostPlan {
     pub obstacle: Option<String>,
 }
 
-/// Orders the hosts for maintenance. Drained hosts come first, because they need no capacity, beginning with the one
-/// that a failed maintenance left drained. The leader's host comes last, so that the leadership moves only once.
+/// Orders the hosts for maintenance. Drained hosts come first, because they have no VMs to migrate. Among those, a host
+/// that a failed maintenance left drained comes first. The leader's host comes last, so that the leadership moves only
+/// once.
 pub fn order(state: &State, nodes: &BTreeSet<NodeId>, controllers: &Controllers) -> Vec<NodeId> {
     let mut hosts: Vec<NodeId> = nodes.iter().copied().collect();
     hosts.sort_by_key(|id| {
@@ -79,8 +80,8 @@ pub fn check_capacity(
     plan_host(state, timing, node, now).obstacle.map_or(Ok(()), Err)
 }
 
-/// The forecasts for these hosts, each computed when it is asked for. A host that a failed maintenance left drained
-/// can take VMs again after its turn.
+/// The forecasts for these hosts, computed lazily. If a failed maintenance left a host drained, the forecasts for the
+/// hosts after it assume that it takes VMs again.
 pub fn plan_hosts(
     state: &State,
     timing: &Timing,
@@ -115,7 +116,7 @@ fn plan_host(state: &State, timing: &Timing, node: NodeId, now: u64) -> HostPlan
 
 fn obstacle(state: &State, node: NodeId, drain: &Forecast) -> Option<String> {
     let here: BTreeSet<&str> = state.vms_of(node).map(|vm| vm.spec.name.as_str()).collect();
-    // A drain that outlasts the forecast leaves VMs behind too, but nothing is wrong with them.
+    // VMs count as stuck only if the forecast ran to its end. Otherwise the drain may just need more time.
     let mut stuck = drain.stuck.iter().filter(|it| drain.finished && here.contains(it.vm.as_str()));
     let Some(first) = stuck.next() else { return drain.refused.clone() };
     let others = match stuck.count() {

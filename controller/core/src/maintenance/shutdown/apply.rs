@@ -50,8 +50,8 @@ impl State {
         }
     }
 
-    /// A cancelled shutdown takes no more VMs down, and the cluster stays shut down. A cancelled start leaves the
-    /// remaining VMs as they are.
+    /// Cancels a cluster shutdown or start. A cancelled shutdown takes no more VMs down, and the cluster stays shut
+    /// down. A cancelled start leaves the remaining VMs as they are.
     pub(crate) fn cancel_cluster_shutdown(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
         if self.shutdown_task() != Some(id) {
             return Err(refused(id, ENDED));
@@ -61,7 +61,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Cancels the later restart of a parked VM if an operator asks to stop or save it, even if the VM is down already.
+    /// Handles an operator's stop or save of a VM that a shutdown takes down: the VM is then not restarted later. This
+    /// applies even if the VM is down already.
     pub(crate) fn keep_down(
         &mut self,
         at: u64,
@@ -87,8 +88,8 @@ impl State {
             .map(|it| it.task)
     }
 
-    /// Begins a cluster shutdown. A repeated shutdown keeps the VMs that the first one parked, and tries again to take
-    /// down those that still run.
+    /// Begins a cluster shutdown. If the shutdown is repeated, it keeps its records of the VMs that the first one took
+    /// down, and tries again with those that still run.
     fn shut_cluster_down(
         &mut self,
         at: u64,
@@ -154,7 +155,7 @@ impl State {
         }
         self.end_as_cancelled(at, before.task, &by);
         self.shutdown.parked.retain(|_, it| it.returns);
-        // A guest that was asked to shut down keeps its timeout.
+        // Do not reset a VM whose guest is already shutting down, so that its timeout stays in force.
         let reset =
             self.shutdown.parked.values_mut().filter(|it| it.stage != ParkStage::ShuttingDown);
         reset.for_each(|it| it.stage = ParkStage::Waiting);
@@ -207,7 +208,8 @@ impl State {
                 _ => "the cluster is starting".into(),
             };
             let request = TaskRequest { vm: id, kind, node: None, by: Actor::Cluster.into() };
-            // If a stage other than `Starting` is rejected, the next round tries the next stage.
+            // Only a rejected start fails the VM. If a task that takes it down is rejected, the next planning round
+            // tries the next stage.
             if let Err(refusal) = self.begin_task(at, request, Some(because))
                 && parked.stage == ParkStage::Starting
             {

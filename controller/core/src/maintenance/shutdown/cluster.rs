@@ -73,7 +73,8 @@ fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now
     let task = task_of(state, vm);
     match &vm.place {
         Place::Stopped | Place::Sealed { .. } => {
-            // A task that is waiting for a node will not get one, except a migration that can still finish.
+            // A task that is waiting for a node will not get one during the shutdown, so the VM counts as down. The
+            // exception is a migration that can still finish.
             let is_idle = |it: &Task| it.is_waiting() && state.is_kept_down(vm, Some(it.kind));
             if task.is_none_or(is_idle) { VmAction::Enter(ParkStage::Done) } else { VmAction::Busy }
         }
@@ -88,7 +89,8 @@ fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now
     }
 }
 
-/// Handles a VM whose runner is unreachable. The VM keeps its place, and fails over at the cluster start if necessary.
+/// Handles a VM whose runner is unreachable. The VM's `Place` stays unchanged, and it fails over at the cluster start
+/// if necessary.
 fn without_runner(state: &State, vm: &Vm, runner: &Runner, now: u64) -> VmAction {
     let node = state.nodes.get(&runner.node).filter(|it| it.boot_id == Some(runner.boot_id));
     let since = match node.map(|node| &node.liveness) {
@@ -125,7 +127,7 @@ fn start(
     let has_waited = has_passed(shutdown.since, shutdown.node_timeout_ms, now);
     match &vm.place {
         Place::Runner(runner) if !is_lost(state, runner) => VmAction::Enter(ParkStage::Done),
-        // A failover follows, unless that is suspended.
+        // The runner is lost. Wait for the failover, unless failover is suspended.
         Place::Runner(runner) | Place::Revoked(runner) => {
             if has_passed(shutdown.since, PENDING_MS, now) && state.holds_failover(vm.id, runner) {
                 failed("its node was lost, and failover is suspended")

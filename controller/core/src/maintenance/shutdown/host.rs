@@ -1,4 +1,4 @@
-//! Decides what happens to the VMs of a host that shuts down, and when the host may go.
+//! Decides what happens to the VMs of a host that shuts down, and when the host may power off.
 
 use bellwether_types::NodeId;
 
@@ -14,12 +14,12 @@ use crate::tasks::actor::Actor;
 use crate::tasks::cancel::{can_interrupt, yields_to_shutdown};
 use crate::tasks::task::{Task, TaskKind};
 
-/// How long after a host announces its shutdown no VM migrates off it. Hosts that shut down together announce it within
-/// that time, and so do not migrate their VMs to each other.
+/// How long migrations wait after a host announces its shutdown. Hosts that shut down together all announce that within
+/// this time, and so do not migrate their VMs to each other.
 const SETTLE_MS: u64 = 3_000;
-/// A host that is still up this long after its timeout is not shutting down.
+/// If a host is still up this long after its shutdown timeout, the shutdown is assumed to have been cancelled.
 const OVERDUE_MS: u64 = 120_000;
-/// A VM is parked after this many failed migrations.
+/// After this many failed migrations, a VM is saved or shut down instead.
 const MIGRATIONS_MAX: usize = 2;
 
 /// Whether a host that is shutting down may proceed, or what it must wait for.
@@ -29,7 +29,8 @@ pub enum Departure {
     Free(&'static str),
     /// The host must first be marked as leaving.
     Unannounced,
-    /// The host waits for its own VMs, and for VMs on other hosts that cannot be taken down without its controller.
+    /// The host must wait. `own` counts its own VMs. `others` counts the VMs on other hosts that can be taken down only
+    /// while this host's controller is up.
     Waiting { own: usize, others: usize },
 }
 
@@ -61,14 +62,15 @@ impl State {
         }
     }
 
-    /// Whether it is too early or too late for the drain of a leaving node to begin a migration.
+    /// Whether the drain of a host that is shutting down must not begin a migration now, because it is too early or too
+    /// late.
     pub(crate) fn holds_drain(&self, node: NodeId, now: u64) -> bool {
         let mark = self.shutdown.leaving.get(&node);
         mark.is_some_and(|it| is_settling(it, now) || it.is_too_late_to_migrate(now))
     }
 }
 
-/// Whether a host has to wait for other hosts' announcements.
+/// Whether a host announced its shutdown so recently that other hosts may be about to announce theirs.
 fn is_settling(mark: &Leaving, now: u64) -> bool {
     !mark.is_drained && !has_passed(mark.since, SETTLE_MS, now)
 }
@@ -90,7 +92,8 @@ pub(super) fn returns(state: &State, now: u64) -> Vec<ShutdownChange> {
     back.map(|it| ShutdownChange::Back { node: it.node, boot_id: it.boot_id }).collect()
 }
 
-/// Cancels the tasks on leaving hosts that may outlast the timeout, after which their VMs would lose power.
+/// Cancels the tasks that may outlast the shutdown timeout of their host. When that timeout expires, the host powers
+/// off with any VMs that it still runs.
 pub(super) fn cancellations(state: &State, now: u64) -> Vec<Change> {
     let vms = leaving(state).flat_map(|mark| state.vms_of(mark.node).map(move |vm| (mark, vm)));
     let late = vms.filter_map(|(mark, vm)| {
@@ -102,8 +105,8 @@ pub(super) fn cancellations(state: &State, now: u64) -> Vec<Change> {
 fn is_too_slow(state: &State, mark: &Leaving, task: &Task, vm: &Vm, now: u64) -> bool {
     match task.kind {
         TaskKind::MoveDisk => yields_to_shutdown(task, vm),
-        // Cancel a slow save, so that the guest is shut down instead. That is not possible if the guest is paused, or
-        // if the save began too late for it.
+        // Cancel a slow save, so that the guest is shut down instead. Do not cancel it if the guest is paused, or if
+        // the save began too late to leave time for a guest shutdown.
         TaskKind::Save if task.by == Actor::Cluster && state.shutdown.cluster.is_none() => {
             mark.is_too_late_to_save(now)
                 && !mark.is_too_late_to_save(task.created_at)
@@ -156,7 +159,7 @@ fn keeps_failing(state: &State, mark: &Leaving, vm: &Vm) -> bool {
     }
 }
 
-/// The next stage of a parked VM. `Done` removes its record.
+/// The next stage of a VM that is being taken down or restarted for a host shutdown. `Done` removes the VM's record.
 fn next_stage(state: &State, parked: &Parked, mode: ShutdownMode) -> Option<ParkStage> {
     let Some(vm) = state.vms.get(&parked.vm) else { return Some(ParkStage::Done) };
     if !state.is_free(vm) {
@@ -168,7 +171,7 @@ fn next_stage(state: &State, parked: &Parked, mode: ShutdownMode) -> Option<Park
         _ if !parked.returns => ParkStage::Done,
         Place::Stopped | Place::Sealed { .. } => ParkStage::Starting,
         Place::Runner(runner) if has_to_go(runner.node) => parked.stage.escalated(vm, mode),
-        // Its host is gone or is no longer leaving, so the VM needs no special handling.
+        // The VM's host is lost or is no longer shutting down, so the VM needs no special handling.
         Place::Runner(_) | Place::Revoked(_) => ParkStage::Done,
     })
 }

@@ -53,8 +53,8 @@ pub struct Shutdown {
     /// Present from the beginning of a cluster shutdown to the end of the start.
     pub cluster: Option<ClusterShutdown>,
     pub leaving: BTreeMap<NodeId, Leaving>,
-    /// The parked VMs: all VMs of the cluster shutdown if there is one, and otherwise those that could not migrate off
-    /// a leaving host.
+    /// The VMs that a shutdown takes down and later restarts. During a cluster shutdown, these are all VMs that it
+    /// affects. Otherwise they are the VMs that could not migrate off a host that is shutting down.
     pub parked: BTreeMap<VmId, Parked>,
 }
 
@@ -108,7 +108,8 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    /// Whether half of the timeout has passed. The second half is reserved for parking the remaining VMs.
+    /// Whether half of the timeout has passed. The second half is reserved for saving or shutting down the remaining
+    /// VMs.
     fn is_too_late_to_migrate(&self, now: u64) -> bool {
         has_passed(self.since, self.timeout_ms / 2, now)
     }
@@ -129,7 +130,8 @@ pub struct Parked {
     pub vm: VmId,
     /// The node on which the VM ran; `None` if it was waiting for a node.
     pub node: Option<NodeId>,
-    /// Whether to start it again. False if an operator was already stopping or saving it, or has asked for that since.
+    /// Whether to start the VM again. False if an operator was already stopping or saving the VM, or has asked for that
+    /// since.
     pub returns: bool,
     pub stage: ParkStage,
 }
@@ -180,7 +182,7 @@ pub enum ShutdownChange {
     /// `bell cluster start`.
     Start { node_timeout_ms: u64, by: String },
     /// Moves a VM to a stage, and begins the task of that stage. Ignored unless `task` is the cluster's current
-    /// shutdown or start. For a VM of a leaving host, `task` is `None`.
+    /// shutdown or start. `task` is `None` if only the VM's host is shutting down.
     Step { task: Option<TaskId>, vm: VmId, stage: ParkStage },
     /// Ends a shutdown or start that has dealt with every VM.
     Finish { task: TaskId },
@@ -211,24 +213,26 @@ impl State {
         self.shutdown.leaving.get(&node).is_some_and(|it| Some(it.boot_id) == boot_id)
     }
 
-    /// Whether a cluster shutdown forbids this task to give its VM a runner. A migration in progress may still finish.
+    /// Whether a cluster shutdown forbids this task to start the VM on a node. A migration in progress may still
+    /// finish.
     pub(crate) fn is_kept_down(&self, vm: &Vm, kind: Option<TaskKind>) -> bool {
         let is_migrating = || kind == Some(TaskKind::Migrate) && live_sealer(self, vm).is_some();
         self.is_shut_down() && vm.place.runner().is_none() && !is_migrating()
     }
 
-    /// Whether a paused VM is being parked, and will stay paused when it is restored.
+    /// Whether a shutdown is saving a paused VM, which will then stay paused when it is restored.
     pub(crate) fn saves_paused(&self, vm: &Vm) -> bool {
         let parked = self.shutdown.parked.get(&vm.id);
         parked.is_some_and(|it| it.stage == ParkStage::Saving) && !self.is_pinned_by_pause(vm)
     }
 
-    /// The node on which a parked VM ran.
+    /// The node on which a VM ran before a shutdown took it down.
     pub(crate) fn former_node(&self, vm: &Vm) -> Option<NodeId> {
         self.shutdown.parked.get(&vm.id).filter(|_| vm.place.runner().is_none())?.node
     }
 
-    /// How long a guest that is being parked may take to shut down. After that it is powered off.
+    /// How long the VM's guest may take to shut down during a cluster or host shutdown. After that the VM is powered
+    /// off.
     pub fn guest_timeout_ms(&self, vm: VmId) -> Option<u64> {
         let parked = self.shutdown.parked.get(&vm)?;
         let of_host = || {

@@ -21,12 +21,12 @@ use crate::access::directories::ServerSecret;
 use crate::dr::Site;
 use crate::state::State;
 
-/// How many digits of its CA's pin a certificate's serial number contains, after its own first two digits.
+/// A certificate's serial number identifies its CA: after the first two digits come this many digits of the CA's pin.
 const MARK_DIGITS: usize = 8;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Authorities {
-    /// The pin of the newest CA that all controllers serve with; empty before the first rotation.
+    /// The pin of the newest CA that has issued the certificates of all controllers; empty before the first rotation.
     pub pin: String,
     pub rotation: Option<Rotation>,
 }
@@ -73,7 +73,7 @@ pub struct Rotation {
     pub agents: BTreeSet<u64>,
     /// The paired sites that have pinned the new CA.
     pub sites: BTreeSet<ClusterId>,
-    /// The members that the task's log last named as missing.
+    /// The unconfirmed members, as last written to the task's log.
     pub noted: String,
 }
 
@@ -118,15 +118,15 @@ pub enum IdentityChange {
         new: Authority,
         by: String,
     },
-    /// These members' files match the target of `phase`. All other members were tried, and have not answered or have
-    /// failed.
+    /// Confirms that these members' files are up to date for `phase`. The leader has tried all other members too, but
+    /// they failed or did not answer.
     Confirm {
         task: TaskId,
         phase: RotationPhase,
         controllers: BTreeSet<u64>,
         agents: BTreeSet<u64>,
     },
-    /// With `force`, administrators and sites that still use the old CA are shut out.
+    /// Retires the old CA. With `force`, administrators and sites that still use the old CA lose their access.
     FinishRotation {
         by: String,
         force: bool,
@@ -166,7 +166,8 @@ pub fn confirmation(
     };
     let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
     let is_needed = if state.rotation_waits_for().is_empty() {
-        // No member is missing, because the last one that had not confirmed was removed from the cluster.
+        // The phase can be complete without a new confirmation, if the last unconfirmed member was removed from the
+        // cluster.
         rotation.phase != RotationPhase::Ready
     } else {
         !controllers.is_empty() || !agents.is_empty() || (was_asked && rotation.noted.is_empty())
@@ -212,7 +213,7 @@ impl State {
             .filter(move |site| rotation.is_some_and(|it| !it.sites.contains(&site.id)))
     }
 
-    /// The command that records what a site has said about the two CAs, if that is new.
+    /// The command that records the CA pins that a paired site has reported, if they have changed.
     pub fn site_pin_update(
         &self,
         site: ClusterId,

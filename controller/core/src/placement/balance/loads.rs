@@ -62,7 +62,7 @@ impl Loads {
         self.hosts.get(&node).filter(|(_, until)| now <= *until).map(|(cpus, _)| *cpus)
     }
 
-    /// A VM's average, and for how long it has been measured.
+    /// A VM's average usage, and for how long the VM has been measured.
     pub(super) fn of_vm(&self, vm: VmId, now: u64) -> Option<(Usage, u64)> {
         let average = self.vms.get(&vm).filter(|it| now.saturating_sub(it.at) < SMOOTHING_MS)?;
         Some((average.usage, average.at - average.since))

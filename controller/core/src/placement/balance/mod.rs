@@ -3,8 +3,9 @@
 //! A node's load is what its VMs use, as a share of what it offers. While two nodes differ by more than the threshold
 //! in CPU or memory, the migration with the largest gain is added to the plan.
 //!
-//! Every migration lowers the sum of the squared loads, so a steady load cannot move VMs in a cycle. A changing load
-//! brings a VM back only if the difference exceeds the threshold in the other direction, and after its cool-down.
+//! Every migration lowers the sum of the squared loads, so a steady load cannot move VMs in a cycle. If the load
+//! changes, a VM migrates back only after its cool-down, and only if the difference then exceeds the threshold in the
+//! other direction.
 
 mod loads;
 mod rules;
@@ -91,7 +92,8 @@ pub fn automatic(state: &State, loads: &Loads, timing: &Timing, now: u64) -> Vec
 }
 
 impl Plan {
-    /// The leading migrations of the plan that can run concurrently: none needs the capacity that another one frees.
+    /// The first few migrations of the plan: as many as can run concurrently, because none needs the capacity that
+    /// another one frees.
     pub fn first_batch(&self, timing: &Timing) -> &[Move] {
         let (mut sources, mut busy) = (BTreeSet::new(), BTreeMap::<NodeId, usize>::new());
         let fits = |it: &&Move| {

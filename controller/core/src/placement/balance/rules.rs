@@ -42,7 +42,7 @@ fn is_maintenance(task: &crate::tasks::cluster_task::ClusterTask) -> bool {
     task.outcome.is_none() && matches!(task.kind, Maintain | ClusterStart)
 }
 
-/// Whether a VM may be migrated at all. `measured_ms` is the length of its history.
+/// Whether a VM may be migrated at all. `measured_ms` is how long its usage has been measured.
 pub(super) fn may_move(state: &State, vm: &Vm, mode: Mode, measured_ms: u64, now: u64) -> bool {
     let is_idle = vm.task.is_none() && vm.desired == Desired::Running && !vm.paused;
     // Skip a guest that would be paused for most of its migration: balancing is not worth that downtime.
@@ -57,8 +57,8 @@ pub(super) fn may_move(state: &State, vm: &Vm, mode: Mode, measured_ms: u64, now
         && !has_partner(state, vm)
 }
 
-/// Whether the VM's cool-down has passed. Both times are replicated, so a new leader keeps the cool-down, although its
-/// clock may be behind.
+/// Whether the cool-down since the VM's last placement or failed migration has passed. Both times are replicated, so
+/// the cool-down survives a change of leader. `abs_diff` allows for a new leader whose clock is behind.
 fn has_rested(vm: &Vm, now: u64) -> bool {
     let mut times = vm.placed.iter().map(|it| it.at).chain([vm.retry_at]).filter(|at| *at > 0);
     times.all(|at| now.abs_diff(at) >= COOL_DOWN_MS)
@@ -78,7 +78,7 @@ pub(super) fn may_go(vm: &Vm, from: NodeId, to: NodeId) -> bool {
     vm.may_run_on(to) && rules.preference(to) <= worst
 }
 
-/// Moves the VM within a draft of the state, unless that would break a rule.
+/// Moves the VM to the node `to` in `draft`, a scratch copy of the state, unless that would break a rule.
 pub(super) fn try_move(draft: &mut State, vm: &Vm, to: NodeId) -> bool {
     let Some(runner) = vm.place.runner() else { return false };
     let (planner, tried) = (Planner::new(draft), BTreeSet::new());
@@ -95,7 +95,7 @@ pub(super) fn try_move(draft: &mut State, vm: &Vm, to: NodeId) -> bool {
         return false;
     }
     set_place(draft, vm, Place::Stopped);
-    // If the failover reserve is already short, it does not prevent the migration.
+    // If the cluster already lacks its reserved failover capacity, the reserve does not prevent the migration.
     let moves = keeps_reserve(draft, vm, to) || !keeps_reserve(draft, vm, runner.node);
     let mut runner = runner.clone();
     if moves {

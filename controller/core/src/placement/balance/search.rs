@@ -15,7 +15,7 @@ const RESOURCES: [usize; 2] = [0, 1];
 const NAMES: [&str; 2] = ["CPU", "memory"];
 /// A migration must narrow the difference between its two nodes by at least this many percentage points.
 const NARROWING_MIN: f64 = 1.0;
-/// A migration must not load its destination beyond this percentage if that also makes it fuller than the source.
+/// A migration must not raise its destination's load above this percentage, unless the source's load was even higher.
 const FULL: f64 = 90.0;
 /// The most candidates that one plan checks with the planner.
 const TRIES_MAX: usize = 2_000;
@@ -192,7 +192,8 @@ impl<'a> Search<'a> {
     fn gain(&self, from: &Host<'_>, to: &Host<'_>, resource: usize, usage: Amounts) -> Option<f64> {
         let gap = |moved: f64| from.percent(resource, -moved) - to.percent(resource, moved);
         let (before, after) = (gap(0.0), gap(usage[resource]));
-        // A migration that mostly reverses the imbalance would be undone after the next small change in load.
+        // Also reject a migration that overshoots by more than half of the imbalance: it would be undone after the next
+        // small change in load.
         if before <= self.threshold || before - after < NARROWING_MIN || after < -before / 2.0 {
             return None;
         }
@@ -203,7 +204,7 @@ impl<'a> Search<'a> {
         };
         let gains = RESOURCES.map(|it| squares(it, 0.0) - squares(it, usage[it]));
         let gain: f64 = gains.iter().sum();
-        // The other resource may lose at most half of what this one gains.
+        // The balance of the other resource may get worse, but by at most half of the gain for this resource.
         let is_real = gain > 0.0 && gain >= gains[resource] / 2.0;
         (is_real && !RESOURCES.into_iter().any(overfills)).then_some(gain)
     }

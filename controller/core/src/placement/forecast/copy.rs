@@ -17,8 +17,8 @@ pub fn rate_bytes_per_s(pre_copy_mib_s: u32, timing: &Timing) -> Option<u64> {
     (all > 0).then(|| (all / timing.drain_parallel.max(1) as u64).max(1))
 }
 
-/// Estimates a VM's next pre-copy of `memory_bytes`. The dirty rate of a guest that was never copied and is not
-/// `sampled` is unknown, and is taken to be zero.
+/// Estimates a VM's next pre-copy of `memory_bytes`. If the guest has had no pre-copy and there is no sample in
+/// `sampled`, its dirty rate is unknown, and is taken to be zero.
 pub(super) fn estimate(
     state: &State,
     timing: &Timing,

@@ -45,7 +45,7 @@ pub struct MigrationCost {
     /// The measurements of the VM's last pre-copy. Without these and without a sample, the dirty rate is taken to be
     /// zero.
     pub dirtying: Option<Dirtying>,
-    /// How much the guest's vCPUs are throttled beforehand, in percent of the time.
+    /// The percentage of time for which the guest's vCPUs are throttled during the pre-copy.
     pub slowed_percent: u8,
 }
 
@@ -116,8 +116,8 @@ fn effort(
     }
 }
 
-/// The amount of memory to copy. Pages that a guest has never touched are not copied. Only a sample tells how many
-/// there are: an earlier pre-copy does not, since the guest may have filled its memory meanwhile.
+/// The amount of memory to copy. Pages that the guest has never touched are not copied, but only a current sample tells
+/// how many there are. An earlier pre-copy is no guide, because the guest may have filled its memory since.
 fn memory_bytes(vm: &Vm, sampled: Option<DirtyRate>) -> u64 {
     let all = vm.spec.memory_mib << 20;
     sampled.and_then(|now| now.in_use_bytes).map_or(all, |bytes| bytes.min(all))

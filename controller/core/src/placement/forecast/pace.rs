@@ -10,7 +10,7 @@ pub struct Pace {
     pub prepare_ms: u64,
     /// Taking over the locks of a node that is off.
     pub take_over_ms: u64,
-    /// How long data takes to become durable, microseconds.
+    /// How long it takes to sync data to the storage, in microseconds.
     pub sync_us: u64,
     /// The storage bandwidth to use for a VM that has had no pre-copy.
     pub bandwidth_bytes_per_s: u64,
@@ -72,8 +72,9 @@ impl Pace {
     }
 }
 
-/// A migration's throughput over the time in which it wrote or waited for its destination; `u64::MAX` if it never
-/// waited. Waits for a configured rate limit do not count, because the limit may differ next time.
+/// The throughput to which the destination limited a migration: the bytes copied, divided by the time spent writing or
+/// waiting for the destination. `u64::MAX` if the migration never waited for the destination. Waits for a configured
+/// rate limit do not count, because the limit may differ next time.
 fn held_back_to(task: &Task) -> Option<u64> {
     let part = |name: &str| task.measures.get(name).copied().filter(|value| *value > 0);
     let bytes = part("precopy_bytes").filter(|_| task.kind == TaskKind::Migrate)? as f64;
@@ -87,7 +88,7 @@ fn ms(us: u64) -> u64 {
     us.div_ceil(1_000).max(1)
 }
 
-/// The sum of some measures, if a task has all of them.
+/// The sum of a task's measurements with these names; `None` if one is missing.
 fn sum(task: &Task, names: &[&str]) -> Option<u64> {
     names.iter().map(|name| task.measures.get(*name).copied()).sum()
 }

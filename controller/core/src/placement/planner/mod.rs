@@ -43,7 +43,7 @@ pub(crate) use self::reserve::keeps_reserve;
 pub use self::spread::Crowding;
 pub(crate) use self::together::destination;
 
-/// How many rejected nodes a decision names. It only counts the others.
+/// How many rejected nodes a placement decision lists by name. The rest are only counted.
 const NAMED_MAX: usize = 4;
 
 /// A request to place one VM.
@@ -100,8 +100,8 @@ pub fn choose(state: &State, request: &PlacementRequest<'_>) -> Result<Choice, N
     Planner::new(state).choose(request)
 }
 
-/// Checks a node that was just chosen, and returns why it is no longer eligible: another VM may have taken its
-/// capacity.
+/// Checks again the node that was just chosen for a task. Returns why the node is no longer eligible, for example
+/// because another VM has taken the capacity.
 pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
     let node = state.nodes.get(&node)?;
     let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
@@ -132,11 +132,13 @@ pub struct Planner<'a> {
     placed: BTreeMap<&'a str, BTreeMap<NodeId, Members>>,
     /// Nodes that cannot shut a failed runner out of the storage.
     limited_to_locks: BTreeSet<NodeId>,
-    /// Members of affinity groups whose capacity is reserved on a node, by this round or as followers.
+    /// The node on which capacity is reserved for each member of an affinity group. The member was placed in this
+    /// round, or is waiting to follow its group.
     going: BTreeMap<VmId, NodeId>,
     /// Nodes whose loss is being planned for.
     assumed_lost: BTreeSet<NodeId>,
-    /// True for a forecast, which treats a failed readiness test as final, because no real attempt can disprove it.
+    /// Whether a failed readiness test rules a node out. True in a forecast, which makes no real attempt that could
+    /// disprove the test.
     are_findings_certain: bool,
 }
 
@@ -154,7 +156,7 @@ struct Candidate<'a> {
 #[derive(Clone, Copy, Default)]
 struct AntiAffinityPeers<'a> {
     others: u32,
-    /// A group that is hard for this VM or for a member on the node.
+    /// A shared anti-affinity group that is hard, either for this VM or for one of the members on the node.
     hard: Option<&'a str>,
 }
 
@@ -243,7 +245,7 @@ impl<'a> Planner<'a> {
         planner
     }
 
-    /// Predicts the failover of a node's VMs.
+    /// A planner that assumes that the node `lost` has failed, to predict the failover of its VMs.
     pub(crate) fn without(state: &'a State, lost: NodeId) -> Self {
         let mut planner =
             Self { assumed_lost: [lost].into(), are_findings_certain: true, ..Self::new(state) };
@@ -392,7 +394,7 @@ impl<'a> Planner<'a> {
             return near;
         }
         let task = vm.task.and_then(|id| self.state.tasks.get(&id));
-        // While a command changes the VM, the index does not contain it.
+        // Check whether the index counts this VM. It does not while a command is changing the VM.
         let counted = self.state.index.named(&vm.spec.name) == Some(vm.id);
         let own: Vec<NodeId> = nodes_of(vm, task).filter(|_| counted).collect();
         let reserved = self.going.get(&vm.id).filter(|to| nodes_of(vm, task).all(|at| at != **to));

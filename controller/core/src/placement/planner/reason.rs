@@ -83,7 +83,7 @@ pub struct NoNode {
     pub reasons: Vec<(String, Reason)>,
 }
 
-/// How many rejected nodes the error names. It only counts the others.
+/// How many rejected nodes the error lists by name. The rest are only counted.
 const REFUSED_MAX: usize = 16;
 
 impl fmt::Display for NoNode {
@@ -99,7 +99,7 @@ impl fmt::Display for NoNode {
 }
 
 impl NoNode {
-    /// Whether a node would be eligible if the VM's hard affinity group were not on another one.
+    /// Whether some node was rejected only because the VM's hard affinity group runs on a different node.
     pub(crate) fn is_pinned(&self) -> bool {
         self.reasons.iter().any(|(_, reason)| matches!(reason, Reason::Together { .. }))
     }

@@ -87,8 +87,9 @@ struct Loss<'a> {
 }
 
 impl<'a> Loss<'a> {
-    /// The sets of `lost` nodes whose failure is checked. For one node, that is each node. For more, it is the nodes
-    /// with the most memory in use, and those with the most memory.
+    /// The sets of nodes whose simultaneous failure is checked, each of size `lost`. If `lost` is 1, every node is
+    /// checked. Otherwise the sets are the nodes with the most memory in use, and the nodes with the most memory in
+    /// total.
     fn sets(&self, lost: usize) -> Vec<BTreeSet<NodeId>> {
         let mut usable: Vec<&Node> = self.state.nodes.values().filter(|n| n.is_usable()).collect();
         if lost == 1 {
@@ -108,7 +109,8 @@ impl<'a> Loss<'a> {
         if self.fits_for_certain(lost, &displaced) {
             return Ok(());
         }
-        // The reserve is about capacity. One VM that could not fail over must not block the starts of all others.
+        // Check only capacity here. A VM that could not fail over for another reason must not block the starts of all
+        // other VMs.
         let mut planner = Planner {
             assumed_lost: lost.clone(),
             are_findings_certain: false,

@@ -4,8 +4,8 @@ use super::Neighbours;
 use crate::placement::topology::Position;
 use crate::state::State;
 
-/// How many VMs of a VM's anti-affinity groups are in a node's site, in its rack, and on the node. Lower is better,
-/// in that order. In a cluster without labels the first two are 0.
+/// How many members of a VM's anti-affinity groups are in a node's site, in its rack, and on the node. The counts are
+/// compared in that order, and lower is better. In a cluster without labels, the first two are 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Crowding {
     pub site: u32,

@@ -37,7 +37,8 @@ struct AffinityMember<'a> {
 pub(super) struct Fit {
     /// 0 if the node can take all of the hard group, 1 if it can take the members that should run, otherwise 2.
     pub hard: u8,
-    /// How many members of the soft groups the node has, and whether it lacks capacity for those that have no node.
+    /// How many members of the VM's soft groups are on the node, and whether the node lacks capacity for the members
+    /// that are not placed yet.
     pub soft: (Reverse<usize>, bool),
 }
 
@@ -74,8 +75,8 @@ impl<'a> Planner<'a> {
         self.going.get(&vm.id) == Some(&node) || nodes_of(vm, task).any(|at| at == node)
     }
 
-    /// The members of a VM's hard group that follow it to a node; empty if they do not all fit. The node's load must
-    /// already include the VM.
+    /// The members of a VM's hard affinity group that must follow the VM to `node`; empty if they do not all fit. The
+    /// node's load must already include the VM.
     pub(crate) fn companions(&self, vm: &Vm, node: NodeId, migrates: bool) -> Vec<&'a Vm> {
         let Some(candidate) = self.nodes.iter().find(|it| it.node.id == node) else {
             return Vec::new();
@@ -150,7 +151,8 @@ impl<'a> Planner<'a> {
             && self.fit(candidate, &request, &self.together(&request)).is_ok()
     }
 
-    /// Rates how well a node that can take the VM itself suits the VM's affinity groups.
+    /// Rates how well a node suits the VM's affinity groups. The caller has checked that the node can take the VM
+    /// itself.
     pub(super) fn fit(
         &self,
         candidate: &Candidate<'_>,

@@ -12,8 +12,8 @@ use crate::tasks::task::{Task, TaskKind};
 use crate::version;
 
 impl State {
-    /// Ends a node's drain, and cancels its migrations where that is safe. Without `return_vms` the drained VMs stay
-    /// where they are, even if an earlier resume had scheduled their return.
+    /// Ends a node's drain, and cancels the drain's migrations where that is safe. If `return_vms` is false, the
+    /// drained VMs stay where they are, even if an earlier resume had scheduled their return.
     pub(crate) fn resume_node(&mut self, at: u64, node: NodeId, return_vms: bool) -> Applied {
         let outcome = self.cordon(at, node, false)?;
         if self.version < version::MAINTENANCE {
@@ -49,8 +49,8 @@ impl State {
         }
     }
 
-    /// Updates the pending returns after a command about a VM. `migration` is the VM's migration that the command
-    /// ended, if any.
+    /// Updates the pending returns after a command about a VM. If the command ended a migration of the VM, `migration`
+    /// is that task.
     pub(crate) fn settle_returns(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
         let Some(vm) = self.vms.get(&id).filter(|vm| vm.desired == Desired::Running) else {
             if !self.vms.contains_key(&id) {
@@ -68,7 +68,8 @@ impl State {
             return;
         }
         if migration.is_some_and(|task| task.by != Actor::Cluster && task.outcome == Some(Ok(()))) {
-            // Forget the origins of its hard affinity group too: those VMs would return, and take this one with them.
+            // An operator has moved the VM, so cancel its return. Cancel the returns of its hard affinity group too,
+            // because those VMs would take this one back with them.
             let group: Vec<VmId> = self.bound_to(vm).iter().map(|other| other.id).collect();
             return self.forget_origins(|other, _| other == id || group.contains(&other));
         }
@@ -94,7 +95,7 @@ impl State {
         }
     }
 
-    /// Forgets all but the first `count` origins of a VM.
+    /// Keeps only the first `count` of the nodes that a VM was drained from.
     fn keep_origins(&mut self, vm: VmId, count: usize) {
         let Some(origins) = self.placement.origins.get_mut(&vm) else { return };
         origins.truncate(count);

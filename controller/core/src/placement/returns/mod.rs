@@ -31,7 +31,7 @@ pub struct Placement {
     pub origins: BTreeMap<VmId, Vec<Origin>>,
     /// The returns that were given up. Each is kept until the node is drained again or the VM is deleted.
     pub not_returned: Vec<NotReturned>,
-    /// When a node was last resumed or a VM last returned; 0 if there are no origins.
+    /// When a node was last resumed or a VM last returned; 0 if `origins` is empty.
     pub progress_at: u64,
     pub followers: BTreeMap<VmId, Follower>,
 }
@@ -50,7 +50,8 @@ pub struct NotReturned {
     pub why: String,
 }
 
-/// A VM that goes where another member of its hard affinity group has gone. Its capacity is reserved there.
+/// A VM that must migrate to the node to which another member of its hard affinity group has moved. Capacity for the VM
+/// is reserved on that node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Follower {
     pub leader: VmId,

@@ -12,7 +12,8 @@ use crate::state::State;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Topology {
-    /// By host name, which a host's controller and node share. A host without labels has no entry.
+    /// The labels of each host, by the name that the host's controller and node share. A host without labels has no
+    /// entry.
     pub hosts: BTreeMap<String, Labels>,
     /// Failover capacity is reserved for the loss of any one domain of this kind.
     pub reserve: Option<DomainKind>,
@@ -41,8 +42,8 @@ impl DomainKind {
     }
 }
 
-/// Where a host is; an empty label is not set. It also names a failure domain: a rack, or without one a whole site.
-/// Racks of the same name at two sites are different racks.
+/// A host's site and rack; an empty string means that the label is not set. The type also names a failure domain: a
+/// rack, or a whole site if `rack` is empty. Racks of the same name at two sites are different racks.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Labels {
     pub site: String,
@@ -93,7 +94,8 @@ impl Topology {
         self.hosts.values().filter_map(|labels| labels.domain(kind)).collect()
     }
 
-    /// A site if `rack` is empty, else a rack. A rack needs its site only if its name is ambiguous.
+    /// Looks up a failure domain: a site if `rack` is empty, and otherwise a rack. For a rack, `site` is needed only if
+    /// several sites have a rack of that name.
     pub fn find(&self, site: &str, rack: &str) -> Result<Labels, Rejection> {
         let kind = if rack.is_empty() { DomainKind::Site } else { DomainKind::Rack };
         let is_meant = |it: &Labels| it.rack == rack && (site.is_empty() || it.site == site);

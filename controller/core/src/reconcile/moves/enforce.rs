@@ -85,7 +85,8 @@ impl<'a> Round<'a> {
         changes
     }
 
-    /// Moves a hard affinity group away from a node that cannot take a member which is waiting to start.
+    /// Moves a hard affinity group to another node if its current node cannot take the member `waiting`, which is
+    /// waiting to start.
     fn make_room_for(&mut self, waiting: &Vm) -> Option<Change> {
         self.choose(waiting, None).err().filter(NoNode::is_pinned)?;
         let vm = self.state.bound_to(waiting).into_iter().find(|vm| self.may_begin(vm))?;
@@ -123,9 +124,9 @@ impl<'a> Round<'a> {
         members.into_iter().find_map(|vm| self.leave(vm, hard(Rule::AntiAffinity, group)))
     }
 
-    /// Reunites a split affinity group on the node that has most of its members. One VM is migrated, and the others
-    /// follow it. On a tie, the node of the latest arrival wins, so that a migration is not undone because another one
-    /// has failed.
+    /// Reunites a split affinity group on the node that has most of the members. One VM is migrated, and the others
+    /// follow it. On a tie, the node to which a member moved most recently wins. So a successful migration is not
+    /// undone because another member's migration has failed.
     fn gather(&self, group: &str) -> Option<Correction<'a>> {
         let state = self.state;
         let first = state.index.rules.members(group).find_map(|id| state.vms.get(&id))?;

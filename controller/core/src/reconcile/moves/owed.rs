@@ -11,13 +11,13 @@ use crate::placement::planner::{Reason, destination};
 use crate::placement::returns::{Follower, PlacementChange};
 use crate::state::{Desired, State, Vm};
 
-/// How long after the last progress a blocked migration is given up. It is longer than the backoff after a failed
-/// migration, and than the lease of an NFS server.
+/// How long a blocked migration may go without progress before it is given up. This is longer than the backoff after a
+/// failed migration, and longer than the lease of an NFS server.
 const BLOCKED_TIMEOUT_MS: u64 = 180_000;
 
 impl<'a> Round<'a> {
-    /// Begins the migrations of followers. Each waits until the VM that leads its group has arrived, so that the group
-    /// stays together if that first migration fails.
+    /// Begins the migrations of VMs that must follow their hard affinity group. They wait until the member that moved
+    /// first has arrived, so that the group stays together if that first migration fails.
     pub(super) fn followers(&mut self) -> Vec<Change> {
         let state = self.state;
         let follow = |(id, follower): (&VmId, &Follower)| {
@@ -25,7 +25,7 @@ impl<'a> Round<'a> {
             if destination(state, leader).is_some() || destination(state, vm).is_some() {
                 return None;
             }
-            // Give up on a follower that waits for a stopped VM. Otherwise it would keep the rest of its group from
+            // Give up on a VM whose start dependency is stopped. Otherwise the VM would keep the rest of its group from
             // migrating again until an operator acts.
             if let Some(stopped) = stopped_dependency(state, vm) {
                 let why = format!("its start waits for VM {}, which is stopped", stopped.spec.name);
@@ -86,7 +86,7 @@ impl<'a> Round<'a> {
                 None => (self.why_not_free(vm), false),
             },
         };
-        // Another leader's clock may have written the time.
+        // Use `abs_diff`, because `since` may come from another leader's clock.
         let gives_up = is_final || self.now.abs_diff(since) > BLOCKED_TIMEOUT_MS;
         gives_up.then_some(Change::Placement(PlacementChange::GiveUp { vm: vm.id, node, why }))
     }
@@ -100,7 +100,7 @@ impl<'a> Round<'a> {
     }
 }
 
-/// A stopped VM that this one waits for in order to start, directly or through other VMs that wait.
+/// A stopped VM that keeps this VM from starting: a start dependency, either direct or through other waiting VMs.
 fn stopped_dependency<'a>(state: &'a State, vm: &'a Vm) -> Option<&'a Vm> {
     let (mut waiting, mut seen) = (vec![vm], BTreeSet::new());
     while let Some(vm) = waiting.pop() {

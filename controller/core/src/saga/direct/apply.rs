@@ -22,8 +22,8 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// Runs after every transition. If the VM was left sealed without a state file, it makes the sealer resume it, or
-    /// revokes the sealer.
+    /// Runs after every transition. A migration over the network can leave a VM sealed without a state file. In that
+    /// case, this tells the runner that sealed the VM to resume it, or revokes that runner.
     pub(crate) fn return_direct_state(&mut self, next: Next) -> Next {
         let Place::Sealed { file, sealer: Some(sealer) } = &self.vm.place else { return next };
         if !file.is_direct() || matches!(next, Next::Ignore) {
@@ -40,14 +40,16 @@ impl Transition<'_> {
         if saga::can_claim_back(self.state, &self.task, &self.vm).is_some() {
             return self.claim_back(&sealer, file, error);
         }
-        // The sealer is reachable but may not resume the guest, so a failover must not ask it for its state again.
+        // The runner that sealed the VM is reachable, but is not allowed to resume the guest. So a failover must not
+        // ask that runner for the sealed state again.
         if saga::live_sealer(self.state, &self.vm).is_some() {
             self.task.tried.insert(sealer.node);
         }
         self.revoke_sealer(sealer, &error)
     }
 
-    /// Revokes `sealer`. No guest has run since it sealed the VM, and no other node can load that state.
+    /// Revokes `sealer`, the runner that sealed the VM. No guest has run since the seal, and no other node can load the
+    /// sealed state.
     pub(crate) fn revoke_sealer(&mut self, sealer: Runner, error: &str) -> Next {
         let (name, node) = (&self.vm.spec.name, self.state.node_name(sealer.node));
         let text = format!(

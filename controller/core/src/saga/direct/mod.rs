@@ -23,8 +23,8 @@ use crate::command::Rejection;
 use crate::config::Timing;
 use crate::state::{State, Vm};
 
-/// The shortest wait for the source's locks in a migration over the network. A destination that gives up drops the
-/// memory that it has received, although the source may be about to exit.
+/// The shortest wait for the source's locks in a migration over the network. The wait must be long, because a
+/// destination that gives up drops the memory that it has received, even if the source is about to release the locks.
 const LOCK_WAIT_MS_MIN: u64 = 10_000;
 
 /// How long a VMM waits for the VM's locks before it resumes from `file`, or boots.
@@ -56,7 +56,7 @@ impl Via {
         [Self::Storage, Self::Network].into_iter().find(|via| via.as_str() == word)
     }
 
-    /// The path that sealed state has taken.
+    /// Whether this sealed state went through storage or over the network.
     pub fn of(file: &StateFileRef) -> Self {
         if file.is_direct() { Self::Network } else { Self::Storage }
     }

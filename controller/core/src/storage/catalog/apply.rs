@@ -236,8 +236,8 @@ impl State {
         self.done_in(at, &pool, format!("{kind} {name} was {done}: {}", describe(bytes)))
     }
 
-    /// Refuses volumes that were deleted while their files were being written, as after a change of leader,
-    /// and sizes that exceed a quota.
+    /// Refuses to mark volumes as complete if their sizes exceed a quota, or if they were deleted while their files
+    /// were being written. Such a deletion can happen after a change of leader.
     pub(crate) fn check_unfinished(&self, volumes: &Finished) -> Result<(), Rejection> {
         let is_live = |it: &Volume| it.state != VolumeState::Deleting;
         match volumes.keys().find(|path| !self.catalog.volumes.get(*path).is_some_and(is_live)) {
@@ -290,7 +290,7 @@ impl State {
         }
     }
 
-    /// Deletes those of these dependent volumes that no VM refers to any more.
+    /// Deletes each volume in `paths` that no VM refers to any more.
     pub(crate) fn delete_unused(&mut self, paths: Vec<String>) {
         for path in paths {
             if self.users_of(&path).next().is_none() {

@@ -8,7 +8,7 @@
 //!                     \------------------ DeleteVolume ------------------^
 //! ```
 //!
-//! The leader removes the files of `Deleting` volumes, and deletes `Creating` ones that none of its requests is
+//! The leader removes the files of `Deleting` volumes, and deletes `Creating` volumes that no running request is
 //! working on.
 
 pub(crate) mod apply;
@@ -45,7 +45,7 @@ pub struct Catalog {
     pub networks: BTreeMap<String, Network>,
     /// The number of the newest network. Numbers are not reused.
     pub last_network: u32,
-    /// By path, the disks that were detached from a quarantined VM. A VM that gets one is quarantined too.
+    /// The disks that were detached from a quarantined VM, by path. A VM that attaches such a disk is quarantined too.
     pub quarantined: BTreeMap<String, Quarantine>,
     /// Maps the path of a disk to a VM that is being deleted. The commit that deletes the VM also deletes the disk.
     pub purged_by: BTreeMap<String, VmId>,
@@ -62,13 +62,13 @@ pub struct Storage {
 pub enum VolumeKind {
     Disk,
     Image,
-    /// A cloud-init seed. It is deleted when no VM has it.
+    /// A cloud-init seed. It is deleted when no VM refers to it.
     Seed,
     /// A disk's copy in a checkpoint of a stopped VM.
     Snapshot,
-    /// A kernel or initrd that was restored from a backup. It is deleted when no VM has it.
+    /// A kernel or initrd that was restored from a backup. It is deleted when no VM refers to it.
     Kernel,
-    /// A VM's UEFI variables and TPM state. It is deleted when no VM has it.
+    /// A VM's UEFI variables and TPM state. The volume is deleted when no VM refers to it.
     Nvram,
     /// An uploaded file that an import converts. It never becomes `Ready`, so it is deleted when its task ends.
     Upload,
@@ -215,7 +215,8 @@ pub enum CatalogChange {
     },
 }
 
-/// Whether a storage counts as nearly full. With hysteresis: it does below 10% free space, and until 15% is free again.
+/// Whether a storage counts as nearly full. It becomes nearly full below 10% free space, and stays so until 15% is free
+/// again.
 pub fn is_low(was_low: bool, free_bytes: u64, total_bytes: u64) -> bool {
     free_bytes < total_bytes / 100 * if was_low { 15 } else { 10 }
 }
@@ -270,7 +271,7 @@ impl State {
             .find(|(_, it)| it.kind == kind && it.name == name && is_live(it))
     }
 
-    /// The VMs that have this file as a disk or boot file, are about to, or have it in a checkpoint.
+    /// The VMs that use this file as a disk or boot file: now, after their pending changes, or in a checkpoint.
     pub fn users_of<'a>(&'a self, path: &'a str) -> impl Iterator<Item = &'a Vm> {
         self.index.referrers_of(Path::new(path)).filter_map(|id| self.vms.get(&id))
     }

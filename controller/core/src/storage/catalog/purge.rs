@@ -1,4 +1,5 @@
-//! Deletes a VM, its checkpoints and its disks in one commit: the last one of the VM's deletion.
+//! Deletes a VM together with its checkpoints and disks. All of them are removed from the state in the last commit of
+//! the VM's deletion.
 
 use crate::apply::Applied;
 use crate::command::{Outcome, Rejection};
@@ -15,8 +16,8 @@ impl State {
         if request.kind != TaskKind::Delete {
             return Err(Rejection::invalid("only the deletion of a VM can delete its disks"));
         }
-        // A plain deletion is refused if the VM has checkpoints. This one deletes them too, so hide them from that
-        // check.
+        // An ordinary deletion is refused if the VM has checkpoints. A purge deletes the checkpoints too, so hide them
+        // from that check.
         let (id, mut checkpoints) = (request.vm, (Vec::new(), Vec::new()));
         let mut swap = |state: &mut Self| {
             if let Some(vm) = state.vms.get_mut(&id) {

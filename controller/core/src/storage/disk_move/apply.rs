@@ -104,8 +104,8 @@ impl State {
         Ok(())
     }
 
-    /// Deletes the source of a disk move once nobody can write it, unless it must be kept. Returns the text for the
-    /// event.
+    /// Deletes the source of a disk move, unless it must be kept. Called once no VMM can write to the source. Returns
+    /// the text for the event.
     fn release_source(&mut self, vm: &str, disk: &Relocation, keep_source: bool) -> String {
         let is_used = self.users_of(&disk.from).next().is_some();
         let kind = self.catalog.volumes.get(&disk.from).map(|source| source.kind);
@@ -116,8 +116,8 @@ impl State {
         self.describe_disk_move(vm, disk, kind.is_some())
     }
 
-    /// Describes a completed disk move. `was_managed` says whether the source was a managed disk, because its record
-    /// may be gone by now.
+    /// Describes a completed disk move. `was_managed` says whether the source was a managed disk. The caller must pass
+    /// that, because the source's record may be gone by now.
     pub fn describe_disk_move(&self, vm: &str, disk: &Relocation, was_managed: bool) -> String {
         let fate = match self.catalog.volumes.get(&disk.from) {
             Some(source) if source.state != VolumeState::Deleting => {
@@ -151,7 +151,7 @@ impl State {
             self.settle(at, task, vm, Next::Done("no disk is left to move".into()));
             return Ok(Outcome::Done);
         };
-        // These two events end the task with their own error, so it no longer counts as cancelled.
+        // These two events end the task with their own error, so the task no longer counts as cancelled.
         task.is_cancelled &= !matches!(event, StepEvent::GuestEnded | StepEvent::TimedOut);
         let next = match (task.step.clone(), event) {
             (_, StepEvent::GuestEnded) => {
@@ -221,7 +221,8 @@ impl State {
         Next::Failed(format!("{failure}; VM {} keeps using {left}", task.vm_name))
     }
 
-    /// Cancels the copy under way and those that wait. A disk that was switched stays on its target.
+    /// Cancels the copy under way, and the moves of the remaining disks. A disk that the VM has already switched to
+    /// stays on its new storage.
     pub(crate) fn cancel_disk_move(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
         let Some(task) = self.tasks.get_mut(&id) else { return Ok(Outcome::Unchanged) };
         let error = crate::tasks::cancel::cancelled_by(by);
@@ -243,7 +244,7 @@ impl State {
         }
     }
 
-    /// Aborts a disk move that has lost its task, and cleans up after one whose runner can no longer write.
+    /// Aborts a disk move whose task has ended. Also cleans up after a disk move whose runner can no longer write.
     pub(crate) fn settle_disk_move(&mut self, at: u64, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let Some(mut moving) = vm.profile.disk_move.take() else { return };

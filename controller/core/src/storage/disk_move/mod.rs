@@ -7,11 +7,11 @@
 //!       \------ failed or cancelled -----------------------------> SettleDisk(abort) ---> failed
 //! ```
 //!
-//! A VMM that has reported a complete copy writes neither file until it is told the decision. So every acknowledged
-//! write is in the file that the specification names, and a failover needs no knowledge of the move.
+//! A VMM that has reported a complete copy writes neither file until it is told whether to switch or to abort. So every
+//! acknowledged write is in the file that the specification names, and a failover needs no knowledge of the move.
 //!
 //! The [`DiskMove`] outlives a task that is interrupted. If its runner survives, the reconciler begins another task,
-//! which only delivers the decision. No file is deleted until the runner has confirmed that, or is gone.
+//! which only delivers the decision. No file is deleted until the runner has confirmed the decision, or is gone.
 //!
 //! A stopped VM needs no task: a node copies the disk, and [`DiskMoveChange::Copied`] commits the copy.
 
@@ -44,7 +44,7 @@ pub struct DiskMove {
     pub keep_source: bool,
     /// 0 for no limit.
     pub bytes_per_s: u64,
-    /// Whether the specification names the target of the first disk.
+    /// Whether the VM's specification already refers to the new file of the first disk in `disks`.
     pub is_switched: bool,
     /// Why the disk move has failed. Once this is set, no further disk is switched to its target.
     pub failure: Option<String>,
@@ -107,7 +107,8 @@ pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action
     if saga::reported(observed, vm, runner) == Some(VmState::Saved) {
         return Action::Advance(StepEvent::RunnerLost { node: runner.node });
     }
-    // End the task: a runner without the storage refuses to switch, and its VM gets no failover while it has a task.
+    // End the task. A runner that cannot reach the storage refuses to switch disks, and its VM cannot fail over while
+    // the VM has a task.
     if has_lost_storage(state, runner) {
         return Action::Advance(StepEvent::TimedOut);
     }
@@ -119,7 +120,7 @@ pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action
     }
 }
 
-/// Whether the runner of a VM without a task is alive, and has not been told the outcome of its disk move yet.
+/// Whether a VM's runner is alive and still waits to be told whether to switch to a copied disk. The VM has no task.
 pub(crate) fn awaits_decision(state: &State, observed: &Observed, vm: &Vm) -> bool {
     vm.place.runner().filter(|_| vm.profile.disk_move.is_some()).is_some_and(|runner| {
         observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) == Seen::Alive

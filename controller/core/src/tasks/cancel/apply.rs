@@ -1,4 +1,4 @@
-//! Cancels tasks. [`crate::tasks::cancel`] has the rules for those of VMs.
+//! Cancels tasks. [`crate::tasks::cancel`] has the rules for cancelling the task of a VM.
 
 use bellwether_types::{TaskId, VmId};
 
@@ -34,7 +34,8 @@ impl State {
         }
     }
 
-    /// Cancels a VM's migration if that is still safe. Only for commands that name no VM in `Change::vm`.
+    /// Cancels a VM's migration if that is still safe. This updates the VM's index entries itself, so call it only from
+    /// commands for which `Change::vm` returns `None`.
     pub(crate) fn cancel_migration(&mut self, at: u64, id: TaskId, vm: VmId, by: &str) {
         let _too_late = self.change_and_settle(at, Some(vm), |it| it.cancel_vm_task(at, id, by));
     }
@@ -70,9 +71,10 @@ impl State {
         }
     }
 
-    /// Handles a stop of a VM that is migrating. Before the seal, the migration is cancelled and the stop may begin:
-    /// stopping the VMM ends the pre-copy, and the destination's VMM is released as a stray. After the seal, the
-    /// migration stops the VM as its last step, and is returned as the task to wait for.
+    /// Handles a request to stop a VM that is migrating. Before the seal, the migration is cancelled and the stop may
+    /// begin. Stopping the VMM then ends the pre-copy, and the destination's VMM is released as a stray. After the
+    /// seal, the migration itself stops the VM as its last step, and this function returns the migration as the task to
+    /// wait for.
     pub(crate) fn stop_migrating(
         &mut self,
         at: u64,
@@ -110,7 +112,8 @@ impl Transition<'_> {
             && self.state.version >= MAINTENANCE
     }
 
-    /// Makes a migration for which [`Self::is_to_stop`] holds continue with the stop, wherever it has left the VM.
+    /// If a stop was requested during a migration ([`Self::is_to_stop`]), stops the VM when the migration ends, on
+    /// whichever node the VM then is.
     pub(crate) fn stop_afterwards(&mut self, next: Next) -> Next {
         if self.vm.desired == Desired::Running {
             self.vm.desired = Desired::Stopped;
@@ -129,7 +132,8 @@ impl Transition<'_> {
     }
 }
 
-/// The reply for a task that has nothing left to cancel. Only a repeated cancellation succeeds.
+/// The reply to cancelling a task that has nothing left to cancel: success if the task was already cancelled, and
+/// otherwise a rejection.
 pub(crate) fn already(task: &Task, why: &str) -> Applied {
     if task.is_cancelled { Ok(Outcome::Unchanged) } else { Err(refused(task.id, why)) }
 }

@@ -18,8 +18,8 @@ use super::task::{Step, Task, TaskKind, Then};
 use crate::state::{Desired, Place, State, Vm};
 use crate::tasks::actor::Actor;
 
-/// For how long the cluster does not migrate a VM by itself after an operator has cancelled its migration. A longer
-/// delay would be mistaken for a timestamp from another leader's clock.
+/// How long automatic migrations skip a VM after an operator has cancelled its migration. This cannot be longer,
+/// because a retry time further ahead would be mistaken for a timestamp from another leader's clock.
 pub(crate) const MIGRATION_PAUSE_MS: u64 = crate::saga::transition::BACKOFF_MS_MAX;
 
 /// The error with which a cancelled task ends. Clients recognise it by its first two words.

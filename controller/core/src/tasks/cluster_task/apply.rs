@@ -113,7 +113,8 @@ impl State {
             }
             WorkChange::End { task, outcome, is_cancelled, is_reported, result } => {
                 let Some(work) = self.active_work(task) else { return Ok(Outcome::Unchanged) };
-                // A committed result counts, even if the leader has not learned that its commit succeeded.
+                // If the work's result is committed, the work has succeeded, even if the leader never learned that the
+                // commit went through.
                 let committed =
                     work.steps.get(RESULT).filter(|_| work.is_committed && outcome.is_err());
                 let is_cancelled = is_cancelled && committed.is_none();
@@ -215,7 +216,8 @@ impl State {
         self.cluster_tasks.get_mut(&id).filter(|task| task.outcome.is_none())
     }
 
-    /// Logs a sentence about the task. It is an event too, except for work, whose result has its own events.
+    /// Adds a sentence to the task's log, and raises it as an event. A task of the kind `Work` gets no event here,
+    /// because its result raises its own events.
     fn announce(
         &mut self,
         at: u64,
@@ -233,7 +235,8 @@ impl State {
         }
     }
 
-    /// Drops the oldest ended tasks of one class beyond the limit; see [`class`].
+    /// Drops the oldest ended tasks of one class until the class is within its limit. The function [`class`] defines
+    /// the classes.
     fn trim_cluster_tasks(&mut self, of: Option<bool>) {
         let counts = |task: &&ClusterTask| task.outcome.is_some() && class(task) == of;
         let surplus = self.cluster_tasks.values().rev().filter(counts).skip(ENDED_MAX);

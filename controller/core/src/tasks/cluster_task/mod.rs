@@ -11,8 +11,8 @@ use super::task::Task;
 use super::work::Work;
 use crate::state::State;
 
-/// How many ended cluster tasks are kept. Requested work, automatic work and other tasks each have this limit, so that
-/// none displaces the others.
+/// How many ended cluster tasks are kept. The limit applies separately to work that users requested, to scheduled work,
+/// and to all other tasks, so that no class displaces another.
 pub const ENDED_MAX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

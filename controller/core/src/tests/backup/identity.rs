@@ -43,7 +43,8 @@ fn select(model: &mut Model, names: &[&str]) {
     assert_eq!(model.apply(Change::Notification(set)), Outcome::Done);
 }
 
-/// Whether the policy covers the VM. Also checks that the notification target gets the VM's events in the same cases.
+/// Whether the policy covers the VM. Also checks that the notification target gets the VM's events exactly if the
+/// policy covers the VM.
 fn is_selected(model: &mut Model, vm: VmId) -> bool {
     let before = waiting(model);
     note_backup(model, vm, NAS, 1);

@@ -23,7 +23,7 @@ fn stop(model: &mut Model, vm: VmId) {
     model.settle(3);
 }
 
-/// Runs the tasks, but none of the leader's replication duties, and checks at each step that the VM gets no runner.
+/// Runs the tasks, but none of the leader's replication actions. Checks at each step that the VM gets no runner.
 #[track_caller]
 fn assert_stays_off(model: &mut Model, vm: VmId) {
     for _ in 0..40 {

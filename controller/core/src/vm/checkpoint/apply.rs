@@ -101,8 +101,8 @@ impl State {
                 for checkpoint in &mut vm.checkpoints {
                     checkpoint.is_coming_back = checkpoint.name == name;
                 }
-                // Only the revert of a stopped VM can be undone. Otherwise its disks may be partly reverted to another
-                // checkpoint.
+                // A revert can be undone only if the VM was stopped before. Otherwise its disks may already be partly
+                // reverted to another checkpoint.
                 if before.place == Place::Stopped {
                     vm.untouched = Some(before.spec);
                 }
@@ -112,7 +112,7 @@ impl State {
         begun
     }
 
-    /// Undoes the restore of a checkpoint that has ended before any disk was written.
+    /// Undoes a checkpoint restore whose task has ended before it wrote to any disk.
     pub(crate) fn undo_restore(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
         let Some(before) = vm.untouched.take() else { return };
@@ -184,7 +184,7 @@ impl State {
         Ok(begun)
     }
 
-    /// Forgets a checkpoint whose task has ended before it was complete.
+    /// Forgets an incomplete checkpoint whose task has ended.
     pub(crate) fn forget_incomplete(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         vm.checkpoints.retain(|it| it.taken.is_some() || vm.task == Some(it.task));
@@ -197,15 +197,16 @@ impl State {
     pub(crate) fn check_checkpoints(&self, request: &TaskRequest) -> Result<(), Rejection> {
         let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
         let (name, all) = (&vm.spec.name, &vm.checkpoints);
-        // A checkpoint that the disks are partly reverted to does not block a delete. Otherwise a VM that cannot be
-        // restored could not be deleted either.
+        // If the disks are partly reverted to a checkpoint, that checkpoint does not block a delete. Otherwise a VM
+        // whose revert cannot finish could never be deleted.
         let is_untouched = vm.untouched.is_some();
         let kept = all.iter().filter(|checkpoint| is_untouched || !checkpoint.is_coming_back);
         // Likewise, disk-only checkpoints do not block a delete while a revert to one of them is unfinished.
         let of_disks = vm.profile.checkpoints.iter().filter(|_| vm.profile.reverting.is_none());
         let kept = kept.map(|it| it.name.as_str()).chain(of_disks.map(|it| it.name.as_str()));
         let kept: Vec<_> = kept.collect();
-        // The other site overwrites the disks of a VM that it has taken over, so their revert need not finish.
+        // If the other site has taken the VM over, replication overwrites the disks here, so the revert need not
+        // finish.
         let reverting = vm.coming_back().filter(|_| is_untouched || self.is_owned(vm.id));
         match (request.kind, reverting) {
             (TaskKind::Delete, _) if !kept.is_empty() => Err(Rejection::conflict(format!(

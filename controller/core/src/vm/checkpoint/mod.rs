@@ -9,9 +9,10 @@
 //! ```
 //!
 //! A restore turns the checkpoint into a saved VM: from the commit on, its place is
-//! [`Place::Sealed`](crate::Place::Sealed). It resumes like any saved VM, with one extra step: the node that loads
-//! its memory first reverts its disks. The file that it loads, and consumes, is a second name for the checkpoint's
-//! state file. The memory cannot be discarded until the disks are reverted, because the VM could not boot from them.
+//! [`Place::Sealed`](crate::Place::Sealed). It resumes like any saved VM, with one extra step: the node that loads its
+//! memory first reverts its disks. The node loads the checkpoint's state file under a second name, and only that name
+//! is removed afterwards. The memory cannot be discarded until the disks are reverted, because the VM could not boot
+//! from them.
 //!
 //! A restore that ends before any disk was written is undone: the VM is stopped and gets its previous
 //! specification back ([`Vm::untouched`]).
@@ -48,7 +49,7 @@ pub struct Checkpoint {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Taken {
     pub at: u64,
-    /// The state file with the memory and the devices, under the name that a restore uses.
+    /// The state file with the memory and the devices. Its path is the one that a restore of the checkpoint will load.
     pub file: StateFileRef,
     /// The total size of its files.
     pub bytes: u64,

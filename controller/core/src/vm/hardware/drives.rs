@@ -105,8 +105,8 @@ impl Vm {
 }
 
 impl State {
-    /// The NVRAM volumes that were created for these changes. The commit that attaches one also completes it, so that
-    /// a refusal or a crash leaves none behind.
+    /// The NVRAM volumes that were created for these changes. A volume is marked as complete in the same commit that
+    /// attaches it, so that a refusal or a crash leaves no unused volume behind.
     pub(crate) fn new_nvram(&self, changes: &[HardwareChange]) -> Finished {
         let is_new = |disk: &&DiskSpec| {
             let volume = self.volume_at(&disk.path);

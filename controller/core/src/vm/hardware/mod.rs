@@ -1,9 +1,9 @@
 //! Changes to a VM's hardware: memory, vCPUs, disks and NICs.
 //!
-//! A VMM is built once, and so is the guest's view of it. `Vm::spec` therefore stays what the VM was built with for
-//! as long as anything depends on it: a guest that is or may still be running, memory in a state file, or an attempt
-//! that is being prepared. Migration, restore and failover all recreate the hardware that the guest knows. Changes
-//! made in the meantime are pending in [`Vm::changes`]:
+//! A VM's hardware is fixed when its VMM is created, and the guest relies on that. `Vm::spec` therefore stays unchanged
+//! for as long as anything depends on it: a guest that is or may still be running, memory in a state file, or an
+//! attempt that is being prepared. Migration, restore and failover all recreate the hardware that the guest knows.
+//! Changes made in the meantime are pending in [`Vm::changes`]:
 //!
 //! ```text
 //!   change --> is the VM off? -- yes ------------------------------------> Vm::spec
@@ -156,7 +156,7 @@ impl HardwareChange {
         }
     }
 
-    /// Whether a hotplug has applied this change, given the devices that the VMM `has`.
+    /// Whether a hotplug has applied this change. `has` lists the devices that the VMM reports.
     pub(crate) fn is_made(&self, vm: &Vm, has: &Plugged) -> bool {
         let is_there = match self {
             Self::AddDisk(disk) | Self::SetDisk(disk) => has.disks.contains(&disk.path),
@@ -189,8 +189,8 @@ impl HardwareChange {
         }
     }
 
-    /// Validates a change against `vm`, which includes the earlier pending changes, and assigns a new device its serial
-    /// number or MAC address and its slot. `now` is the VM without those changes.
+    /// Validates a change, and assigns a new device its slot and its serial number or MAC address. `vm` is the VM with
+    /// the earlier pending changes applied, and `now` is the VM without them.
     fn fitted(self, vm: &Vm, now: &Vm) -> Result<Self, Rejection> {
         let name = &vm.spec.name;
         match self {
@@ -236,7 +236,8 @@ impl HardwareChange {
         }
     }
 
-    /// Applies the change. This must not fail, although its device may have been added or removed since the request.
+    /// Applies the change. This must not fail, even if the device has been added or removed since the change was
+    /// requested.
     fn make(&self, vm: &mut Vm) {
         let spec = &mut vm.spec;
         match self {
@@ -339,7 +340,7 @@ fn serials(disks: &[DiskSpec]) -> Vec<String> {
     disks.iter().enumerate().map(|(index, disk)| disk.serial_at(index)).collect()
 }
 
-/// Gives a new disk without a serial number one that no other disk has.
+/// If a new disk has no serial number, gives it one that no other disk has.
 fn with_serial(mut disk: DiskSpec, others: &[DiskSpec]) -> DiskSpec {
     let taken = serials(others);
     if disk.options.serial.is_empty() {
@@ -366,9 +367,9 @@ fn nic_slots(vm: &Vm) -> Vec<(Option<Mac>, usize)> {
     addresses(vm).into_iter().map(Some).zip(slots).collect()
 }
 
-/// Chooses a slot for a new device. A device whose removal was pending keeps its slot. Any other goes after the
-/// existing ones if possible, because a guest numbers devices in slot order. Slots of devices whose removal is pending
-/// are avoided, because the guest may be slow to release them.
+/// Chooses a slot for a new device. A device that is added again while its removal is pending keeps its slot. Any other
+/// device goes after the existing ones if possible, because a guest numbers devices in slot order. The slots of devices
+/// that are being removed are avoided, because the guest may be slow to release them.
 fn free_slot<K: PartialEq>(
     device: K,
     [next, now]: [Vec<(K, usize)>; 2],
@@ -526,7 +527,7 @@ impl Vm {
         wanted.iter().filter(is_new).cloned().collect()
     }
 
-    /// A copy of the VM with those pending changes applied that can be hotplugged.
+    /// A copy of the VM in which the pending hotplug changes are applied. Other pending changes are not applied.
     pub fn to_plug(&self) -> Self {
         let changes = self.changes.iter().filter(|change| change.is_pluggable(self));
         changed(self, &changes.cloned().collect::<Vec<_>>())

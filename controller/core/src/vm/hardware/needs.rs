@@ -98,7 +98,8 @@ impl State {
         known.filter(move |node| owners.is_empty() || owners.contains(&node.id))
     }
 
-    /// Refuses hardware that none of the VM's possible owners can boot, unless the VM needed all of it `before`.
+    /// Refuses hardware that none of the VM's possible owners can boot. A specification is always accepted if it needs
+    /// no more than the previous one, `before`.
     pub(crate) fn check_needs(
         &self,
         spec: &VmSpec,
@@ -120,8 +121,8 @@ impl State {
         }
     }
 
-    /// For each node that is a possible owner of VMs that it could not boot: the node's name, and a message about one
-    /// of those VMs.
+    /// Finds the nodes that are possible owners of a VM but could not boot it. Returns each node's name, and a message
+    /// about one such VM.
     pub fn unmet_needs(&self) -> Vec<(String, String)> {
         let pcs = self.vms.values().map(|vm| &vm.spec).filter(|it| it.options.hardware.is_pc());
         let mut found = std::collections::BTreeMap::new();

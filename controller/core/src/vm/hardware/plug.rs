@@ -45,8 +45,8 @@ impl State {
 }
 
 impl Transition<'_> {
-    /// Adds a step that queries the VMM's devices after a failover or a restore. A guest whose memory outlived its
-    /// runner may have devices whose hotplug was in progress then, and only its VMM knows.
+    /// Adds a step that queries the VMM's devices after a failover or a restore. If a hotplug was in progress when the
+    /// old runner was lost, the resumed guest may or may not have the device. Only the new VMM knows.
     pub(crate) fn query_devices(&mut self, next: Next) -> Next {
         let text = match next {
             Next::Done(text) => text,
@@ -62,7 +62,8 @@ impl Transition<'_> {
         Next::Step(Step::Plug { ask: false })
     }
 
-    /// Applies the changes that the VMM's devices confirm. The rest stay pending until the VM stops.
+    /// Applies the pending changes that the VMM's reported devices show as done. The rest stay pending until the VM
+    /// stops.
     pub(crate) fn plugged(&mut self, event: StepEvent) -> Next {
         let (has, problems) = match event {
             StepEvent::Plugged { has, problems } => (Some(has), problems),

@@ -74,7 +74,7 @@ fn nics(now: &Vm, then: &Vm) -> Vec<String> {
         nics.filter_map(|nic| Some((format!("NIC {}", nic.mac?), nic))).collect::<Vec<_>>()
     };
     let mut lines = devices(&named(now), &named(then), ["is removed", "is added again"]);
-    // Firewall rules belong to a MAC address, so they do not pass to a NIC that takes another's place.
+    // Firewall rules are tied to a MAC address, so a NIC that replaces another does not inherit that NIC's rules.
     let (present, reverted) = (addresses(now), addresses(then));
     let has_rules = |mac: &&Mac| !now.profile.firewall(**mac).is_empty();
     for mac in present.iter().filter(|mac| !reverted.contains(mac)).filter(has_rules) {

@@ -45,8 +45,8 @@ impl State {
         addresses(vm).into_iter().chain(pending.into_iter().flatten()).collect()
     }
 
-    /// Refuses to give VM `id` a MAC address that another VM has, or has `requested`. It may keep one that it
-    /// has already.
+    /// Refuses to give VM `id` a MAC address that another VM has, or that is listed in `requested` for another VM. VM
+    /// `id` may keep an address that it already has.
     pub fn check_macs_free(
         &self,
         id: VmId,
@@ -85,8 +85,9 @@ impl State {
     }
 }
 
-/// The pairs of disk uses that share a file and of which at least one writes, each pair in the order of `uses`.
-/// `identities` holds the file identity that one node reported for each path; an empty one is unknown.
+/// The pairs of disk uses that conflict: both use the same file, and at least one writes to it. Each pair is in the
+/// order of `uses`. `identities` holds the file identity that one node reported for each path; an empty identity is
+/// unknown.
 pub fn conflicts<'a>(
     uses: &'a [DiskUse],
     identities: &[String],

@@ -28,7 +28,7 @@ impl State {
     ) -> Applied {
         copied.map_or(Ok(()), |copied| self.check_unchanged(copied))?;
         if self.version >= version::BY_ID {
-            // An address that the VM asks for may have been given out while its disks were copied.
+            // Another VM may have been given one of the requested addresses while this VM's disks were being copied.
             vm.profile.attachments = self.available_attachments(vm.id, vm.profile.attachments);
         }
         self.with_finished(volumes, |state| state.create_vm(at, vm))
@@ -64,7 +64,7 @@ impl State {
         }
     }
 
-    /// Checks that a VM is stopped, that the cluster is not about to start it, and that its disks are no replica.
+    /// Checks that a VM is stopped, that the cluster is not about to start it, and that its disks are not a replica.
     pub fn check_stopped(&self, vm: &Vm) -> Result<(), Rejection> {
         self.check_owned(vm.id, "change or copy the disks of")?;
         let name = &vm.spec.name;
@@ -121,7 +121,8 @@ impl State {
             ProfileChange::BeginRevert { name: checkpoint } => {
                 self.check_revertible(vm, &checkpoint)?;
                 let text = format!("VM {name} is being reverted to checkpoint {checkpoint}");
-                // Its disks change, so a new epoch invalidates any copy of them that is in progress.
+                // The revert changes the VM's disks. So raise the epoch, which invalidates any copy of them that is in
+                // progress.
                 (profile.reverting, epoch) = (Some(checkpoint), epoch.next());
                 text
             }
@@ -146,7 +147,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that a stopped VM, which had `epoch` before its disks were copied, can get this checkpoint.
+    /// Checks that this checkpoint can be added to a stopped VM. `epoch` is the epoch that the VM had before its disks
+    /// were copied.
     pub fn check_disk_checkpoint(
         &self,
         vm: &Vm,
@@ -206,10 +208,10 @@ impl State {
         )))
     }
 
-    /// Each file that a revert to a checkpoint of the disks overwrites, with its copy.
+    /// The files that a revert to a disk-only checkpoint overwrites, each paired with its copy in the checkpoint.
     ///
-    /// An operator cannot attach an old NVRAM disk again, so its copy overwrites the VM's current NVRAM disk, if there
-    /// is one.
+    /// An operator cannot attach an old NVRAM disk again, so the checkpoint's NVRAM copy overwrites the VM's current
+    /// NVRAM disk, if there is one.
     pub fn revert_copies(&self, vm: &Vm, name: &str) -> Vec<(String, String)> {
         let copies = vm.profile.checkpoint(name).into_iter().flat_map(|it| it.copies.clone());
         let target = |(disk, copy): (String, String)| {

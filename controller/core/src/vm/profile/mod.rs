@@ -37,7 +37,8 @@ pub struct Profile {
     pub heartbeat_restart_s: u32,
     /// Whether the last event about the guest agent's heartbeat reported it as lost.
     pub heartbeat_lost: bool,
-    /// Its NICs that are on named networks, including those that are about to be added or are in a checkpoint.
+    /// The VM's NICs that are on named networks. This includes NICs that are about to be added, and NICs that only a
+    /// checkpoint contains.
     pub attachments: Vec<Attachment>,
     pub firewalls: Vec<(Mac, Vec<FirewallRule>)>,
     pub quarantine: Option<Quarantine>,
@@ -55,7 +56,7 @@ pub struct Profile {
     pub thaw_overdue: bool,
     /// The name of its pool; empty for none.
     pub pool: String,
-    /// The quota that is reserved in the VM's pool for the checkpoint that is being taken, until its size is known.
+    /// The pool quota that is reserved for a checkpoint while it is being taken and its size is still unknown.
     pub checkpoint_reserve_bytes: u64,
     /// Its share of a busy node's CPU time, relative to other VMs; 0 for the default, which is 100.
     pub cpu_weight: u32,
@@ -131,7 +132,7 @@ pub enum ProfileChange {
     DeleteCheckpoint {
         name: String,
     },
-    /// The guest's file systems may still be frozen after a backup, or no longer are.
+    /// Records that the guest's file systems may still be frozen after a backup, or that they have been thawed.
     NoteThaw {
         overdue: bool,
     },

@@ -26,8 +26,8 @@ impl Auth {
         Outcome::Done
     }
 
-    /// Applies a revocation, unless it covers the caller's certificate and leaves no administrator. Also deletes the
-    /// tokens of the revoked certificates.
+    /// Applies a revocation, and deletes the API tokens of the revoked certificates. Refused if the caller would revoke
+    /// their own certificate and leave the cluster without an administrator.
     pub(super) fn revoke(
         &mut self,
         at: u64,
@@ -51,7 +51,8 @@ impl Auth {
     }
 
     pub(super) fn revoke_serial(&mut self, at: u64, serial: &str) -> Result<(), Rejection> {
-        // Without the name and the dates of a certificate, its renewals could not be recognised.
+        // Only a known certificate can be revoked by serial number: its name and dates are needed to recognise its
+        // renewals.
         let certificate = self.certificates.get_mut(serial).ok_or_else(|| {
             Rejection::not_found(format!(
                 "no certificate with the serial number `{}` has been used; see `bell certificate list`, or \
