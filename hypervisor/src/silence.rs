@@ -88,8 +88,8 @@ impl Silence {
         contact
     }
 
-    /// Whether the last write is recent enough to start a guest. At least half of the time until the guest would be
-    /// paused must remain.
+    /// Whether the claim was written recently enough to start a guest. A guest is paused some time after the last
+    /// write, and at least half of that time must remain.
     pub fn is_fresh(&self) -> bool {
         let state = self.lock();
         matches!(state.judge(), ServerContact::For(left) if left >= state.longest / 2)

@@ -1,5 +1,4 @@
-//! The failure model's coverage tables name tests and scenarios, both for our own faults and for those of other
-//! systems. This checks that each of them exists.
+//! Checks that every test and scenario exists that the failure model's coverage tables name.
 
 use std::fs;
 use std::path::Path;

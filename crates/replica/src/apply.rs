@@ -49,7 +49,7 @@ impl Receiver {
         })
     }
 
-    /// The files that differ between the pending point and the previous one.
+    /// The files that differ between the recovery point that is being applied and the previous one.
     fn changed_files(&mut self) -> Result<Outputs> {
         let vms = self.store.record.newest.as_ref().map(|it| it.vms.clone()).unwrap_or_default();
         let mut changed = Outputs::new();

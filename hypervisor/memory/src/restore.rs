@@ -216,8 +216,8 @@ impl LazyRestore {
     }
 
     /// Like [`Self::start`], for memory that was prefetched from the same file. If few pages are still missing, they
-    /// are loaded before this returns. Otherwise they are loaded on demand. The threshold is higher if the kernel's
-    /// userfaultfd lacks minor faults.
+    /// are loaded before this returns. Otherwise they are loaded on demand. More pages count as few if the
+    /// kernel's userfaultfd lacks minor faults.
     pub fn start_after(
         ahead: Ahead,
         file: StateFile,

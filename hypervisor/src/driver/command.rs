@@ -104,7 +104,7 @@ impl Handle {
         self.call_with_reply(|driver, reply| reply.send(work(driver))).await
     }
 
-    /// Like [`Self::call`], for work that answers before it has finished, or from another thread.
+    /// Like [`Self::call`], but `work` sends the reply itself. It can reply early, or pass `Reply` to another thread.
     pub async fn call_with_reply<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Driver, Reply<T>) + Send + 'static,

@@ -1,4 +1,4 @@
-//! The state shared between two worlds: the links, the witness, and the replica's files.
+//! The state shared by two simulated sites: the links, the witness, and the replica's files.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,9 @@
-//! The socket on which a running lab accepts requests from other processes, and its client.
+//! The socket on which a running lab accepts requests from other processes. They find its path in `lab.json`.
 //!
 //! ```text
-//! lab.json --> the socket's path       Command  --> run in order by the thread that owns the lab
-//!                                      Exec     --> sent at once to the host's control channel
-//!                                      Console  --> bytes in both directions until one side disconnects
+//! Command  --> run in order by the thread that owns the lab
+//! Exec     --> sent at once to the host's control channel
+//! Console  --> bytes in both directions until one side disconnects
 //! ```
 
 use std::collections::BTreeMap;

@@ -50,7 +50,7 @@ async fn child() {
     futures::future::join_all(lanes).await;
 }
 
-/// Runs the child until it has acknowledged enough, and kills it.
+/// Runs the child until it has acknowledged a number of writes, and kills it.
 fn run_and_kill(dir: &std::path::Path) -> Vec<u64> {
     let mut child = Process::new(std::env::current_exe().unwrap())
         .args(["--exact", "tests::crash::child", "--ignored", "--nocapture"])

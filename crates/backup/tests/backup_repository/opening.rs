@@ -112,7 +112,7 @@ fn bad_s3_settings_are_refused_without_quoting_secrets() {
     bad.push(S3Location { region: "a/b".into(), ..good.clone() });
     bad.push(S3Location { ca_pem: "no certificate".into(), ..good.clone() });
     for location in bad {
-        // Making the store sends nothing.
+        // `store` only validates the location. It sends no request to the server.
         let (url, location) = (location.url.clone(), Location::S3(location));
         let error = location.store(TUNING.writer_timeout).err().expect(&url);
         assert_eq!(error.kind(), ErrorKind::Invalid);

@@ -106,7 +106,7 @@ impl Disks {
         ))
     }
 
-    /// Returns the lock's number, and whether it has reserved a LUN.
+    /// Locks a disk. Returns a number that identifies the lock, and whether the disk is a LUN that is now reserved.
     pub fn lock(
         &self,
         disk: &File,

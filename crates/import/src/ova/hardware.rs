@@ -11,7 +11,7 @@ use super::ovf::{DISK_DRIVE, LOGICAL_DISK, NIC, all, attribute, field, of_types,
 /// Values of `ResourceType`.
 const SCSI_CONTROLLER: u64 = 6;
 const GRAPHICS_CONTROLLER: u64 = 24;
-/// The namespace of the element in which an export records these settings.
+/// The namespace of the element in which an export records the VM's virtual hardware.
 pub(super) const NAMESPACE: &str = "urn:bellwether:ovf:1";
 /// Substrings of the guest OS names, in VMware and VirtualBox, of Linux distributions with a host-only initramfs. Such
 /// an initramfs has only the drivers for the machine on which it was built. It is the default of dracut and mkinitcpio
