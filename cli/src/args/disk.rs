@@ -37,9 +37,8 @@ pub enum DisksCommand {
     Resize {
         /// The disk's name
         name: String,
-        /// The new size, such as 50G or 1.5T
-        #[arg(long, value_name = "SIZE", value_parser = parse::disk_mib)]
-        size: u64,
+        #[command(flatten)]
+        size: NewSizeArgs,
     },
     /// Rename a managed disk, even while a VM uses it
     ///
@@ -92,6 +91,23 @@ pub struct NewDiskArgs {
     /// The pool to create it in [default: none, or the only pool in which you may create disks]
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     pub pool: Option<String>,
+}
+
+// The size for `bell disk resize` and `bell vm disk resize`. A doc comment here would become their help.
+#[derive(Args, Debug)]
+pub struct NewSizeArgs {
+    /// The same as --size
+    #[arg(value_name = "SIZE", value_parser = parse::disk_bytes, conflicts_with = "size")]
+    positional: Option<u64>,
+    /// The new size, such as 40G or 1.5T
+    #[arg(long, value_name = "SIZE", value_parser = parse::disk_bytes, required_unless_present = "positional")]
+    size: Option<u64>,
+}
+
+impl NewSizeArgs {
+    pub fn bytes(&self) -> u64 {
+        self.size.or(self.positional).unwrap_or_default()
+    }
 }
 
 #[derive(Args, Debug)]

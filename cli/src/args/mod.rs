@@ -395,6 +395,8 @@ mod tests {
         for line in [
             "bell cluster set --pre-copy-mib-s 1G",
             "bell cluster set --pre-copy-mib-s 1 --pre-copy-bandwidth 2M",
+            "bell disk resize data",
+            "bell disk resize data 1G --size 2G",
             "bell vm disk resize web data",
             "bell vm disk resize web data 1G --size 2G",
         ] {

@@ -20,7 +20,7 @@ pub async fn run(session: &Session<'_>, command: DisksCommand) -> Result<(), Fai
         DisksCommand::List => volume::list(session, Kind::Disk).await,
         DisksCommand::Show { name } => volume::show(session, Kind::Disk, &name).await,
         DisksCommand::Create(args) => create(session, args).await,
-        DisksCommand::Resize { name, size } => resize(session, name, size).await,
+        DisksCommand::Resize { name, size } => resize(session, name, size.bytes()).await,
         DisksCommand::Rename { name, new_name } => rename(session, name, new_name).await,
         DisksCommand::Delete(args) => volume::delete(session, Kind::Disk, &args).await,
         DisksCommand::Import(args) => {
@@ -51,9 +51,9 @@ async fn create(session: &Session<'_>, args: NewDiskArgs) -> Result<(), Failure>
     volume::report_new(session, Kind::Disk, &last.volume.unwrap_or_default())
 }
 
-async fn resize(session: &Session<'_>, name: String, mib: u64) -> Result<(), Failure> {
+async fn resize(session: &Session<'_>, name: String, bytes: u64) -> Result<(), Failure> {
     let what = format!("resize disk {name}");
-    let request = v1::ResizeVolumeRequest { name, bytes: mib << 20 };
+    let request = v1::ResizeVolumeRequest { name, bytes };
     let call = async |mut client: Storages| client.resize_volume(request.clone()).await;
     let disk = session.cluster()?.change(&what, &Subject::Cluster, call).await?;
     volume::report(session, &disk, "resized")

@@ -4,6 +4,7 @@ use bellwether_types::{LinkState, Mac};
 use clap::{Args, Subcommand};
 
 use super::ConfirmArgs;
+use crate::args::NewSizeArgs;
 use crate::parse::{self, DiskArg, NicArg};
 
 /// `bell vm disk …`. Disks can be hotplugged if the guest supports it.
@@ -36,12 +37,8 @@ pub enum DiskCommand {
         vm: String,
         /// Name or path of the disk, as listed by `bell vm show`
         disk: String,
-        /// The same as --size
-        #[arg(value_name = "SIZE", value_parser = parse::disk_bytes, conflicts_with = "size")]
-        bytes: Option<u64>,
-        /// The new size, such as 40G or 1.5T
-        #[arg(long, value_name = "SIZE", value_parser = parse::disk_bytes, required_unless_present = "bytes")]
-        size: Option<u64>,
+        #[command(flatten)]
+        size: NewSizeArgs,
     },
     /// Move a disk to another storage, whether the VM is running or stopped
     ///

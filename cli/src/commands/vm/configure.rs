@@ -154,8 +154,8 @@ pub async fn disk(session: &Session<'_>, command: DiskCommand) -> Result<(), Fai
             let path = resolve::disk_path(cluster, &vm, disk).await?;
             (vm, v1::HardwareChanges { remove_disks: vec![path], ..none })
         }
-        DiskCommand::Resize { vm, disk, bytes, size } => {
-            let bytes = size.or(bytes).unwrap_or_default();
+        DiskCommand::Resize { vm, disk, size } => {
+            let bytes = size.bytes();
             let path = resolve::disk_path(cluster, &vm, disk).await?;
             let request =
                 v1::ResizeDiskRequest { vm: vm.clone(), disk: Some(v1::DiskSize { path, bytes }) };
