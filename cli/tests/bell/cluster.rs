@@ -198,6 +198,9 @@ fn hardware_is_changed_by_set_disk_and_nic() {
     ];
     assert_eq!(*calls.lock().unwrap(), asked);
     assert_eq!(lab.bell("vm disk add web-1 path=d,format=raw").code, 2);
+    let resize = "vm disk resize web-1 /d 2G";
+    assert_eq!(lab.bell(resize).stdout, "disk /d of VM web-1 resized: 2 GiB\n");
+    assert_eq!(lab.bell(&format!("{resize} -o json")).json()["vm"]["id"], "id-of-web-1");
 }
 
 #[test]

@@ -2,10 +2,11 @@
 
 use bellwether_proto::v1;
 use bellwether_types::LinkState;
+use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
 use bellwether_types::vm::{DiskBus, Display, Firmware, NicModel};
 
-use super::{act, finish, get, get_to, name_of, number, resolve, show, task_ids};
+use super::{act, finish, finish_with, get, get_to, name_of, number, resolve, show, task_ids};
 use crate::args::{CdromCommand, ConfirmArgs, DiskArgs, DiskCommand, NicArgs, NicCommand, SetArgs};
 use crate::client::{Client, Cluster, Machines, Storages};
 use crate::commands::{Session, check_tasks, work};
@@ -155,14 +156,7 @@ pub async fn disk(session: &Session<'_>, command: DiskCommand) -> Result<(), Fai
             (vm, v1::HardwareChanges { remove_disks: vec![path], ..none })
         }
         DiskCommand::Resize { vm, disk, size } => {
-            let bytes = size.bytes();
-            let path = resolve::disk_path(cluster, &vm, disk).await?;
-            let request =
-                v1::ResizeDiskRequest { vm: vm.clone(), disk: Some(v1::DiskSize { path, bytes }) };
-            let reply =
-                act(cluster, "change", &vm, request, async |mut c, r| c.resize_disk(r).await)
-                    .await?;
-            return finish(session, cluster, reply).await;
+            return resize_disk(session, cluster, vm, disk, size.bytes()).await;
         }
         DiskCommand::Move(args) => return super::disk_move::run(session, cluster, args).await,
         DiskCommand::Accept { vm, disk } => return accept_disk(session, cluster, vm, disk).await,
@@ -226,6 +220,24 @@ async fn unused_disk_name(cluster: &Cluster, vm: &v1::Vm) -> Result<String, Fail
     let disks = resolve::managed_disks(cluster).await?;
     let mut names = (0_u64..).map(|number| format!("{}-{number}", name_of(vm)));
     Ok(names.find(|name| disks.iter().all(|disk| disk.name != *name)).unwrap_or_default())
+}
+
+async fn resize_disk(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    vm: String,
+    disk: String,
+    bytes: u64,
+) -> Result<(), Failure> {
+    let path = resolve::disk_path(cluster, &vm, disk.clone()).await?;
+    let request =
+        v1::ResizeDiskRequest { vm: vm.clone(), disk: Some(v1::DiskSize { path, bytes }) };
+    let reply =
+        act(cluster, "change", &vm, request, async |mut c, r| c.resize_disk(r).await).await?;
+    finish_with(session, cluster, reply, |vm, _| {
+        escape(&format!("disk {disk} of VM {} resized: {}", name_of(vm), describe(bytes)))
+    })
+    .await
 }
 
 async fn accept_disk(
