@@ -19,6 +19,7 @@ mod node;
 mod notify;
 mod pool;
 mod recovery;
+mod removals;
 mod replication;
 mod rules;
 mod setup;
@@ -90,7 +91,7 @@ pub struct Cli {
 impl CommandFactory for Cli {
     fn command() -> clap::Command {
         let bell = Self::augment_args(clap::Command::new("bell"));
-        headings::add(synonyms::add(bell, "bell"))
+        headings::add(synonyms::add(removals::accept_yes(bell), "bell"))
     }
 
     fn command_for_update() -> clap::Command {
