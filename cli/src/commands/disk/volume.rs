@@ -1,4 +1,4 @@
-//! Code shared by managed disks and images: listing, showing, deleting and output.
+//! Code shared by managed disks, images and exports: listing, showing, deleting and output.
 
 use std::path::Path;
 
@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::args::DeleteVolumeArgs;
 use crate::client::{Cluster, Storages};
 use crate::commands::Session;
+use crate::commands::transfer::download_command;
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{Sheet, Table, escape, local};
 
@@ -19,6 +20,7 @@ use crate::output::{Sheet, Table, escape, local};
 pub enum Kind {
     Disk,
     Image,
+    Export,
 }
 
 impl Kind {
@@ -27,7 +29,22 @@ impl Kind {
         match self {
             Self::Disk => "disk",
             Self::Image => "image",
+            Self::Export => "export",
         }
+    }
+
+    /// A remedy that names the command which lists the volumes of this kind.
+    fn see_list(self) -> String {
+        let word = self.word();
+        match self {
+            Self::Disk | Self::Image => format!("`bell {word} list` shows the {word}s"),
+            Self::Export => "`bell vm export --list` shows the exports".to_owned(),
+        }
+    }
+
+    fn not_found(self, name: &str) -> Failure {
+        Failure::new(Exit::NotFound, format!("there is no {} `{}`", self.word(), excerpt(name)))
+            .remedy(self.see_list())
     }
 }
 
@@ -49,6 +66,9 @@ pub async fn list(session: &Session<'_>, kind: Kind) -> Result<(), Failure> {
             Table::new(&["NAME", "SIZE", "STORAGE", "STATE", "SOURCE"]),
             "no images yet; see `bell image import --help`",
         ),
+        Kind::Export => {
+            (Table::new(&["NAME", "SIZE", "STORAGE", "STATE", "SOURCE", "CREATED"]), "no exports")
+        }
     };
     for volume in &volumes {
         let v1::Volume { name, storage, state, used_by, path, source, .. } = volume.clone();
@@ -57,6 +77,7 @@ pub async fn list(session: &Session<'_>, kind: Kind) -> Result<(), Failure> {
             Kind::Disk if used_by.is_empty() => row.extend(["-".to_owned(), path]),
             Kind::Disk => row.extend([used_by.join(", "), path]),
             Kind::Image => row.push(source),
+            Kind::Export => row.extend([source, local(volume.created_at_ms)]),
         }
         table.row(row);
     }
@@ -65,11 +86,7 @@ pub async fn list(session: &Session<'_>, kind: Kind) -> Result<(), Failure> {
 
 pub async fn show(session: &Session<'_>, kind: Kind, name: &str) -> Result<(), Failure> {
     let volumes = all(&session.cluster()?, kind).await?;
-    let volume = volumes.iter().find(|it| it.name == name).ok_or_else(|| {
-        let word = kind.word();
-        Failure::new(Exit::NotFound, format!("there is no {word} `{}`", excerpt(name)))
-            .remedy(format!("`bell {word} list` shows the {word}s"))
-    })?;
+    let volume = volumes.iter().find(|it| it.name == name).ok_or_else(|| kind.not_found(name))?;
     session.output.result(&to_json(volume), || {
         let mut sheet = Sheet::new();
         sheet
@@ -92,11 +109,17 @@ pub async fn delete(
     args: &DeleteVolumeArgs,
 ) -> Result<(), Failure> {
     let (word, name) = (kind.word(), shell_word(&args.name));
-    let question = format!("Delete {word} {name} and all its data?");
-    let list = format!("`bell {word} list` shows the {word}s");
-    session.confirm(args.yes, &format!("{word} delete {name}"), &question, &list)?;
+    let (command, question) = match kind {
+        Kind::Disk | Kind::Image => {
+            (format!("{word} delete {name}"), format!("Delete {word} {name} and all its data?"))
+        }
+        Kind::Export => (format!("vm export --delete {name}"), format!("Delete export {name}?")),
+    };
+    session.confirm(args.yes, &command, &question, &kind.see_list())?;
     let deleted = remove(&session.cluster()?, kind, &args.name, "").await;
-    deleted.map_err(|it| if it.exit == Exit::NotFound { it.remedy(list) } else { it })?;
+    // The cluster's message for a missing export advises exporting the VM again, which suits only a download.
+    deleted
+        .map_err(|it| if it.exit == Exit::NotFound { kind.not_found(&args.name) } else { it })?;
     let json = json!({ "deleted": args.name });
     session.output.result(&json, || format!("{word} {} deleted", escape(&args.name)))
 }
@@ -143,6 +166,7 @@ pub fn report_new(session: &Session<'_>, kind: Kind, volume: &v1::Volume) -> Res
                 shell_word(&volume.name)
             )
         }
+        Kind::Export => format!("download it with `{}`", download_command(&volume.name)),
     };
     if !session.output.is_json() {
         session.output.note(&hint);

@@ -7,29 +7,26 @@ use std::path::Path;
 
 use bellwether_broker::fs::{parent, sync_parent};
 use bellwether_proto::v1;
-use bellwether_schema::to_json;
 use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use crate::args::ExportArgs;
-use crate::client::{Cluster, Storages, Transfers};
+use crate::args::{DeleteVolumeArgs, ExportArgs};
+use crate::client::{Cluster, Transfers};
+use crate::commands::disk::volume::{self, Kind};
 use crate::commands::work::{self, Interrupt, Meter};
 use crate::commands::{Session, check_path, vm};
 use crate::exit::{Exit, Failure, Subject, reason_of};
-use crate::output::{Table, escape, local};
-
-/// The kind of an export's volume.
-const KIND: &str = "export";
+use crate::output::escape;
 
 pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failure> {
     let ExportArgs { vm, to, storage, from, list, delete, yes } = args;
     if list {
-        return list_exports(session).await;
+        return volume::list(session, Kind::Export).await;
     }
-    if let Some(name) = &delete {
-        return delete_export(session, name, yes).await;
+    if let Some(name) = delete {
+        return volume::delete(session, Kind::Export, &DeleteVolumeArgs { name, yes }).await;
     }
     if to.is_some() {
         let remedy = "omit --to; `bell task wait` then says how to download the OVA";
@@ -76,41 +73,12 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         _ => failure
             .details([format!("the cluster keeps the OVA for a day; `{again}` downloads it")]),
     })?;
-    let _else_it_expires = remove(&cluster, &name).await;
+    let _else_it_expires = volume::remove(&cluster, Kind::Export, &name, "").await;
     let disks = vm.spec.is_some().then(|| vm.hard_disks().count());
     let json = json!({ "vm": vm_name, "path": to, "bytes": bytes, "disks": disks });
     session.output.result(&json, || {
         escape(&format!("{title} exported to {} ({})", to.display(), describe(bytes)))
     })
-}
-
-async fn list_exports(session: &Session<'_>) -> Result<(), Failure> {
-    let (cluster, request) = (session.cluster()?, v1::ListVolumesRequest { kind: KIND.into() });
-    let call = async |mut client: Storages| client.list_volumes(request.clone()).await;
-    let exports = cluster.query("list the exports", &Subject::Cluster, call).await?.volumes;
-    let mut table = Table::new(&["NAME", "SIZE", "STORAGE", "STATE", "CREATED"]);
-    for export in &exports {
-        let v1::Volume { name, bytes, storage, state, created_at_ms, .. } = export.clone();
-        table.row(vec![name, describe(bytes), storage, state, local(created_at_ms)]);
-    }
-    session.output.table(&exports.iter().map(to_json).collect(), &table, "no exports")
-}
-
-async fn delete_export(session: &Session<'_>, name: &str, yes: bool) -> Result<(), Failure> {
-    let word = shell_word(name);
-    let (command, question) =
-        (format!("vm export --delete {word}"), format!("Delete export {word}?"));
-    session.confirm(yes, &command, &question, "`bell vm export --list` shows the exports")?;
-    remove(&session.cluster()?, name).await?;
-    let json = json!({ "deleted": name });
-    session.output.result(&json, || format!("export {} deleted", escape(name)))
-}
-
-async fn remove(cluster: &Cluster, name: &str) -> Result<(), Failure> {
-    let request = v1::VolumeRequest { kind: KIND.into(), name: name.into(), path: String::new() };
-    let call = async |mut client: Storages| client.delete_volume(request.clone()).await;
-    cluster.change(&format!("delete export {name}"), &Subject::Cluster, call).await?;
-    Ok(())
 }
 
 /// The command that downloads an export which the cluster has written.

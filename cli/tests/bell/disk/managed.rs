@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
+use bellwether_proto::v1::Volume;
+
 use super::image;
 use super::mock::{Shared, serve};
 use crate::support::{Lab, Ran};
@@ -127,6 +129,24 @@ fn a_disk_is_created_grown_and_deleted() {
     site.expect("disk show other", 3, "there is no disk `other`");
     site.expect("disk delete data --yes", 0, "disk data deleted");
     site.expect("disk delete data --yes", 3, "bell disk list");
+}
+
+#[test]
+fn an_export_is_listed_with_its_vm_and_deleted() {
+    let site = Site::new();
+    let export = Volume {
+        kind: "export".into(),
+        name: "ova".into(),
+        source: "VM web".into(),
+        ..Default::default()
+    };
+    site.state.lock().unwrap().add(export, vec![0; 512]);
+    site.expect("vm export --list", 0, "VM web");
+    site.expect("vm export --delete ova", 2, "bell vm export --delete ova --yes");
+    site.expect("vm export --delete ova --yes", 0, "export ova deleted");
+    let missing = site.expect("vm export --delete ova --yes", 3, "there is no export `ova`");
+    assert!(missing.stderr.contains("`bell vm export --list`"), "{missing:?}");
+    site.expect("vm export --list", 0, "no exports");
 }
 
 #[test]
