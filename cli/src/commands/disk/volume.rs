@@ -4,7 +4,6 @@ use std::path::Path;
 
 use bellwether_proto::v1;
 use bellwether_schema::to_json;
-use bellwether_types::disk::raw_disk_argument;
 use bellwether_types::size::describe;
 use bellwether_types::text::{excerpt, shell_word};
 use serde_json::json;
@@ -151,8 +150,10 @@ pub fn report_new(session: &Session<'_>, kind: Kind, volume: &v1::Volume) -> Res
     report(session, volume, "created")?;
     let hint = match kind {
         Kind::Disk => {
-            let disk = shell_word(raw_disk_argument(Path::new(&volume.path)));
-            format!("attach it to a VM with --disk {disk}")
+            let disk = shell_word(format!("name={}", volume.name));
+            format!(
+                "attach it with `bell vm disk add VM {disk}`, or to a new VM with --disk {disk}"
+            )
         }
         Kind::Image if bellwether_input::has_extension(Path::new(&volume.source), "iso") => {
             format!(

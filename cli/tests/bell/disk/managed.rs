@@ -119,7 +119,7 @@ fn a_disk_is_created_grown_and_deleted() {
     site.expect("disk list", 0, "no managed disks yet");
     site.expect("disk create data", 2, "--size");
     site.expect("disk create ../data --size 1M", 2, "letters, digits");
-    site.expect("disk create data --size 2M", 0, "--disk path=/m/data,format=raw");
+    site.expect("disk create data --size 2M", 0, "`bell vm disk add VM name=data`");
     site.expect("disk resize data 2M", 0, "disk data resized: 2 MiB");
     site.expect("disk resize data --size 3M", 0, "disk data resized: 3 MiB");
     site.expect("disk list", 0, "data  3 MiB  default");
