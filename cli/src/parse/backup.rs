@@ -35,7 +35,7 @@ pub fn bytes_per_s(text: &str) -> Result<u64, String> {
     };
     bytes.ok_or_else(|| {
         format!(
-            "`{}` is not a rate; write KiB, MiB or GiB per second like 512K, 50M or 1G",
+            "`{}` is not a rate; write a whole number of KiB, MiB or GiB per second, like 512K, 50M or 1G",
             excerpt(text)
         )
     })
@@ -43,13 +43,11 @@ pub fn bytes_per_s(text: &str) -> Result<u64, String> {
 
 /// A rate that the cluster stores in whole MiB/s, written as for [`bytes_per_s`].
 pub fn mib_per_s(text: &str) -> Result<u32, String> {
-    let bytes = bytes_per_s(text)?;
-    if !bytes.is_multiple_of(1 << 20) {
-        return Err(format!(
-            "`{}` is not a whole number of MiB/s; write it like 50M or 1G",
-            excerpt(text)
-        ));
-    }
+    // The error of `bytes_per_s` would suggest rates in KiB, which are refused here.
+    let whole = bytes_per_s(text).ok().filter(|bytes| bytes.is_multiple_of(1 << 20));
+    let bytes = whole.ok_or_else(|| {
+        format!("`{}` is not a whole number of MiB/s; write it like 50M or 1G", excerpt(text))
+    })?;
     u32::try_from(bytes >> 20)
         .map_err(|_| format!("`{}` is too large; 0 is no limit", excerpt(text)))
 }
@@ -191,5 +189,11 @@ mod tests {
         assert_eq!((mib_per_s("1G"), mib_per_s("0")), (Ok(1024), Ok(0)));
         // Rounding this rate down would give 0, which means no limit.
         assert!(mib_per_s("512K").unwrap_err().contains("whole number"));
+        for bad in ["1.5M", "100Mbit"] {
+            assert!(
+                mib_per_s(bad).unwrap_err().ends_with("MiB/s; write it like 50M or 1G"),
+                "{bad}"
+            );
+        }
     }
 }
