@@ -224,7 +224,7 @@ async fn prune(session: &Session<'_>, args: BackupPruneArgs) -> Result<(), Failu
         repository: args.repo.repo.unwrap_or_default(),
         vm: args.vm.unwrap_or_default(),
         keep,
-        time_zone: if has_calendar { time_zone(args.time_zone)? } else { String::new() },
+        time_zone: if has_calendar { time_zone(session, args.time_zone)? } else { String::new() },
         dry_run: args.dry_run,
         keep_running: true,
         detach: session.global.detach,
@@ -307,11 +307,23 @@ fn choice(args: &BackupChoiceArgs, repository: String) -> v1::BackupChoice {
 }
 
 /// The given time zone, or this machine's.
-fn time_zone(given: Option<String>) -> Result<String, Failure> {
+fn time_zone(session: &Session<'_>, given: Option<String>) -> Result<String, Failure> {
+    if let Some(name) = given {
+        return Ok(name);
+    }
     let own = TimeZone::system();
-    // A machine without a time zone setting runs in UTC.
-    let name = own.iana_name().or(own.is_unknown().then_some("UTC")).map(str::to_owned);
-    given.or(name).ok_or_else(|| {
+    // A machine without a valid time zone setting runs in UTC.
+    if own.is_unknown() {
+        if let Some(value) = std::env::var_os("TZ") {
+            session.output.warning(&format!(
+                "The variable TZ is `{}`, which is not a known time zone, so UTC is used. Correct it, or give \
+                 --time-zone.",
+                value.to_string_lossy()
+            ));
+        }
+        return Ok("UTC".to_owned());
+    }
+    own.iana_name().map(str::to_owned).ok_or_else(|| {
         Failure::usage("this machine's time zone has no name")
             .remedy("add --time-zone, such as --time-zone Europe/Berlin")
     })

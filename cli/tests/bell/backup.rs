@@ -235,6 +235,10 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
     expect(&lab.bell(&format!("{line} --time-zone Mars/Base")), 2, "not a time zone");
     let given = lab.bell(&format!("{line} --time-zone UTC"));
     assert!(given.code == 0 && !given.stderr.contains("time zone"), "{given:?}");
+    assert!(!ran.stderr.contains("TZ"), "{ran:?}");
+    let unknown = Ran::from(lab.command(line).env("TZ", "Mars/Base").output().unwrap());
+    expect(&unknown, 0, "TZ is `Mars/Base`, which is not a known time zone, so UTC is used");
+    assert_eq!(state.lock().unwrap().last::<BackupPolicy>().time_zone, "UTC");
 }
 
 #[test]

@@ -58,7 +58,7 @@ async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failur
         vms: args.vms,
         tags: args.tags,
         schedule: args.schedule,
-        time_zone: time_zone(args.time_zone)?,
+        time_zone: time_zone(session, args.time_zone)?,
         keep: args.keep.retention(),
         bytes_per_s: args.bandwidth.unwrap_or(0),
         verify_schedule: args.verify_schedule.unwrap_or_default(),
