@@ -151,10 +151,17 @@ fn a_plan_file_becomes_a_plan_and_its_mistakes_are_named() {
                 [[tier]]\r\nname = 'db'\r\nvms = ['db-1']\r\ntimeout = '2m'\r\n";
     let apply = |text: &str| lab.bell(&format!("dr plan apply {}", lab.file("plan.toml", text)));
     mock.reply(RecoveryPlan::default());
-    assert_eq!(apply(text).code, 0);
+    let applied = apply(text);
+    assert!(applied.code == 0 && applied.stderr.contains("schedule uses UTC"), "{applied:?}");
     let plan = &mock.requests::<RecoveryPlan>()[0];
     assert_eq!((plan.drill_schedule.as_str(), plan.networks["lan"].as_str()), ("@weekly", "dr"));
     assert_eq!((plan.tiers[0].vms[0].as_str(), plan.tiers[0].gate_timeout_s), ("db-1", 120));
+
+    for text in [format!("time_zone = 'UTC'\r\n{text}"), text.replace("drill", "# drill")] {
+        mock.reply(RecoveryPlan::default());
+        let ran = apply(&text);
+        assert!(ran.code == 0 && !ran.stderr.contains("UTC"), "{ran:?}");
+    }
 
     for (right, wrong, named) in [("drill", "dril", "`dril`"), ("2m", "soon", "tier db")] {
         let ran = apply(&text.replace(right, wrong));

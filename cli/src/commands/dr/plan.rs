@@ -18,7 +18,13 @@ pub async fn run(session: &Session<'_>, command: RecoveryPlanCommand) -> Result<
             let what = format!("apply plan {}", plan.name);
             let call =
                 async |mut client: RecoveryPlans| client.set_recovery_plan(plan.clone()).await;
-            show(session, &change(&session.cluster()?, &what, call).await?)
+            let applied = change(&session.cluster()?, &what, call).await?;
+            if !plan.drill_schedule.is_empty() && plan.time_zone.is_empty() {
+                session
+                    .output
+                    .note("the drill schedule uses UTC; set `time_zone` for another zone");
+            }
+            show(session, &applied)
         }
         RecoveryPlanCommand::List => {
             let all = list(session, "").await?;
