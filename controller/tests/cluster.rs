@@ -63,10 +63,16 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster with one controller, which is the leader.
     pub async fn start() -> Self {
+        Self::start_with("").await
+    }
+
+    /// Like [`Self::start`], with this text in `controller.toml`.
+    pub async fn start_with(settings: &str) -> Self {
         let place = tempfile::tempdir().unwrap();
         let [a, b, ..] = *Uuid::new_v4().as_bytes();
         let network = [64 + a % 180, b];
         let report = init(place.path(), address(network, 1));
+        std::fs::write(report.data_dir.join("controller.toml"), settings).unwrap();
         let first = Running::start(&report.data_dir);
         let cluster = Self { first, report, network, place };
         wait_for("the first controller", async || cluster.status().await).await;
@@ -83,9 +89,15 @@ impl Cluster {
     }
 
     pub fn admin_channel(&self) -> Channel {
+        self.admin_channel_to(1)
+    }
+
+    /// An administrator's connection to the controller whose address has this number.
+    pub fn admin_channel_to(&self, number: u8) -> Channel {
         let identity = IdentityFiles::load(&self.report.admin.dir).unwrap();
         let tls = client_config(&identity).unwrap();
-        connect_channel(self.report.endpoint, tls, ServerIdentity::AnyController)
+        let port = SocketAddr::new(address(self.network, number), Ports::default().api);
+        connect_channel(port, tls, ServerIdentity::AnyController)
     }
 
     pub async fn status(&self) -> Option<v1::ClusterStatus> {

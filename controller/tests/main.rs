@@ -6,3 +6,4 @@ mod certificates;
 mod cluster;
 mod leaders;
 mod strangers;
+mod upgrade;

@@ -51,6 +51,8 @@ pub const HOST_TOKENS: u32 = 3;
 pub const TASKS: u32 = 3;
 /// From this version on, facts that earlier versions keep only in the text of a message are recorded beside it.
 pub const FACTS: u32 = 3;
+/// From this version on, the request that creates a network can carry its firewall rules.
+pub const INITIAL_FIREWALL: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -15,6 +15,7 @@ pub mod pace;
 pub mod parts;
 pub mod rpc;
 pub mod view;
+pub mod wire;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

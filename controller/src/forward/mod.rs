@@ -5,13 +5,13 @@
 //! controller that receives a forwarded request and is not the leader answers UNAVAILABLE, and the caller retries.
 //! A leader that is partitioned from the others answers the same, because its state may be stale.
 
+mod older_leader;
 mod origin;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
-use bellwether_core::version;
 use bellwether_member::{LEADER_WAIT_MAX, not_started};
 use bellwether_pki::ConnectInfo;
 use bellwether_proto::v1::{
@@ -102,8 +102,9 @@ async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Rout
     let forwarded = origin::establish(controller, request)?;
     let usage = usage(request);
     let route = find_leader(controller, forwarded, usage).await?;
-    if matches!(route, Route::To(_)) && request.extensions().get::<ConnectInfo>().is_none() {
-        check_web_forwarding(controller)?;
+    if matches!(route, Route::To(_)) {
+        let cluster_version = controller.state().version;
+        older_leader::check(cluster_version, request).await?;
     }
     if usage != Use::Leases && matches!(route, Route::Here) {
         let now_ms = controller.clock.now_ms();
@@ -115,20 +116,6 @@ async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Rout
         }
     }
     Ok(route)
-}
-
-/// Refuses to forward a web request while the cluster version is too low, because a leader of the first release would
-/// not understand it. The error cannot name the outdated controllers, since only the leader knows them.
-fn check_web_forwarding(controller: &Controller) -> Result<(), Status> {
-    let (current, needed) = (controller.state().version, version::ACCESS);
-    if current >= needed {
-        Ok(())
-    } else {
-        Err(Status::failed_precondition(format!(
-            "this request needs cluster version {needed}, and the cluster has {current}; upgrade all controllers, \
-             and use an administrator certificate until then"
-        )))
-    }
 }
 
 fn usage(request: &Request<Body>) -> Use {

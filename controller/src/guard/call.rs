@@ -13,9 +13,10 @@ use tonic::{Code, Status};
 
 use super::idempotency::{self, Claim, Lookup};
 use super::record::{self, Started};
-use super::{budget, encoded, login, precondition, rights, wire};
+use super::{budget, encoded, login, precondition, rights};
 use crate::base::caller::Caller;
 use crate::base::controller::Controller;
+use crate::base::wire;
 use crate::{audit, scope};
 
 /// Size limits for decoding a message in full. `DECODED_BYTES_MAX` applies when the `started` audit entry is written.

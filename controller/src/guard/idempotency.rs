@@ -23,9 +23,10 @@ use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
 use super::call::{Call, undecodable};
+use super::encoded;
 use super::record::ERROR_CHARS_MAX;
-use super::{encoded, wire};
 use crate::base::controller::Controller;
+use crate::base::wire;
 use crate::guard::Locks;
 
 const HEADER: &str = "idempotency-key";

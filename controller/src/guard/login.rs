@@ -10,8 +10,8 @@ use tonic::body::Body;
 
 use super::call::{Call, REFUSED_BYTES_MAX};
 use super::record::{self, NAME_CHARS_MAX};
-use super::wire;
 use crate::audit;
+use crate::base::wire;
 
 pub async fn run(call: Call, request: Request<Body>) -> Result<Response<Body>, Status> {
     let reply = wire::unary(call.routes.clone(), request).await;

@@ -19,7 +19,6 @@ mod login;
 mod precondition;
 mod record;
 mod rights;
-mod wire;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -38,13 +37,12 @@ use tower::{Layer, Service};
 
 use self::call::Call;
 use crate::base::controller::Controller;
+use crate::base::wire;
 use crate::forward::Origin;
 use crate::{audit, identity};
 
 pub use crate::base::caller::*;
 
-/// The size limit of the first message from a caller with a certificate. It equals tonic's limit.
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The size limit of the first message from a caller with a token or a session. An upload may begin with a header and 1
 /// MiB of data.
 const BEARER_MESSAGE_BYTES_MAX: usize = (1 << 20) + 4096;
@@ -122,7 +120,7 @@ impl Guard {
         let caller = self.authenticate(&request, is_public);
         let caller = caller.inspect_err(|status| self.record_stranger(&request, status))?;
         let bytes_max = match caller.credential {
-            Credential::Certificate(_) => MESSAGE_BYTES_MAX,
+            Credential::Certificate(_) => wire::MESSAGE_BYTES_MAX,
             Credential::Bearer(_) => BEARER_MESSAGE_BYTES_MAX,
             Credential::Anonymous => PUBLIC_MESSAGE_BYTES_MAX,
         };

@@ -16,7 +16,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::call::Call;
-use super::wire;
+use crate::base::wire;
 use crate::guard::Locks;
 
 /// The number of permits in a resource's lock, which is the most changes that can share it.

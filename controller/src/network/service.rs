@@ -8,7 +8,7 @@ use bellwether_core::dr::Role;
 use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_network};
 use bellwether_core::storage::catalog::CatalogChange;
 use bellwether_core::vm::profile::{ProfileChange, Quarantine};
-use bellwether_core::{Node, Place, State, Vm};
+use bellwether_core::{Node, Place, State, Vm, version};
 use bellwether_proto::v1;
 use bellwether_types::capability::NETWORKS;
 use bellwether_types::network::{Cidr, RULES_MAX, is_overlay_bridge};
@@ -115,6 +115,12 @@ impl AdminApi {
         request: v1::CreateNetworkRequest,
     ) -> Result<v1::Network, Status> {
         self.require_catalog()?;
+        // A follower must refuse this, so the leader does too: the answer must not depend on who is asked.
+        if !request.firewall.is_empty() {
+            let support = self.controller.support(None);
+            version::require(&self.controller.state(), &support, version::INITIAL_FIREWALL)
+                .map_err(refusal)?;
+        }
         if request.firewall.len() > RULES_MAX {
             let text = format!("a network can have at most {RULES_MAX} firewall rules; give fewer");
             return Err(Status::invalid_argument(text));

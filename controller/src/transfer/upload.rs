@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bellwether_core::storage::catalog::{VOLUME_BYTES_MAX, Volume, VolumeKind};
 use bellwether_core::tasks::work::{Operation, Work};
+use bellwether_core::version;
 use bellwether_member::not_started;
 use bellwether_proto::v1;
 use bellwether_types::size::SECTOR_BYTES;
@@ -157,7 +158,9 @@ impl AdminApi {
             self.find_upload(&kind, &name)?.ok_or_else(|| no_upload(&kind, &name))?;
         let mut offset = 0;
         let path = NewVolumes::recall(&task, ROLE).or_else(|| NewVolumes::recall(&task, SOURCE));
-        let path = path.filter(|_| can_resume(&self.controller.state()));
+        // Below this version, a follower does not forward an upload that has an offset.
+        let takes_offset = self.controller.state().version >= version::TASKS;
+        let path = path.filter(|_| takes_offset && can_resume(&self.controller.state()));
         if task.recall::<()>(STORED).is_some() {
             offset = header.bytes;
         } else if let Some(path) = path {

@@ -13,6 +13,8 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower::Service;
 
+/// The size limit of a message. It equals tonic's limit.
+pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 const PREFIX_LEN: usize = 5;
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 

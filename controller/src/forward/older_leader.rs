@@ -1,0 +1,98 @@
+//! Refuses to forward a request that the leader may misunderstand, because it may run an earlier release.
+//!
+//! Such a leader refuses an unknown RPC, but silently drops an unknown field. A new field of a released request must be
+//! checked here if dropping it does harm. Fields such as `start` and `detach` are not: the reply shows that they had no
+//! effect, and clients rely on that to work with both releases.
+
+use bellwether_core::version;
+use bellwether_pki::ConnectInfo;
+use bellwether_proto::v1;
+use http::Request;
+use prost::Message;
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::base::wire;
+
+const CREATE_NETWORK: &str = "/bellwether.v1.Networks/CreateNetwork";
+const UPLOAD: &str = "/bellwether.v1.Storages/Upload";
+
+/// A part of a request that not every release understands.
+struct Feature {
+    what: &'static str,
+    version: u32,
+    /// What the caller can do until the cluster has that version.
+    instead: &'static str,
+}
+
+impl Feature {
+    /// The error cannot name the outdated controllers, since only the leader knows them.
+    fn check(&self, cluster_version: u32) -> Result<(), Status> {
+        let Self { what, version, instead } = self;
+        if cluster_version >= *version {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "{what} needs cluster version {version}, and the cluster has {cluster_version}; upgrade all \
+             controllers, and {instead} until then"
+        )))
+    }
+}
+
+const WEB_CLIENT: Feature = Feature {
+    what: "this request",
+    version: version::ACCESS,
+    instead: "use an administrator certificate",
+};
+const FIREWALL: Feature = Feature {
+    what: "creating a network with firewall rules",
+    version: version::INITIAL_FIREWALL,
+    instead: "set the rules after creating the network",
+};
+const CONVERSION: Feature = Feature {
+    what: "converting an upload or verifying its checksum",
+    version: version::TASKS,
+    instead: "upload a raw file without a checksum",
+};
+const RESUMPTION: Feature = Feature {
+    what: "continuing an upload",
+    version: version::TASKS,
+    instead: "send the whole file",
+};
+
+/// Checks a request that is about to be forwarded. If it passes, its body still yields all messages.
+pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<(), Status> {
+    if cluster_version >= version::LATEST {
+        return Ok(());
+    }
+    if request.extensions().get::<ConnectInfo>().is_none() {
+        WEB_CLIENT.check(cluster_version)?;
+    }
+    let is_upload = match request.uri().path() {
+        UPLOAD => true,
+        CREATE_NETWORK => false,
+        _ => return Ok(()),
+    };
+    let body = std::mem::replace(request.body_mut(), Body::empty());
+    let (first, body) = wire::first_message(body, wire::MESSAGE_BYTES_MAX).await?;
+    *request.body_mut() = body;
+    // The leader refuses a message that cannot be decoded.
+    let feature = if is_upload { of_upload(&first) } else { of_new_network(&first) };
+    feature.map_or(Ok(()), |it| it.check(cluster_version))
+}
+
+fn of_new_network(message: &[u8]) -> Option<Feature> {
+    let request = v1::CreateNetworkRequest::decode(message).ok()?;
+    (!request.firewall.is_empty()).then_some(FIREWALL)
+}
+
+/// The format `auto` passes, because it is the default over REST. Until the upgrade is complete, every leader stores
+/// such a file unchanged.
+fn of_upload(message: &[u8]) -> Option<Feature> {
+    let header = v1::UploadFrame::decode(message).ok()?.header?;
+    if matches!(header.format.as_str(), "" | "raw" | "auto") && header.checksum.is_empty() {
+        (header.offset != 0).then_some(RESUMPTION)
+    } else {
+        Some(CONVERSION)
+    }
+}
