@@ -56,10 +56,10 @@ pub(crate) fn was_cancelled(error: &str) -> bool {
     error.starts_with(CANCELLED_BY)
 }
 
-/// The prefix of a task's log line that records a fence proof. A log stores only times and texts.
+/// The prefix of a task's log line that records a fence proof.
 pub(crate) const PROOF: &str = "proof: ";
 
-pub fn is_proof(line: &str) -> bool {
+pub(crate) fn is_proof(line: &str) -> bool {
     line.starts_with(PROOF)
 }
 

@@ -274,4 +274,5 @@ wrappers! {
 
 oneof!(Result<(), String> => TaskOutcome in task_outcome { Ok(unit), Err(error) });
 oneof!(Result<String, String> => TrialResult in trial_result { Ok(text), Err(error) });
+// The form that a log line has in postcard.
 pair!((u64, String) => LogLine { at, text });

@@ -15,7 +15,7 @@ use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token, Wai
 use bellwether_core::storage::catalog::{
     Catalog, CatalogChange, CopiedAt, Storage, Volume, VolumeKind, VolumeState,
 };
-use bellwether_core::tasks::task::{Retry, TaskRequest, Then};
+use bellwether_core::tasks::task::{LogLine, Retry, TaskRequest, Then};
 use bellwether_core::vm::checkpoint::Taken;
 use bellwether_core::vm::hardware::Plugged;
 use bellwether_core::vm::profile::{
@@ -261,6 +261,7 @@ oneof!(Step => Step in step {
     Resume { attempt, from, file, term },
     Cancel(error),
 });
+message!(LogLine => LogLine { at, text, is_proof });
 message!(Task => Task {
     id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
     proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled, via, exit, results,

@@ -92,7 +92,7 @@ fn state_of(bytes: &[u8]) -> Result<State, DecodeError> {
 /// Blanks the text of events and task logs, whose wording may change. Their number, order and times stay.
 fn without_messages(mut state: State) -> State {
     state.events.iter_mut().for_each(|event| event.text.clear());
-    state.tasks.values_mut().flat_map(|task| &mut task.log).for_each(|(_, text)| text.clear());
+    state.tasks.values_mut().flat_map(|task| &mut task.log).for_each(|line| line.text.clear());
     state
 }
 

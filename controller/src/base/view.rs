@@ -10,6 +10,7 @@ use bellwether_core::placement::affinity::Groups;
 use bellwether_core::placement::planner;
 use bellwether_core::state::{Dirtying, Event};
 use bellwether_core::tasks::cluster_task::{AnyTask, ClusterTask};
+use bellwether_core::tasks::task::LogLine;
 use bellwether_core::vm::hardware;
 use bellwether_core::{
     Checkpoint, Member, Node, Observed, Place, State, Task, TaskKind, Timing, Vm,
@@ -317,7 +318,7 @@ fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
         created_at_ms: task.created_at,
         ended_at_ms: task.ended_at,
         requested_by: task.by.clone(),
-        log: task_log(&task.log),
+        log: task_log(state.version, &task.log),
         ..Default::default()
     }
 }
@@ -330,11 +331,11 @@ fn outcome(outcome: Option<&Result<(), String>>) -> (&'static str, String) {
     }
 }
 
-fn task_log(log: &[(u64, String)]) -> Vec<v1::TaskLine> {
-    let line = |(at, text): &(u64, String)| v1::TaskLine {
-        at_ms: *at,
-        text: text.clone(),
-        is_proof: bellwether_core::legacy::is_proof(text),
+fn task_log(cluster_version: u32, log: &[LogLine]) -> Vec<v1::TaskLine> {
+    let line = |line: &LogLine| v1::TaskLine {
+        at_ms: line.at,
+        text: line.text.clone(),
+        is_proof: line.records_proof(cluster_version),
     };
     log.iter().map(line).collect()
 }
@@ -361,7 +362,7 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
         results: task.results.clone(),
         measures: measures(task),
         fence_proof: task.proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
-        log: task_log(&task.log),
+        log: task_log(state.version, &task.log),
         subject: String::new(),
         via: if task.kind == TaskKind::Migrate { task.via.as_str() } else { "" }.into(),
     }
@@ -435,8 +436,12 @@ mod tests {
 
     #[test]
     fn a_line_with_a_fence_proof_is_marked() {
-        let log =
-            task_log(&[(1, "no fence proof: n1 is silent".into()), (2, "proof: power".into())]);
-        assert_eq!((log[0].is_proof, log[1].is_proof), (false, true));
+        let lines =
+            [("no fence proof: n1 is silent", false), ("proof: power", false), ("n1 is off", true)];
+        let lines = lines.map(|(text, is_proof)| LogLine { at: 1, text: text.into(), is_proof });
+        let marks =
+            |version| Vec::from_iter(task_log(version, &lines).iter().map(|it| it.is_proof));
+        assert_eq!(marks(2), [false, true, false]);
+        assert_eq!(marks(3), [false, false, true]);
     }
 }

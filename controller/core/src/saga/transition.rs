@@ -54,6 +54,9 @@ impl Transition<'_> {
     /// Adds a line that records a fence proof.
     pub fn say_proof(&mut self, text: impl std::fmt::Display) {
         self.say(format!("{}{text}", crate::legacy::PROOF));
+        if let Some(line) = self.task.log.last_mut() {
+            line.is_proof = self.state.version >= crate::version::FACTS;
+        }
     }
 }
 

@@ -398,7 +398,7 @@ pub struct Task {
     pub created_at: u64,
     pub ended_at: u64,
     pub measures: Measures,
-    pub log: Vec<(u64, String)>,
+    pub log: Vec<LogLine>,
     /// The pool that the task's VM was in; empty for none.
     pub pool: String,
     /// Whether the task has ended, or is cleaning up, because it was cancelled rather than because something failed.
@@ -412,6 +412,25 @@ pub struct Task {
     pub results: Vec<String>,
 }
 
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LogLine {
+    pub at: u64,
+    pub text: String,
+    /// Set from cluster version 3 on; see [`LogLine::records_proof`].
+    pub is_proof: bool,
+}
+
+impl LogLine {
+    /// Whether the line records a fence proof.
+    pub fn records_proof(&self, cluster_version: u32) -> bool {
+        if cluster_version >= crate::version::FACTS {
+            self.is_proof
+        } else {
+            crate::legacy::is_proof(&self.text)
+        }
+    }
+}
+
 /// How many lines a task's log keeps, so that the log of a task that is retried indefinitely stays bounded.
 const LOG_MAX: usize = 64;
 
@@ -422,7 +441,7 @@ impl Task {
 
     /// Why the VMM exited, for a task that has stopped its VM.
     pub fn exit_reason(&self) -> Option<VmmReason> {
-        self.exit.or_else(|| crate::legacy::exit_reason(&self.log.last()?.1))
+        self.exit.or_else(|| crate::legacy::exit_reason(&self.log.last()?.text))
     }
 
     /// Whether the task is waiting for a node or a fence proof, with nothing in progress on any node.
@@ -453,12 +472,12 @@ impl Task {
 }
 
 /// Adds a line unless it repeats the last one. A full log loses a line from its middle.
-pub(crate) fn append_to_log(log: &mut Vec<(u64, String)>, at: u64, text: String) {
-    if log.last().is_some_and(|(_, last)| *last == text) {
+pub(crate) fn append_to_log(log: &mut Vec<LogLine>, at: u64, text: String) {
+    if log.last().is_some_and(|last| last.text == text) {
         return;
     }
     if log.len() == LOG_MAX {
         log.remove(LOG_MAX / 2);
     }
-    log.push((at, text));
+    log.push(LogLine { at, text, is_proof: false });
 }

@@ -9,7 +9,7 @@ use super::model::Model;
 use super::scenarios::{running, until};
 use crate::command::Change;
 use crate::fencing::ha::HaChange;
-use crate::{StepEvent, TaskKind, legacy, version};
+use crate::{StepEvent, Task, TaskKind, legacy, version};
 
 const RELEASED: u32 = version::FACTS - 1;
 
@@ -81,8 +81,39 @@ fn the_detail_of_an_exit_is_not_taken_for_its_reason() {
         let task = &model.state.tasks[&task];
         assert_eq!(task.exit_reason(), Some(VmmReason::InternalError));
         assert_eq!(task.exit.is_some(), cluster_version == version::FACTS);
-        assert_eq!(task.log.iter().filter(|(_, line)| legacy::is_proof(line)).count(), 1);
+        assert_eq!(proof_lines(task, cluster_version), 1);
     }
+}
+
+fn proof_lines(task: &Task, cluster_version: u32) -> usize {
+    task.log.iter().filter(|line| line.records_proof(cluster_version)).count()
+}
+
+#[test]
+fn an_error_of_a_node_called_proof_is_not_a_proof() {
+    for (cluster_version, proofs) in [(RELEASED, 1), (version::FACTS, 0)] {
+        let (mut model, vm) = starting(cluster_version);
+        let task = model.state.vms[&vm].task.unwrap();
+        advance(&mut model, vm, StepEvent::NoNode { reason: "proof: no memory".into() });
+        assert_eq!(proof_lines(&model.state.tasks[&task], cluster_version), proofs);
+    }
+}
+
+#[test]
+fn earlier_proofs_are_marked_only_when_the_cluster_version_rises() {
+    let (mut model, vm, node) = running();
+    model.state.version = RELEASED;
+    model.begin(vm, TaskKind::Stop);
+    until(&mut model, vm, "release");
+    let task = model.state.vms[&vm].task.unwrap();
+    let proof = FenceProof::Released { node, boot_id: model.hosts[&node].boot };
+    let reason = VmmReason::InternalError.with("in a handler");
+    advance(&mut model, vm, StepEvent::Released { proof, reason });
+    assert!(model.state.tasks[&task].log.iter().all(|line| !line.is_proof));
+    let supported_by = model.state.controllers.keys().copied().collect();
+    model.apply(Change::RaiseVersion { to: version::FACTS, supported_by });
+    assert_eq!(model.state.version, version::FACTS);
+    assert_eq!(proof_lines(&model.state.tasks[&task], version::FACTS), 1);
 }
 
 #[test]

@@ -227,7 +227,7 @@ fn a_failover_is_explained_by_the_loss_of_its_node() {
     model.settle(20);
     let task = model.state.vms[&vm].placed.as_ref().unwrap().task;
     let task = &model.state.tasks[&task];
-    assert!(task.log[0].1.contains("is unreachable"), "{:?}", task.log);
+    assert!(task.log[0].text.contains("is unreachable"), "{:?}", task.log);
     let events: Vec<&str> =
         explain::events_of(&model.state, task).map(|event| event.text.as_str()).collect();
     let lost = format!("n{node} is unreachable");

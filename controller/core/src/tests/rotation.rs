@@ -162,7 +162,7 @@ fn an_old_agent_prevents_the_rotation_and_a_missing_one_is_named() {
     let mut state = cluster();
     let Outcome::Task(task) = begin(&mut state) else { panic!("no task") };
     confirm(&mut state, &everybody()[..5]);
-    let (_, last) = state.cluster_tasks[&task].log.last().unwrap();
+    let last = &state.cluster_tasks[&task].log.last().unwrap().text;
     assert!(last.contains("waiting for agent n3"), "{last}");
     assert!(refusal(finish(&mut state, true)).contains("agent n3"));
     confirm(&mut state, &everybody()[5..]);

@@ -82,7 +82,7 @@ fn shutting_out_is_logged_and_is_not_yet_a_proof() {
     model.apply(Change::Advance { task: id, step_no, event: StepEvent::ShutOut });
     let task = &model.state.tasks[&id];
     assert!(matches!(task.step, Step::TakeOver(_)) && task.proof.is_none(), "{task:?}");
-    assert!(task.log.iter().any(|(_, line)| line.contains("shut out by ownership")), "{task:?}");
+    assert!(task.log.iter().any(|line| line.text.contains("shut out by ownership")), "{task:?}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ pub(crate) mod apply;
 
 use bellwether_types::TaskId;
 
-use super::task::Task;
+use super::task::{LogLine, Task};
 use super::work::Work;
 use crate::state::State;
 
@@ -56,7 +56,7 @@ pub struct ClusterTask {
     pub subject: String,
     pub by: String,
     pub step: String,
-    pub log: Vec<(u64, String)>,
+    pub log: Vec<LogLine>,
     pub outcome: Option<Result<(), String>>,
     pub created_at: u64,
     pub ended_at: u64,

@@ -103,7 +103,7 @@ fn result_text(
     let parts: Vec<_> = made.into_iter().chain(late).collect();
     match (parts.is_empty(), task.log.last()) {
         // Keep the result that the task had before it queried the devices.
-        (true, Some((_, before))) => before.clone(),
+        (true, Some(before)) => before.text.clone(),
         _ => parts.join("; "),
     }
 }
