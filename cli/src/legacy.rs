@@ -41,7 +41,7 @@ mod tests {
         assert!(keeps_running(&older));
         assert!(!keeps_running(&v1::ForecastStuck { keeps_running: Some(false), ..older }));
 
-        let log = vec![v1::TaskLine { at_ms: 0, text: "disk /a is slow".into(), is_proof: false }];
+        let log = vec![v1::TaskLine { text: "disk /a is slow".into(), ..Default::default() }];
         let older = v1::Task { log, ..Default::default() };
         assert_eq!(moved_disks(&older), ["disk /a is slow"]);
         assert_eq!(moved_disks(&v1::Task { results: vec!["moved".into()], ..older }), ["moved"]);

@@ -119,7 +119,7 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
 /// A network with a small subnet, so that its addresses run out.
 fn network(index: usize) -> Option<Network> {
     let overlay = Overlay::new(true, format!("10.88.{index}.0/29").parse().ok()?, None, 1_450).ok();
-    Some(Network { bridge: String::new(), vlan: 0, overlay, firewall: Vec::new() })
+    Some(Network { overlay, ..Default::default() })
 }
 
 fn new_volume(rng: &mut Rng) -> CatalogChange {

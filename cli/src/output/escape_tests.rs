@@ -16,7 +16,7 @@ fn renderings(text: &str) -> Vec<String> {
     };
     let machine = v1::Vm { spec: Some(spec), reason: text(), ..Default::default() };
     let event = v1::Event { text: text(), ..Default::default() };
-    let log = vec![v1::TaskLine { at_ms: 0, text: text(), is_proof: false }];
+    let log = vec![v1::TaskLine { text: text(), ..Default::default() }];
     let failed = v1::Task { error: text(), log, ..Default::default() };
     vec![
         vm(&machine, &[], &[]),

@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(computed.desired.filters[0].allow, ["10.1.0.0/16"]);
 
         let overlay = Overlay::new(false, "10.2.0.0/24".parse().unwrap(), None, 1_450).ok();
-        let network = Network { bridge: "lan".into(), vlan: 0, overlay, firewall: Vec::new() };
+        let network = Network { bridge: "lan".into(), overlay, ..Default::default() };
         state.catalog.networks.insert("lan".into(), network);
         computed.refresh(&state, (1, 3), START);
         assert_eq!(computed.desired.overlays.len(), 1);

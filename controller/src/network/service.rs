@@ -358,7 +358,7 @@ fn bridged(request: &v1::CreateNetworkRequest) -> Result<Network, Status> {
         ..NicSpec::on(&request.bridge)
     };
     nic.check().map_err(Status::invalid_argument)?;
-    Ok(Network { bridge: nic.bridge, vlan, overlay: None, firewall: Vec::new() })
+    Ok(Network { bridge: nic.bridge, vlan, ..Default::default() })
 }
 
 /// The given subnet if the hosts do not use it, or the first free /24 of 10.88.0.0/16, 172.28.0.0/16 and

@@ -43,7 +43,7 @@ fn cluster() -> State {
     state.pools.all.insert("dev-eu".into(), Pool::default());
     state.nodes.insert(NodeId(1), Node::joining(NodeId(1), "n1".into(), String::new(), 1));
     for (name, bridge) in [("lan", "br0"), ("dmz", "br1")] {
-        let network = Network { bridge: bridge.into(), vlan: 0, overlay: None, firewall: vec![] };
+        let network = Network { bridge: bridge.into(), ..Default::default() };
         state.catalog.networks.insert(name.into(), network);
     }
     for (kind, name, pool) in [

@@ -27,7 +27,7 @@ const GATEWAY_GRACE_MS: u64 = 5_000;
 /// The most addresses at the top of a subnet that are kept for nodes.
 const NODE_ADDRESSES_MAX: u32 = 32;
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Network {
     /// The name of the bridge. For a network with an overlay, `apply` chooses it.
     pub bridge: String,

@@ -91,7 +91,7 @@ pub(super) fn with_network(managers: &[u64]) -> Model {
         });
     }
     let overlay = Overlay::new(true, "10.88.0.0/29".parse().unwrap(), None, 1_450).ok();
-    let network = Network { bridge: String::new(), vlan: 0, overlay, firewall: Vec::new() };
+    let network = Network { overlay, ..Default::default() };
     change(&mut model, CatalogChange::CreateNetwork { name: "lan".into(), network });
     model
 }
@@ -312,7 +312,7 @@ fn a_nic_in_a_checkpoint_keeps_its_address_and_its_rules() {
 #[test]
 fn naming_an_existing_bridge_excludes_no_node() {
     let mut model = Model::new(1);
-    let network = Network { bridge: "br0".into(), vlan: 0, overlay: None, firewall: Vec::new() };
+    let network = Network { bridge: "br0".into(), ..Default::default() };
     change(&mut model, CatalogChange::CreateNetwork { name: "lan".into(), network });
     let (vm, _) = provision(&mut model, "web", &[], None);
     model.begin(vm, TaskKind::Start);

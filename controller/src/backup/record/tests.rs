@@ -27,7 +27,7 @@ fn cluster(number: u128, bridge: &str) -> State {
     let cluster = Some(Cluster { id, name: "c".into(), storage: "/s".into() });
     let mut state = State { cluster, ..State::default() };
     state.nodes.insert(NodeId(1), Node::joining(NodeId(1), "n1".into(), String::new(), 1));
-    let lan = Network { bridge: bridge.into(), vlan: 0, overlay: None, firewall: Vec::new() };
+    let lan = Network { bridge: bridge.into(), ..Default::default() };
     state.catalog.networks.insert("lan".into(), lan);
     state
 }

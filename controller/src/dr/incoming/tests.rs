@@ -40,7 +40,7 @@ fn here(subnet: &str) -> State {
     let node = Node { liveness, capabilities, memory_mib: 128, vcpus: 4, ..joining };
     state.nodes.insert(node.id, node);
     let overlay = Some(Overlay::new(true, subnet.parse().unwrap(), None, 1450).unwrap());
-    let lan = Network { bridge: "bwbr1".into(), vlan: 0, overlay, firewall: Vec::new() };
+    let lan = Network { bridge: "bwbr1".into(), overlay, ..Default::default() };
     state.catalog.networks.insert("lan".into(), lan);
     state.dr.sites.insert(PEER, peer());
     state

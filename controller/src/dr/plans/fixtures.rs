@@ -53,6 +53,6 @@ pub fn add_replica(state: &mut State, name: &str, vms: &[(u128, &str)]) {
 /// Adds an isolated network. Its bridge has the same name as the network.
 pub fn add_network(state: &mut State, name: &str, subnet: &str) {
     let overlay = Some(Overlay::new(false, subnet.parse().unwrap(), None, 1_450).unwrap());
-    let network = Network { bridge: name.into(), vlan: 0, overlay, firewall: Vec::new() };
+    let network = Network { bridge: name.into(), overlay, ..Default::default() };
     state.catalog.networks.insert(name.into(), network);
 }

@@ -30,7 +30,7 @@ fn a_replication_follows_the_name_of_its_vm() {
 fn a_network_stays_while_a_replica_needs_it() {
     let (_, mut b, vm) = upgraded_sites();
     for name in ["lan", "dr-lan"] {
-        let network = Network { bridge: name.into(), vlan: 0, overlay: None, firewall: Vec::new() };
+        let network = Network { bridge: name.into(), ..Default::default() };
         b.state.catalog.networks.insert(name.into(), network);
     }
     let mut vms = files(vm, DISK_AT_B, GIB);
