@@ -1,7 +1,7 @@
 //! Downloads a file over HTTP or HTTPS.
 
-use std::fs::File;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,14 +9,15 @@ use bellwether_proxy::ProxySettings;
 use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
 use ureq::config::Config;
-use ureq::http::header::{LOCATION, TRANSFER_ENCODING};
-use ureq::http::{StatusCode, Uri};
+use ureq::http::header::{IF_RANGE, LOCATION, RANGE, TRANSFER_ENCODING};
+use ureq::http::{Response, StatusCode, Uri};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
-use ureq::{Agent, Proxy};
+use ureq::{Agent, Body, Proxy};
 
-use crate::{Error, Job};
+use crate::resume::{Partial, version};
+use crate::{Destination, Error, Job};
 
 const REDIRECTS_MAX: usize = 10;
 /// How long a server may be silent. The download as a whole has no time limit.
@@ -37,21 +38,40 @@ pub enum Reach {
     Remote { proxy: Box<ProxySettings>, allowed: Vec<Cidr> },
 }
 
-/// Downloads into an empty file. Returns whether the protocol marked the end of the data. Without such a mark, a broken
-/// connection looks the same as a complete download.
-pub(crate) fn download(job: &Job, url: &Uri, reach: &Reach, file: &File) -> Result<bool, Error> {
+/// Downloads the rest of the file if the server still has the version that `to` holds, and otherwise the whole file.
+///
+/// Returns whether the protocol marked the end of the data. Without such a mark, a broken connection looks the same as
+/// a complete download.
+pub(crate) fn download(
+    job: &Job,
+    url: &Uri,
+    reach: &Reach,
+    to: &mut dyn Destination,
+) -> Result<bool, Error> {
     job.report(STEP, 0, 0)?;
     let mut url = url.clone();
     for _ in 0..=REDIRECTS_MAX {
-        let response = reach.agent(&url)?.get(&url).call().map_err(failed)?;
+        let (response, rest) = request(&reach.agent(&url)?, &url, Partial::of(to, &url))?;
+        if let Some(Range { start, end }) = rest {
+            let bytes = receive(job, response.into_body(), to, (start, end))?;
+            if bytes != end {
+                return Err(failed(format!(
+                    "it has {bytes} bytes, but the server announced {end}"
+                )));
+            }
+            return Ok(true);
+        }
         let status = response.status();
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
         match location {
             Some(location) if status.is_redirection() => url = redirect(&url, location)?,
             _ if status == StatusCode::OK => {
-                let is_delimited = response.body().content_length().is_some()
-                    || response.headers().contains_key(TRANSFER_ENCODING);
-                return receive(job, response.into_body(), file).map(|()| is_delimited);
+                let length = response.body().content_length();
+                let is_delimited =
+                    length.is_some() || response.headers().contains_key(TRANSFER_ENCODING);
+                to.restart(&version(&url, response.headers())).map_err(job.unwritable())?;
+                receive(job, response.into_body(), to, (0, length.unwrap_or(0)))?;
+                return Ok(is_delimited);
             }
             _ => return Err(failed(format!("the server answered {status}"))),
         }
@@ -59,9 +79,38 @@ pub(crate) fn download(job: &Job, url: &Uri, reach: &Reach, file: &File) -> Resu
     Err(failed(format!("the server redirected more than {REDIRECTS_MAX} times")))
 }
 
-fn receive(job: &Job, body: ureq::Body, file: &File) -> Result<(), Error> {
-    let total_bytes = body.content_length().unwrap_or(0);
-    let stored = job.store_in(file, STEP, job.meter(STEP, total_bytes, body.into_reader()));
+/// Requests a file. If the response continues `partial`, this also returns the range that it carries.
+fn request(
+    agent: &Agent,
+    url: &Uri,
+    partial: Option<Partial>,
+) -> Result<(Response<Body>, Option<Range<u64>>), Error> {
+    if let Some(partial) = partial {
+        let ranged = agent.get(url).header(RANGE, format!("bytes={}-", partial.bytes));
+        let ranged = ranged.header(IF_RANGE, partial.validator.as_str());
+        let response = ranged.call().map_err(failed)?;
+        let status = response.status();
+        if status == StatusCode::OK || status.is_redirection() {
+            return Ok((response, None));
+        }
+        if status == StatusCode::PARTIAL_CONTENT
+            && let Some(rest) = partial.rest(response.headers())
+        {
+            return Ok((response, Some(rest)));
+        }
+    }
+    Ok((agent.get(url).call().map_err(failed)?, None))
+}
+
+/// Stores a body from the offset `start` on, and returns the size of the file.
+fn receive(
+    job: &Job,
+    body: Body,
+    to: &dyn Destination,
+    (start, total_bytes): (u64, u64),
+) -> Result<u64, Error> {
+    let from = job.meter(STEP, (start, total_bytes), body.into_reader());
+    let stored = job.store_in((to.file(), start), STEP, from, |offset| to.advance(offset));
     stored.map_err(|error| match error {
         Error::Io { source, .. } => failed(format!("it is incomplete ({source})")),
         other => other,

@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use bellwether_image::{Foreign, LAYOUT_BYTES, described_bytes};
@@ -13,7 +12,7 @@ use crate::download::download;
 use crate::format::signature;
 use crate::job::read_at;
 use crate::unpack::unpack;
-use crate::{Checksum, Error, Image, Job, Reach};
+use crate::{Checksum, Destination, Error, Image, Job, Reach};
 
 /// The location of an image: a file or a URL.
 #[derive(Clone, Debug)]
@@ -65,8 +64,8 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
     let image = match from {
         Location::File(path) => Image::open(path)?,
         Location::Url(url) => {
-            let file = job.file()?;
-            fetch_into(job, (url, &Reach::Anywhere), checksum.is_some(), &file)?;
+            let mut file = job.file()?;
+            fetch_into(job, (url, &Reach::Anywhere), checksum.is_some(), &mut file)?;
             Image::unnamed(file, from.file_name())
         }
     };
@@ -74,19 +73,19 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
     image.unpacked(job)
 }
 
-/// Downloads into an empty file. Fails if nothing could reveal a truncated download: no end mark in the protocol, no
+/// Downloads what `to` lacks. Fails if nothing could reveal a truncated download: no end mark in the protocol, no
 /// checksum, no known file format, and no partition table or file system.
 pub fn fetch_into(
     job: &Job,
     (url, reach): (&Uri, &Reach),
     has_checksum: bool,
-    file: &File,
+    to: &mut dyn Destination,
 ) -> Result<(), Error> {
-    if download(job, url, reach, file)? || has_checksum || signature(file)?.is_some() {
+    if download(job, url, reach, to)? || has_checksum || signature(to.file())?.is_some() {
         return Ok(());
     }
     let start =
-        read_at(file, 0, LAYOUT_BYTES as u64).map_err(Error::during("reading the image"))?;
+        read_at(to.file(), 0, LAYOUT_BYTES as u64).map_err(Error::during("reading the image"))?;
     described_bytes(&start).map(drop).ok_or(Error::UnknownSize)
 }
 

@@ -67,40 +67,44 @@ impl Job {
     /// Copies a stream into a sparse temporary file.
     pub(crate) fn store(&self, step: &str, from: impl Read) -> Result<File, Error> {
         let file = self.file()?;
-        self.store_in(&file, step, from).map(|()| file)
+        self.store_in((&file, 0), step, from, |_| Ok(())).map(|_| file)
     }
 
-    /// Like `store`, into a given empty file.
+    /// Like `store`, into a given file that ends at `offset`. Calls `reached` with the offset up to which the file is
+    /// written, and returns the last one.
     pub(crate) fn store_in(
         &self,
-        file: &File,
+        (file, mut offset): (&File, u64),
         step: &str,
         mut from: impl Read,
-    ) -> Result<(), Error> {
-        let (mut piece, mut offset) = (Vec::with_capacity(PIECE_BYTES), 0);
+        reached: impl Fn(u64) -> io::Result<()>,
+    ) -> Result<u64, Error> {
+        let mut piece = Vec::with_capacity(PIECE_BYTES);
         while offset <= BYTES_MAX {
             piece.clear();
             let read = from.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece);
             if read.map_err(Error::during(step))? == 0 {
-                return bellwether_broker::fs::set_len(file, offset).map_err(self.unwritable());
+                bellwether_broker::fs::set_len(file, offset).map_err(self.unwritable())?;
+                return Ok(offset);
             }
             for run in nonzero_runs(&piece) {
                 let place = offset + run.start as u64;
                 file.write_all_at(&piece[run], place).map_err(self.unwritable())?;
             }
             offset += piece.len() as u64;
+            reached(offset).map_err(self.unwritable())?;
         }
         Err(Error::during(step)(io::Error::other("the data is larger than 64 TiB")))
     }
 
-    /// Reports how much has been read from `inner`. Reading fails once the job is cancelled.
+    /// Reports how much has been read from `inner`, counting from `bytes`. Reading fails once the job is cancelled.
     pub(crate) fn meter<'a>(
         &'a self,
         step: &'a str,
-        total_bytes: u64,
+        (bytes, total_bytes): (u64, u64),
         inner: impl Read + 'a,
     ) -> impl Read + 'a {
-        Metered { job: self, step, bytes: 0, total_bytes, inner }
+        Metered { job: self, step, bytes, total_bytes, inner }
     }
 
     /// Like `meter`, for a whole file.
@@ -111,7 +115,7 @@ impl Job {
     ) -> Result<impl Read + 'a, Error> {
         let bytes = length(file).map_err(Error::during(step))?;
         io::Seek::rewind(&mut file).map_err(Error::during(step))?;
-        Ok(self.meter(step, bytes, file))
+        Ok(self.meter(step, (0, bytes), file))
     }
 }
 

@@ -20,6 +20,7 @@ mod format;
 mod job;
 mod ova;
 mod qemu;
+mod resume;
 mod unpack;
 
 pub use bellwether_image::Source;
@@ -32,6 +33,7 @@ pub use fetch::{Location, fetch, fetch_into};
 pub use format::Format;
 pub use job::{Job, Scratch};
 pub use ova::{Appliance, Configurations, Devices, Export, Machine, describe, is_appliance, pack};
+pub use resume::Destination;
 
 /// The largest disk or unpacked file: 64 TiB, the limit of VHDX.
 const BYTES_MAX: u64 = 64 << 40;

@@ -97,8 +97,37 @@ impl Draft {
         })
     }
 
+    /// Starts a resumable draft, which holds what an interrupted writer has stored. Returns `None` if the file is
+    /// already complete. An error of `proceed` ends the wait for the previous writer.
+    pub fn resume(target: &Target, proceed: impl Fn() -> Result<()>) -> Result<Option<Self>> {
+        writing_to(target.storage(), || match Part::resume(target, Ok, &|_| proceed())? {
+            Resumed::Part(part) => Ok(Some(Self(part))),
+            Resumed::Complete(_) => Ok(None),
+        })
+    }
+
     pub fn file(&self) -> &File {
         self.0.file()
+    }
+
+    /// How many bytes are written, and the version of their source that was given to [`Self::restart`].
+    pub fn stored(&self) -> (u64, &str) {
+        (self.0.offset(), self.0.version())
+    }
+
+    /// Empties a resumable draft, for this version of its source.
+    pub fn restart(&mut self, version: &str) -> Result<()> {
+        self.0.restart(version)
+    }
+
+    /// Notes that all bytes before `offset` are written.
+    pub fn advance(&self, offset: u64) -> Result<()> {
+        self.0.advance(offset)
+    }
+
+    /// Keeps a resumable draft for the next writer.
+    pub fn interrupt(mut self) {
+        self.0.interrupt();
     }
 
     /// Flushes the file and renames it into place.

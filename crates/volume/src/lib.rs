@@ -28,7 +28,7 @@ mod writer;
 pub use copy::{CreateOptions, Draft, create, create_with};
 pub use disk::{grow, lock_until, remove, replace, require_complete};
 pub use error::{Context, Result, VolumeError, if_found};
-pub use part::{part_path, resume_offset};
+pub use part::{part_path, resume_offset, sidecar_path};
 pub use restore::Restored;
 pub use seed::{SeedFiles, create_seed};
 pub use source::{Source, next_extent};

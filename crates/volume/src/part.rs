@@ -8,6 +8,8 @@
 //!   offset may be damaged, and would survive wherever the writer skips zeros.
 //! - A writer creates the sidecar once, and from then on writes to the open file. So it cannot recreate a sidecar that
 //!   was removed. Nor can it change a successor's sidecar after an NFS server has given the lock to that successor.
+//!
+//! If the source can change between two writers, the sidecar's second line is the version that the part holds.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read};
@@ -33,7 +35,8 @@ const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
 /// How long to wait for the previous writer's lock. If a former leader started that write, the lock is held until the
 /// agent notices that the leader is gone.
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
-const SIDECAR_BYTES_MAX: u64 = 64;
+const VERSION_BYTES_MAX: usize = 2048;
+const SIDECAR_BYTES_MAX: u64 = 64 + VERSION_BYTES_MAX as u64;
 
 /// The name under which a new file is written.
 pub fn part_path(path: &Path) -> PathBuf {
@@ -67,6 +70,11 @@ pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
 
 /// The offset that `PATH.part.pos` records, or 0 if that file is missing or cannot be trusted.
 fn stored_bytes(destination: &Path) -> u64 {
+    read_sidecar(destination).0
+}
+
+/// The offset and the source's version in `PATH.part.pos`.
+fn read_sidecar(destination: &Path) -> (u64, String) {
     let read = || {
         let path = sidecar_path(destination);
         fs::refresh_name(&path);
@@ -74,27 +82,32 @@ fn stored_bytes(destination: &Path) -> u64 {
         let text = io::read_to_string(file.take(SIDECAR_BYTES_MAX)).ok()?;
         let offset = text.split_once(' ')?.0.parse().ok()?;
         let part = fs::fresh_stat(part_path(destination)).ok()?;
-        (text == sidecar_text(offset) && offset <= part.bytes).then_some(offset)
+        let version = text.split_once('\n')?.1;
+        let is_valid = text == sidecar_text(offset, version) && offset <= part.bytes;
+        is_valid.then(|| (offset, version.to_owned()))
     };
-    read().unwrap_or(0)
+    read().unwrap_or_default()
 }
 
-fn sidecar_path(destination: &Path) -> PathBuf {
+/// The file that records how much of a resumable file is stored.
+pub fn sidecar_path(destination: &Path) -> PathBuf {
     part_path(destination).with_added_extension("pos")
 }
 
-/// The contents of `PATH.part.pos`. The length is fixed, so that the file can be overwritten in place. The offset is
-/// repeated to detect a torn write.
-fn sidecar_text(offset: u64) -> String {
-    format!("{offset:020} {offset:020}\n")
+/// The contents of `PATH.part.pos`. The length does not depend on the offset, so that the file can be overwritten in
+/// place. The offset is repeated to detect a torn write.
+fn sidecar_text(offset: u64, version: &str) -> String {
+    format!("{offset:020} {offset:020}\n{version}")
 }
 
 /// Removes `PATH.part.pos`. Returns `None` if it did not exist.
 pub(crate) fn remove_sidecar(destination: &Path) -> Result<Option<()>> {
-    // A jailed process never writes resumable files, and has no grant for `PATH.part.pos`.
-    if bellwether_broker::is_jailed() {
-        return Ok(None);
-    }
+    // A jailed process has a grant for `PATH.part.pos` only if it writes a resumable file.
+    if bellwether_broker::is_jailed() { Ok(None) } else { remove_own_sidecar(destination) }
+}
+
+/// Like [`remove_sidecar`], for the writer of a resumable file, which may do so in a jail too.
+fn remove_own_sidecar(destination: &Path) -> Result<Option<()>> {
     let path = sidecar_path(destination);
     fs::refresh_name(&path);
     if_found(fs::remove_file(&path).context("remove", &path))
@@ -132,6 +145,8 @@ pub(crate) struct Part {
     destination: PathBuf,
     /// The open `PATH.part.pos`, which records the offset to resume from. `None` if the write is not resumable.
     sidecar: Option<File>,
+    /// The version of the source; empty if the writer gives none.
+    version: String,
     /// The offset up to which the part is written.
     reached: AtomicU64,
     /// The offset that `PATH.part.pos` records.
@@ -184,7 +199,8 @@ impl Part {
         if let Some(bytes) = complete_bytes(destination)? {
             return Ok(Resumed::Complete(bytes));
         }
-        let stored = stored_bytes(destination);
+        let (stored, version) = read_sidecar(destination);
+        part.version = version;
         part.is_kept = stored > 0;
         report(stored)?;
         let offset = choose(stored)?;
@@ -200,6 +216,7 @@ impl Part {
             path: part_path(target.path()),
             destination: target.path().to_owned(),
             sidecar: None,
+            version: String::new(),
             reached: AtomicU64::new(0),
             saved: AtomicU64::new(0),
             is_kept: false,
@@ -207,8 +224,20 @@ impl Part {
         }
     }
 
+    pub(crate) fn version(&self) -> &str {
+        &self.version
+    }
+
+    /// Empties a resumable part, for this version of its source. A version that is too long is not recorded.
+    pub(crate) fn restart(&mut self, version: &str) -> Result<()> {
+        self.require_names()?;
+        self.version = if version.len() <= VERSION_BYTES_MAX { version } else { "" }.to_owned();
+        self.sidecar = None;
+        self.restart_at(0)
+    }
+
     fn restart_at(&mut self, offset: u64) -> Result<()> {
-        remove_sidecar(&self.destination)?;
+        remove_own_sidecar(&self.destination)?;
         let path = sidecar_path(&self.destination);
         self.sidecar = Some(open(&path, Open::write().create(FILE_MODE)).context("create", &path)?);
         self.reached.store(offset, Relaxed);
@@ -241,7 +270,7 @@ impl Part {
         self.reached.load(Relaxed)
     }
 
-    /// Notes that all bytes before `offset` are written. The file must be at least that long.
+    /// Notes that all bytes before `offset` are written.
     pub(crate) fn advance(&self, offset: u64) -> Result<()> {
         self.reached.store(offset, Relaxed);
         if offset - self.saved.load(Relaxed) >= SAVE_INTERVAL_BYTES { self.save() } else { Ok(()) }
@@ -249,10 +278,15 @@ impl Part {
 
     fn save(&self) -> Result<()> {
         let Some(sidecar) = &self.sidecar else { return Ok(()) };
+        // A writer that does not know the final size leaves the file too short if its last data is zeros.
+        if self.file.metadata().context("read the size of", &self.path)?.len() < self.offset() {
+            self.writer().set_len(self.offset())?;
+        }
         // Use `sync_all`, because on CephFS `sync_data` does not flush the file's length.
         self.file.sync_all().context("flush", &self.path)?;
         self.require_names()?;
-        let written = sidecar.write_all_at(sidecar_text(self.offset()).as_bytes(), 0);
+        let written =
+            sidecar.write_all_at(sidecar_text(self.offset(), &self.version).as_bytes(), 0);
         let path = sidecar_path(&self.destination);
         written.and_then(|()| sidecar.sync_all()).context("write", &path)?;
         self.saved.store(self.offset(), Relaxed);
@@ -288,7 +322,7 @@ impl Part {
         self.require_names()?;
         // Remove `PATH.part.pos` before the rename, so that a crash cannot leave it next to a complete file.
         if self.sidecar.take().is_some() {
-            remove_sidecar(&self.destination)?;
+            remove_own_sidecar(&self.destination)?;
         }
         fs::rename(&self.path, &self.destination).context("rename", &self.path)?;
         sync_parent(&self.destination)
@@ -316,7 +350,9 @@ impl Drop for Part {
         }
         // Ignore errors, because the original error is the one to report. Remove the part last, because its lock keeps
         // other writers out.
-        if has_its_name || sidecar == Some(Naming::SameFile) {
+        if sidecar == Some(Naming::SameFile) {
+            let _ = remove_own_sidecar(&self.destination);
+        } else if has_its_name {
             let _ = remove_sidecar(&self.destination);
         }
         if has_its_name {

@@ -64,7 +64,11 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
             to.tracking(storage_of(&replica), &send.vm_id, Read);
             to.vmm(&job.vmm_socket, &NBD_EXTENSIONS);
         }
-        Kind::Fetch(fetch) => to.file(path_of(fetch.target.as_ref()), Write),
+        Kind::Fetch(fetch) => {
+            let path = path_of(fetch.target.as_ref());
+            to.file(path, Write);
+            to.add(bellwether_volume::sidecar_path(Path::new(path)), Reach::File, Write);
+        }
         Kind::Import(import) => {
             let files = import.source.iter().chain(import.disks.values()).chain(&import.cd);
             files.for_each(|file| to.file(&file.path, Write));

@@ -1,7 +1,8 @@
 //! Downloads and converts disk images and OVAs. `bellwether-import` does the work, in temporary files on the storage.
 
 use std::cell::Cell;
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use bellwether_broker::fs::{self, Open, parent};
 use bellwether_import::{
-    Appliance, Checksum, Companions, Error, Export, Format, Image, Job, Location, Reach, Source,
-    describe, fetch_into, for_each_extent,
+    Appliance, Checksum, Companions, Destination, Error, Export, Format, Image, Job, Location,
+    Reach, Source, describe, fetch_into, for_each_extent,
 };
 use bellwether_proto::v1::{self, mover_output};
 use bellwether_proxy::{ProxySettings, ProxyUrl};
@@ -43,11 +44,50 @@ pub fn fetch(
         allowed: fetch.allowed_subnets.iter().filter_map(|it| it.parse().ok()).collect(),
     };
     let target = target(fetch.target.as_ref())?;
-    let draft = Draft::empty(&target)?;
+    let proceed = || link.check().map_err(|_| VolumeError::Cancelled);
+    let Some(draft) = Draft::resume(&target, proceed)? else {
+        return Ok(v1::BackupProgress::default());
+    };
     beside(&target, link, |job| {
-        fetch_into(job, (&url, &reach), fetch.has_checksum, draft.file())?;
-        Ok(draft.commit()?)
+        let mut download = Download(draft);
+        match fetch_into(job, (&url, &reach), fetch.has_checksum, &mut download) {
+            Ok(()) => Ok(download.0.commit()?),
+            // The leader may have changed. If the task was cancelled instead, the leader removes the file.
+            Err(_) if link.check().is_err() => {
+                download.0.interrupt();
+                Err(cancelled())
+            }
+            Err(error) => Err(error.into()),
+        }
     })
+}
+
+/// A download into a resumable file.
+struct Download(Draft);
+
+impl Destination for Download {
+    fn file(&self) -> &File {
+        self.0.file()
+    }
+
+    fn stored(&self) -> (u64, &str) {
+        self.0.stored()
+    }
+
+    fn restart(&mut self, version: &str) -> io::Result<()> {
+        self.0.restart(version).map_err(io_error)
+    }
+
+    fn advance(&self, offset: u64) -> io::Result<()> {
+        self.0.advance(offset).map_err(io_error)
+    }
+}
+
+fn io_error(error: VolumeError) -> io::Error {
+    match error {
+        VolumeError::Io { source, .. } => source,
+        other => io::Error::other(other.to_string()),
+    }
 }
 
 pub fn import(import: &v1::ImportJob, link: &Link) -> Result<v1::BackupProgress> {

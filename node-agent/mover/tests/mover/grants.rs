@@ -122,6 +122,12 @@ fn a_restore_writes_only_its_targets() {
 }
 
 #[test]
+fn a_download_may_record_its_offset() {
+    let fetch = v1::FetchJob { target: Some(file("/own")), ..<_>::default() };
+    assert_grants(&job(Job::Fetch(fetch)), &[OWN_DISK, "w /own.part.pos"]);
+}
+
+#[test]
 fn only_a_job_on_s3_has_a_port() {
     for (url, port) in [
         ("", None),

@@ -1,0 +1,102 @@
+//! Decides whether an interrupted download can continue with a range request (RFC 9110, sections 13.1.5 and 14).
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+
+use ureq::http::header::{CONTENT_RANGE, DATE, ETAG, LAST_MODIFIED};
+use ureq::http::{HeaderMap, HeaderName, Uri};
+
+use crate::Location;
+
+/// The file that a download writes.
+pub trait Destination {
+    fn file(&self) -> &File;
+    /// The length of the file, and the version that was given to `restart` before its data was written.
+    fn stored(&self) -> (u64, &str);
+    /// Empties the file. `version` identifies the contents that follow, and is empty if nothing does.
+    fn restart(&mut self, version: &str) -> io::Result<()>;
+    /// Notes that all bytes before `offset` are written.
+    fn advance(&self, offset: u64) -> io::Result<()>;
+}
+
+/// An empty file, whose download is never continued.
+impl Destination for File {
+    fn file(&self) -> &File {
+        self
+    }
+
+    fn stored(&self) -> (u64, &str) {
+        (0, "")
+    }
+
+    fn restart(&mut self, _: &str) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn advance(&self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Identifies the contents of a response; empty if the response has no strong validator.
+///
+/// A validator is valid only for its own URL, and the next attempt may be redirected to another one. So the version
+/// includes the URL, without the password and the query, which are secret or change with each request.
+pub(crate) fn version(url: &Uri, headers: &HeaderMap) -> String {
+    strong_validator(headers).map(|it| prefix(url) + it).unwrap_or_default()
+}
+
+fn prefix(url: &Uri) -> String {
+    format!("{} ", Location::Url(url.clone()))
+}
+
+fn strong_validator(headers: &HeaderMap) -> Option<&str> {
+    // A date may be used only if there is no entity tag, not even a weak one.
+    if headers.contains_key(ETAG) {
+        return text(headers, ETAG).filter(|it| is_strong_tag(it));
+    }
+    // A file that was modified in the second of the response can change again and keep its date. A server never sends
+    // a `Last-Modified` that is later than its `Date` (section 8.8.2.1), so any other date is at least a second older.
+    let date = text(headers, DATE)?;
+    text(headers, LAST_MODIFIED).filter(|modified| !modified.is_empty() && *modified != date)
+}
+
+fn is_strong_tag(validator: &str) -> bool {
+    validator.starts_with('"')
+}
+
+fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// The start of a file, from an interrupted download.
+pub(crate) struct Partial {
+    pub bytes: u64,
+    /// The value for `If-Range`.
+    pub validator: String,
+}
+
+impl Partial {
+    /// What `to` holds of the file at `url`.
+    pub fn of(to: &dyn Destination, url: &Uri) -> Option<Self> {
+        let (bytes, version) = to.stored();
+        let validator = version.strip_prefix(prefix(url).as_str())?.to_owned();
+        (bytes > 0).then_some(Self { bytes, validator })
+    }
+
+    /// The range that a 206 response carries, if that is the whole rest of the same version.
+    pub fn rest(&self, headers: &HeaderMap) -> Option<Range<u64>> {
+        // Compare the validator, because some servers ignore `If-Range`. A 206 response must repeat the entity tag, but
+        // may omit the date.
+        let is_same = if is_strong_tag(&self.validator) {
+            text(headers, ETAG) == Some(self.validator.as_str())
+        } else {
+            text(headers, LAST_MODIFIED).is_none_or(|it| it == self.validator)
+        };
+        let range = text(headers, CONTENT_RANGE)?;
+        let total: u64 = range.rsplit_once('/')?.1.parse().ok()?;
+        let expected = format!("bytes {}-{}/{total}", self.bytes, total.checked_sub(1)?);
+        (is_same && range == expected).then_some(self.bytes..total)
+    }
+}
