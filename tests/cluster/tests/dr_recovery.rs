@@ -11,6 +11,7 @@ use bellwether_fencer::device::WatchdogFacts;
 use bellwether_fencer::facts::Facts;
 use bellwether_fencer::fencer::GRANT_FILE;
 use bellwether_lease::LeasePage;
+use bellwether_proto::v1;
 
 const VM: &str = "web";
 
@@ -43,8 +44,38 @@ async fn a_switchover_loses_nothing_although_the_clocks_differ_by_hours() -> Res
         pair.sites[1 - to].refused("vm start web", pair.cluster(to).name()).await?;
     }
     pair.sites[EAST].refused("dr failback web", "").await?;
+    a_cancellation_at_the_destination_reports_whether_the_vm_moved(&pair, &web).await?;
     drop(web);
     pair.finish()
+}
+
+async fn a_cancellation_at_the_destination_reports_whether_the_vm_moved(
+    pair: &Pair,
+    web: &Subject,
+) -> Result<()> {
+    let (west, admin) = (&pair.sites[WEST], pair.cluster(WEST).admin());
+    let begin = async || {
+        let begun = west.bell("dr switchover web --detach").await?;
+        begun["task_id"].as_u64().context("no task")
+    };
+    let hold = pair.cluster(EAST).failpoints()?.hold("dr.switchover.copied")?;
+    let id = begin().await?;
+    hold.wait_reached(SOON).await?;
+    west.bell(&format!("task cancel {id}")).await?;
+    let ended = admin.task_ended(id, SOON).await?;
+    ensure!(ended.cancelled, "{ended:?}");
+    hold.release();
+    pair.runs_at(EAST, web).await?;
+    pair.is_replicated(EAST, VM).await?;
+
+    let hold = pair.cluster(EAST).failpoints()?.hold("dr.switchover.sealed")?;
+    let id = begin().await?;
+    hold.wait_reached(SOON).await?;
+    admin.ask(|mut it| async move { it.cancel_task(v1::TaskRequest { id }).await }).await?;
+    hold.release();
+    let ended = admin.task_ended(id, SOON).await?;
+    ensure!(ended.outcome == "done" && !ended.cancelled, "{ended:?}");
+    pair.runs_at(WEST, web).await
 }
 
 #[tokio::test]

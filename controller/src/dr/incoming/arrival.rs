@@ -14,12 +14,12 @@ use bellwether_types::text::excerpt;
 use bellwether_types::vm::DiskBus;
 use bellwether_types::{Epoch, StateFileRef, VmId};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::described::{self, Described};
 use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
 use super::{files, points};
-use crate::base::commit::Leading;
+use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::unmeasured_switchover;
 use crate::dr::{Problems, find, link};
@@ -29,6 +29,7 @@ use crate::tasks::Task;
 /// How often a waiting task polls for the replication's errors. They are not in the replicated state, so they wake
 /// nobody.
 const PROBLEM_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const LAST_ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long a task keeps waiting for stalled work.
 const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -300,45 +301,98 @@ pub async fn switchover_here(
     cold: bool,
 ) -> Result<v1::RecoveryReport, Status> {
     let (controller, id) = (&task.controller, &replication.id);
-    let (deadline, progress) = (Instant::now() + LAST_ATTEMPT_WAIT_MAX, &task.progress);
-    let switched = async {
-        loop {
-            let now = find(controller, id)?;
-            if task.is_resumed && now.owns() {
-                if now.by_attempt == 0 {
-                    return Err(steps::overtaken::<Leading>(&now.name));
-                }
-                follow(controller, id, now.generation, progress).await?;
-                return Ok(unmeasured_switchover(task, &now));
-            }
-            task.check_recent()?;
-            match request_switchover(controller, &now, cold, progress).await {
-                Err(_) if task.is_resumed && Instant::now() < deadline => {
-                    sleep(Duration::from_secs(1)).await
-                }
-                result => return result,
-            }
+    let deadline = Instant::now() + LAST_ATTEMPT_WAIT_MAX;
+    loop {
+        let now = find(controller, id)?;
+        if task.is_resumed && now.owns() {
+            return follow_unmeasured(task, &now).await;
+        }
+        let canceller = task.canceller(&controller.state());
+        if let Some(who) = canceller {
+            return settle_cancellation(task, &now, &who).await;
+        }
+        task.check_recent()?;
+        match request_switchover(task, &now, cold).await {
+            Ok(Some(report)) => return Ok(report),
+            Ok(None) => {}
+            Err(_) if task.is_resumed && Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+            Err(status) => return Err(status),
+        }
+    }
+}
+
+/// Waits for the VMs that this site has taken over, when the owner's report is not available.
+async fn follow_unmeasured(task: &Task, now: &Replication) -> Result<v1::RecoveryReport, Status> {
+    if now.by_attempt == 0 {
+        return Err(steps::overtaken::<Leading>(&now.name));
+    }
+    follow(&task.controller, &now.id, now.generation, &task.progress).await?;
+    Ok(unmeasured_switchover(task, now))
+}
+
+/// Finds out whether a cancellation was in time. The task counts as cancelled only if the VMs can no longer arrive.
+async fn settle_cancellation(
+    task: &Task,
+    replication: &Replication,
+    who: &str,
+) -> Result<v1::RecoveryReport, Status> {
+    let (controller, Replication { id, name, .. }) = (&task.controller, replication);
+    task.progress.step("waiting for the owner to abort the switchover");
+    let has_other_role = |state: &State| {
+        state.dr.replications.get(id).is_none_or(|it| it.role != Role::Replica).then_some(())
+    };
+    let is_settled = tokio::select! {
+        changed = until(controller, has_other_role) => changed.is_ok(),
+        answer = timeout(LAST_ATTEMPT_WAIT_MAX, await_owner(controller, replication)) => {
+            answer.unwrap_or(false)
         }
     };
-    tokio::select! {
-        result = switched => result,
-        // Only the owner knows whether the abort came in time, so the task does not count as cancelled.
-        who = task.cancellation() => Err(Status::failed_precondition(format!(
-            "{who} has had the owner abort it; if the VMs were already being stopped, they still switch over: see \
-             `bell replication status`"
-        ))),
+    // This site commits a takeover before the owner learns of it, so its own state decides.
+    let now = find(controller, id)?;
+    if now.owns() {
+        let note = format!("{who} cancelled the switchover too late, so the VMs have moved");
+        let report = follow_unmeasured(task, &now).await?;
+        Ok(v1::RecoveryReport { notes: vec![note], ..report })
+    } else if is_settled {
+        Err(task.give_up(who))
+    } else {
+        Err(Status::aborted(format!(
+            "the owner has not confirmed the cancellation by {who}, so the VMs may still move; see `bell \
+             replication status {name}`"
+        )))
+    }
+}
+
+/// Waits until the owner has no switchover under way. Returns false if it runs release 0.2, which cannot report that.
+async fn await_owner(controller: &Arc<Controller>, replication: &Replication) -> bool {
+    let Replication { id, peer, generation, .. } = replication;
+    loop {
+        if let Ok(mut client) = link::client(controller, *peer).await {
+            let request = v1::Generation { id: id.clone(), generation: *generation };
+            match client.await_switchover(request).await {
+                Ok(_) => return true,
+                Err(status) if status.code() == Code::Unimplemented => return false,
+                Err(status) => drop(link::failed(controller, *peer, &status)),
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Asks the owner for a switchover to this site, and passes its progress on.
+///
+/// Returns `None` if the task is cancelled. That ends the call, and the owner then aborts the switchover unless the VMs
+/// are already being stopped.
 async fn request_switchover(
-    controller: &Arc<Controller>,
+    task: &Task,
     replication: &Replication,
     cold: bool,
-    progress: &Progress,
-) -> Result<v1::RecoveryReport, Status> {
-    let Replication { id, name, peer, generation, role, .. } =
-        until_left(controller, &replication.id, progress).await?;
+) -> Result<Option<v1::RecoveryReport>, Status> {
+    let (controller, progress) = (&task.controller, &task.progress);
+    let Replication { id, name, peer, generation, role, .. } = tokio::select! {
+        left = until_left(controller, &replication.id, progress) => left?,
+        _ = task.cancellation() => return Ok(None),
+    };
     if role != Role::Replica {
         return Err(Status::failed_precondition(format!(
             "this site holds no replica of {name}; see `bell replication status {name}`"
@@ -348,10 +402,16 @@ async fn request_switchover(
     let request =
         v1::RequestSwitchoverRequest { of: Some(v1::Generation { id, generation }), cold };
     let mut client = link::bulk(controller, peer).await?;
+    // Do not interrupt this call. The owner answers once its task has begun, so `AwaitSwitchover` cannot miss the task.
     let mut reports = client.request_switchover(request).await.map_err(failed)?.into_inner();
-    while let Some(next) = reports.message().await.map_err(failed)? {
+    loop {
+        let next = tokio::select! {
+            next = reports.message() => next.map_err(failed)?,
+            _ = task.cancellation() => return Ok(None),
+        };
+        let Some(next) = next else { break };
         if next.done {
-            return Ok(next.report.unwrap_or_default());
+            return Ok(Some(next.report.unwrap_or_default()));
         }
         progress.warn(next.warnings);
         progress.report(next.step, next.bytes, next.total_bytes);

@@ -44,7 +44,7 @@ pub use extend::offer_members;
 pub use status::{describe, watch_rpo};
 pub use stream::run as stream;
 pub use switch::{Mirror, Pieces};
-pub use switchover::switchover;
+pub use switchover::{await_switchover, switchover};
 
 /// The timeout of a call that the other site answers after one commit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bellwether_controller_steps::dr::{self as steps, Stage, stranded, switching};
 use bellwether_core::State;
 use bellwether_core::dr::Replication;
+use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,8 +23,7 @@ use crate::dr::incoming::cannot_keep_changes;
 use crate::dr::outgoing::Outgoing;
 use crate::dr::unmeasured_switchover;
 use crate::dr::{find, link};
-use crate::tasks::Progress;
-use crate::tasks::Task;
+use crate::tasks::{Progress, Running, Task};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a switchover waits for a temporary obstacle to clear, such as another task or a broken link.
@@ -72,6 +72,18 @@ pub async fn switchover(
     };
     let (mode, vms) = ("switchover".into(), vms.into_iter().map(recovered).collect());
     Ok(v1::RecoveryReport { mode, begun_ms, ended_ms, vms, notes, ..<_>::default() })
+}
+
+/// Waits until no switchover of this replication is under way or about to begin.
+pub async fn await_switchover(controller: &Controller, id: &str) -> Result<(), Status> {
+    let target = Target::Replication(id.to_owned());
+    let running = Running::of(controller)
+        .find(|work| work.operation == Operation::Switchover && work.targets.contains(&target));
+    if let Some(task) = running {
+        let _whatever_its_outcome = task.ended().await;
+    }
+    // A switchover that is stopping the VMs continues without its task.
+    until(controller, |state| steps::is_settled(state, id).then_some(())).await
 }
 
 /// Waits for the outcome of the previous leader's attempt. Returns a report if the VMs have switched over.

@@ -209,6 +209,13 @@ impl SiteLink for SiteLinkApi {
         api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
     }
 
+    async fn await_switchover(&self, request: Request<v1::Generation>) -> Reply<v1::Done> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        let (replication, _) = self.shared(site, Some(&message))?;
+        let ended = outgoing::await_switchover(&self.controller, &replication.id);
+        while_leading(&self.controller, ended).await.map(done)
+    }
+
     async fn set_automatic(&self, request: Request<v1::SetAutomaticRequest>) -> Reply<v1::Done> {
         let Call { site, message, .. } = self.accept(request).await?;
         let replication = self.current(site, message.of.as_ref())?;

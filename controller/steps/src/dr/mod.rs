@@ -37,7 +37,8 @@ pub use replica::{
 pub use sending::{Points, await_copying, hand_over, seal, send_points};
 pub use switch::{LastSwitch, Member, READY_MS_MAX, Shared, Stage, Switch, switching};
 pub use switchover::{
-    await_last_attempt, blocker, join_pre_copy, overtaken, refusal, stranded, switch_over,
+    await_last_attempt, blocker, is_settled, join_pre_copy, overtaken, refusal, stranded,
+    switch_over,
 };
 pub use sync::{Report, Reports, answer_sync, doubt, doubt_if_cut_off, exchange, shared};
 

@@ -144,6 +144,12 @@ async fn await_answer<S: Site>(
     )))
 }
 
+/// Whether the last attempt to switch over has been aborted, refused or accepted.
+pub fn is_settled(state: &State, id: &str) -> bool {
+    let role = state.dr.replications.get(id).map(|now| &now.role);
+    !matches!(role, Some(Role::Switching { .. } | Role::Surrendered { .. }))
+}
+
 /// Waits for the outcome of the previous leader's attempt to hand over `generation`. Returns the replication if the VMs
 /// have moved, and `None` if the switchover has to begin again.
 pub async fn await_last_attempt<L: Log>(
@@ -151,12 +157,8 @@ pub async fn await_last_attempt<L: Log>(
     id: &str,
     generation: u64,
 ) -> Result<Option<Replication>, L::Error> {
-    let is_settled = |state: &State| {
-        let role = state.dr.replications.get(id).map(|now| &now.role);
-        (!matches!(role, Some(Role::Switching { .. } | Role::Surrendered { .. }))).then_some(())
-    };
-    let _refused_by_the_next_attempt =
-        first(until(log, is_settled), log.sleep(SETTLE_WAIT_MAX)).await;
+    let settled = until(log, |state| is_settled(state, id).then_some(()));
+    let _refused_by_the_next_attempt = first(settled, log.sleep(SETTLE_WAIT_MAX)).await;
     let now = find(log, id)?;
     match now.role {
         _ if now.generation == generation => Ok(None),
