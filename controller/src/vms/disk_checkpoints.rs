@@ -19,7 +19,7 @@ use tonic::Status;
 
 use crate::base::agents::within;
 use crate::base::commit::{confirm, refusal};
-use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
+use crate::base::files::{CALL_TIMEOUT, Worker, can_resume, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes, copying, follow_copy};
@@ -199,14 +199,30 @@ async fn replace_disks(
 
 impl Staged {
     async fn copy(&self, task: &Task) -> Result<(), Status> {
+        let resumable = task.keeps_running() && can_resume(&task.controller.state());
+        if resumable {
+            self.clear(task).await?;
+        }
         let copy = || async {
             let (file, source) = (Some(self.file.clone()), self.source.clone());
-            let request = v1::CreateFileRequest { file, source, ..Default::default() };
+            let request = v1::CreateFileRequest { file, source, resumable, ..Default::default() };
             let started = self.worker.client.clone().create_file(request).await;
             follow_copy(Some(task), &copying(&task.controller, &self.disk), &self.worker, started)
                 .await
         };
         task.despite_last_leader(copy).await.map(drop)
+    }
+
+    /// Removes what an earlier revert has left, once per task. A resumable copy would take it for its own data.
+    async fn clear(&self, task: &Task) -> Result<(), Status> {
+        let step = format!("clear {}", self.disk);
+        if task.recall::<()>(&step).is_some() {
+            return Ok(());
+        }
+        let request = within(CALL_TIMEOUT, self.file.clone());
+        let removed = self.worker.client.clone().remove_file(request).await;
+        removed.map_err(|status| self.worker.failed(&status))?;
+        task.note(Step::new(step, &())).await
     }
 
     async fn replace(&self, task: &Task) -> Result<(), Status> {

@@ -112,6 +112,7 @@ async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
     }
     through_kills(&mut site, "vm checkpoint restore web clean --yes", true).await?;
     has_both_disks(&site, "web", &contents).await?;
+    a_revert_continues_its_own_copy_and_no_other(&mut site, &contents).await?;
 
     let fast = site.cluster.root().join("fast");
     fs::create_dir(&fast)?;
@@ -122,6 +123,33 @@ async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
     let disks = site.bell("disk list").await?;
     ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
     site.finish().await
+}
+
+async fn a_revert_continues_its_own_copy_and_no_other(
+    site: &mut Site,
+    contents: &[u8],
+) -> Result<()> {
+    let disks = disks_of(site, "web").await?;
+    let staged = Vec::from_iter(disks.iter().map(|disk| disk.with_added_extension("revert")));
+    for path in &staged {
+        fs::write(path, "left by an earlier revert")?;
+    }
+    let hold = site.cluster.failpoints()?.hold("copy.begun")?;
+    let revert = site.bell("vm checkpoint restore web clean --yes --detach").await?;
+    hold.wait_reached(SOON).await?;
+    // The node copies while the leader is held. Keep the file open, so that no other file can get its inode.
+    let (index, copy) = wait_for("the first copy", SOON, async || {
+        let index = staged.iter().position(|it| fs::read(it).is_ok_and(|data| data == contents));
+        Ok(index.and_then(|index| Some((index, fs::File::open(&staged[index]).ok()?))))
+    })
+    .await?;
+    site.cluster.node(1).kill_controller();
+    hold.release();
+    site.cluster.ensure_running()?;
+    site.cluster.wait_whole().await?;
+    site.bell(&format!("task wait {}", revert["task_id"])).await?;
+    ensure!(fs::metadata(&disks[index])?.ino() == copy.metadata()?.ino(), "it was copied again");
+    has_both_disks(site, "web", contents).await
 }
 
 #[tokio::test]
