@@ -278,7 +278,7 @@ impl AdminApi {
 /// An online node that may run the VM; if possible, one that supports its hardware.
 pub fn possible_node(controller: &Controller, spec: &VmSpec) -> Option<Node> {
     let state = controller.state();
-    let may = |id: &NodeId| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
-    let mut nodes = state.nodes.values().filter(|node| node.is_online() && may(&node.id));
+    let mut nodes =
+        state.nodes.values().filter(|node| node.is_online() && spec.may_run_on(node.id));
     nodes.clone().find(|node| unmet(spec, true, node).is_none()).or_else(|| nodes.next()).cloned()
 }

@@ -52,8 +52,7 @@ impl Vm {
 impl State {
     /// The CPUs of the VM's possible owners, for those that have reported theirs.
     fn owners_processors(&self, spec: &VmSpec) -> impl Iterator<Item = (NodeId, &Processor)> {
-        let owners = &spec.possible_owners;
-        let nodes = self.nodes.values().filter(|it| owners.is_empty() || owners.contains(&it.id));
+        let nodes = self.nodes.values().filter(|it| spec.may_run_on(it.id));
         nodes.filter_map(|node| Some((node.id, node.processor.as_ref()?)))
     }
 

@@ -75,9 +75,8 @@ impl State {
 
     pub(crate) fn check_fits_somewhere(&self, spec: &VmSpec) -> Result<(), Rejection> {
         self.check_nodes_known(&spec.name, &spec.possible_owners)?;
-        let owner = |id| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
-        let known = self.nodes.iter().filter(|(id, node)| owner(id) && node.boot_id.is_some());
-        let largest = known.clone().map(|(_, node)| node.memory_mib).max();
+        let known = self.nodes.values().filter(|it| spec.may_run_on(it.id) && it.boot_id.is_some());
+        let largest = known.clone().map(|node| node.memory_mib).max();
         let needed_mib = needs::reserved_mib(spec);
         if let Some(largest) = largest.filter(|largest| *largest < needed_mib) {
             return Err(Rejection::invalid(format!(
@@ -85,7 +84,7 @@ impl State {
                 spec.name
             )));
         }
-        let most = known.map(|(_, node)| node.vcpus).max();
+        let most = known.map(|node| node.vcpus).max();
         match most.filter(|most| *most < spec.vcpus) {
             Some(most) => Err(Rejection::invalid(format!(
                 "VM {} needs {} vCPUs, but the largest node among its possible owners has {most}",

@@ -260,10 +260,8 @@ impl AdminApi {
                 )));
             }
         }
-        let owners = &vm.spec.possible_owners;
         let can_fill = |node: &Node| {
-            let is_owner = owners.is_empty() || owners.contains(&node.id);
-            is_owner && node.is_online() && node.lacking_for_restore().is_none()
+            vm.spec.may_run_on(node.id) && node.is_online() && node.lacking_for_restore().is_none()
         };
         if is_instant(request) && !state.nodes.values().any(can_fill) {
             return Err(Status::failed_precondition(

@@ -93,9 +93,8 @@ pub fn reserved_mib(spec: &VmSpec) -> u64 {
 impl State {
     /// The nodes that may run a VM and have registered.
     fn known_owners<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Node> {
-        let owners = &spec.possible_owners;
         let known = self.nodes.values().filter(|node| node.boot_id.is_some());
-        known.filter(move |node| owners.is_empty() || owners.contains(&node.id))
+        known.filter(move |node| spec.may_run_on(node.id))
     }
 
     /// Refuses hardware that none of the VM's possible owners can boot. A specification is always accepted if it needs
