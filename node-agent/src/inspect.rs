@@ -8,6 +8,7 @@ use std::path::Path;
 use bellwether_claim::DiskLock;
 use bellwether_image::{Qcow2, is_cd};
 use bellwether_proto::v1;
+use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::shell_word;
 use bellwether_types::vm::{DiskBus, DiskSpec, Firmware, NVRAM_BYTES, NicSpec, VmSpec};
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
@@ -15,7 +16,6 @@ use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
 use crate::own_files::OwnFiles;
 use crate::storage;
 
-const SECTOR_BYTES: u64 = 512;
 const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
 /// The magic number of a bzImage, and its offset.
 const LINUX_MAGIC: [u8; 4] = *b"HdrS";

@@ -16,6 +16,7 @@ use bellwether_claim::DiskLock;
 use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Tracker;
+pub use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::vm::{DiskBus, DiskSpec};
 use bellwether_types::{Discard, DiskFormat};
 use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
@@ -25,7 +26,6 @@ use super::mirror::Mirror;
 use super::old::{OldContent, data_from};
 use super::preserved::Preserved;
 
-pub const SECTOR_BYTES: u64 = 512;
 const ID_BYTES: usize = 20;
 /// The offset of the first volume descriptor of a CD or DVD, and its valid identifiers: ISO 9660, and pure UDF.
 const VOLUME_DESCRIPTOR: u64 = 16 * 2048;
