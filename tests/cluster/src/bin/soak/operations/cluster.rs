@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use super::{Need, Operation};
 use crate::choice::Choose;
-use crate::compare::{items, same};
+use crate::compare::{items, read, same, text};
 use crate::driver::{Scope, Soak};
-use crate::model::{Model, Power};
+use crate::model::{Model, Power, Vm};
 
 const SCOPE: Scope = Scope::Site;
 
@@ -75,11 +75,31 @@ async fn queries(soak: &mut Soak) -> Result<()> {
     for line in of_vm.iter().map(String::as_str).chain(others) {
         soak.command(vm.site, line).await?;
     }
+    // Release 0.2 lacks `disk show` and `image show`.
+    if soak.bell(vm.site, "disk show --help").await?.code == 0 {
+        show_volumes(soak, &vm).await?;
+    }
     // Validation exits with 1 at a site that cannot protect its VMs.
     if vm.site == EAST && soak.model.vms.iter().all(|vm| vm.can_run()) {
         soak.command(EAST, "cluster validate").await?;
     }
     soak.verify(vm.site, SCOPE).await
+}
+
+/// Compares `disk show` of a VM's disks, and `image show` of its site's images, with the model.
+async fn show_volumes(soak: &mut Soak, vm: &Vm) -> Result<()> {
+    for disk in &vm.disks {
+        let shown = soak.command(vm.site, &format!("disk show {}", disk.name())).await?;
+        same("size in `disk show`", Some(disk.contents.bytes), shown["bytes"].as_u64())?;
+        let is_user = items(&shown["used_by"]).iter().any(|it| text(it) == vm.name);
+        ensure!(is_user, "`disk show` does not name VM {} as a user: {shown}", vm.name);
+    }
+    let images = soak.model.sites[vm.site].images.clone();
+    for (name, contents) in images {
+        let shown = soak.command(vm.site, &format!("image show {name}")).await?;
+        same("file in `image show`", contents, read(text(&shown["path"]))?)?;
+    }
+    Ok(())
 }
 
 async fn set(soak: &mut Soak) -> Result<()> {

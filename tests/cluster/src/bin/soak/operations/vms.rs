@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{Need, Operation};
 use crate::OVERDUE_AFTER;
 use crate::choice::{Choose, require};
-use crate::compare::{same, text};
+use crate::compare::{items, same, text};
 use crate::driver::{Scope, Soak};
 use crate::guest::CMDLINE;
 use crate::model::{Disk, Model, Nic, Vm};
@@ -226,7 +226,16 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     let mut export = format!("vm export {}", vm.name);
     if is_detached {
         let waited = soak.detach_and_wait(vm.site, &export).await?;
-        export = format!("{export} --from {}", text(&waited["result"]["volume"]["name"]));
+        let ova = text(&waited["result"]["volume"]["name"]);
+        check_export_listed(soak, vm.site, ova, true).await?;
+        if soak.rng.one_in(3) {
+            // The download below then writes a new export.
+            let delete = format!("vm export --delete {ova} --yes");
+            soak.step(vm.site, delete).uninterrupted().changes_nothing().await?;
+            check_export_listed(soak, vm.site, ova, false).await?;
+        } else {
+            export = format!("{export} --from {ova}");
+        }
     }
     // An interrupted download leaves its OVA on the storage for a day.
     let export = format!("{export} --to {}", file.display());
@@ -244,6 +253,17 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     fs::remove_file(file)?;
     let boot = format!("vm set {name} {}", soak.kernel(site));
     soak.step(site, boot).changes_nothing().await
+}
+
+async fn check_export_listed(
+    soak: &mut Soak,
+    site: usize,
+    ova: &str,
+    expected: bool,
+) -> Result<()> {
+    let exports = soak.command(site, "vm export --list").await?;
+    let is_listed = items(&exports).iter().any(|it| text(&it["name"]) == ova);
+    same(&format!("whether export {ova} is listed"), expected, is_listed)
 }
 
 /// Runs `bell apply` with a file that lists a VM's disks but omits its optional settings. That resets those settings to
