@@ -32,7 +32,7 @@ pub async fn wait_for_tasks(
     ids: &[u64],
     progress: &mut Progress,
 ) -> Result<Vec<v1::Task>, Failure> {
-    let (updates, mut news) = mpsc::channel(UPDATES_MAX);
+    let (updates, mut updated_tasks) = mpsc::channel(UPDATES_MAX);
     let mut watchers = JoinSet::new();
     for &id in ids {
         watchers.spawn(watch(
@@ -46,7 +46,7 @@ pub async fn wait_for_tasks(
     tokio::pin!(interrupt);
     loop {
         tokio::select! {
-            update = news.recv() => match update {
+            update = updated_tasks.recv() => match update {
                 Some(task) => progress.show(&task),
                 None => break,
             },

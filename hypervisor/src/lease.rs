@@ -51,7 +51,7 @@ pub struct LeaseGuard {
     /// Tells the driver that the locks must be released or reacquired.
     changed: Changed,
     /// Set while a `changed` notification is pending, to avoid duplicates.
-    is_told: AtomicBool,
+    is_notified: AtomicBool,
 }
 
 /// Wakes the owner of the locks.
@@ -72,7 +72,7 @@ impl LeaseGuard {
         let nudge = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let has_page = page.is_some();
         let epoch = AtomicU64::new(0);
-        let (telling, is_told) = (Mutex::default(), AtomicBool::new(false));
+        let (telling, is_notified) = (Mutex::default(), AtomicBool::new(false));
         let (pause_ms, written_ns) = (AtomicU32::new(0), AtomicU64::new(0));
         let guard = Self {
             arbiter,
@@ -84,7 +84,7 @@ impl LeaseGuard {
             nudge,
             telling,
             changed,
-            is_told,
+            is_notified,
         };
         let guard = Arc::new(guard);
         if has_page {
@@ -141,11 +141,11 @@ impl LeaseGuard {
 
     /// Acknowledges a `changed` notification, so that the next change sends a new one.
     pub fn acknowledge_change(&self) {
-        self.is_told.store(false, Ordering::SeqCst);
+        self.is_notified.store(false, Ordering::SeqCst);
     }
 
     fn notify_owner(&self) {
-        if !self.is_told.swap(true, Ordering::SeqCst) {
+        if !self.is_notified.swap(true, Ordering::SeqCst) {
             (self.changed)();
         }
     }

@@ -33,7 +33,7 @@ pub struct Silence {
 
 struct State {
     /// CLOCK_BOOTTIME at the start of the last successful write.
-    heard_ns: u64,
+    last_write_ns: u64,
     /// How long after that write the guest may keep running without another successful write.
     longest: Duration,
     /// The server's lease as last reported.
@@ -42,7 +42,7 @@ struct State {
 
 impl State {
     fn judge(&self) -> ServerContact {
-        let silent = Duration::from_nanos(clock::boottime_ns().saturating_sub(self.heard_ns));
+        let silent = Duration::from_nanos(clock::boottime_ns().saturating_sub(self.last_write_ns));
         match self.longest.checked_sub(silent) {
             Some(left) if !left.is_zero() => ServerContact::For(left),
             _ => ServerContact::TooLongAgo,
@@ -59,8 +59,8 @@ pub enum ServerContact {
 }
 
 impl Silence {
-    pub fn new(lease: Duration, heard_ns: u64) -> Self {
-        Self { state: Mutex::new(State { heard_ns, longest: longest(lease), lease }) }
+    pub fn new(lease: Duration, last_write_ns: u64) -> Self {
+        Self { state: Mutex::new(State { last_write_ns, longest: longest(lease), lease }) }
     }
 
     /// Records the server's current lease; true if it has changed.
@@ -74,8 +74,8 @@ impl Silence {
     /// [`ServerContact`]. It runs under the lock, so no other check can come in between.
     pub fn record_write(&self, begun_ns: u64, then: impl FnOnce(ServerContact)) {
         let mut state = self.lock();
-        if begun_ns > state.heard_ns {
-            (state.heard_ns, state.longest) = (begun_ns, longest(state.lease));
+        if begun_ns > state.last_write_ns {
+            (state.last_write_ns, state.longest) = (begun_ns, longest(state.lease));
         }
         then(state.judge());
     }

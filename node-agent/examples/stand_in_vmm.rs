@@ -44,7 +44,7 @@ impl StandIn {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_told(&self, what: &str) -> bool {
+    fn has_fault(&self, what: &str) -> bool {
         let state = self.lock();
         let cmdline = state.created.spec.as_ref().map_or("", |spec| spec.cmdline.as_str());
         cmdline.split(' ').any(|word| word == what)
@@ -116,7 +116,7 @@ impl Vmm for StandIn {
 
     async fn create(&self, request: Request<v1::CreateRequest>) -> Answered<v1::VmmStatus> {
         self.lock().created = request.into_inner();
-        if self.is_told("create=refused") {
+        if self.has_fault("create=refused") {
             return Err(Status::invalid_argument("kernel `/k`: no PVH entry"));
         }
         let mut state = self.lock();
@@ -133,7 +133,7 @@ impl Vmm for StandIn {
     }
 
     async fn load(&self, _: Request<v1::LoadRequest>) -> Answered<v1::LoadReply> {
-        if self.is_told("load=mute") {
+        if self.has_fault("load=mute") {
             self.lock().state = "loaded";
             std::fs::write(self.exit_file.with_file_name("loaded"), "")?;
             std::future::pending::<()>().await;
@@ -145,16 +145,16 @@ impl Vmm for StandIn {
     }
 
     async fn start(&self, request: Request<v1::StartRequest>) -> Answered<v1::StartReply> {
-        if self.is_told("start=hang") {
+        if self.has_fault("start=hang") {
             std::future::pending::<()>().await;
         }
         let epoch = request.into_inner().epoch;
         let late = format!("late={}", self.lock().state);
-        if self.is_told(&late) && self.lock().late.replace(epoch).is_none() {
+        if self.has_fault(&late) && self.lock().late.replace(epoch).is_none() {
             std::fs::write(self.exit_file.with_file_name("starting"), "")?;
             std::future::pending::<()>().await;
         }
-        if self.is_told("start=superseded") {
+        if self.has_fault("start=superseded") {
             return Err(Status::aborted("superseded by a higher epoch"));
         }
         let mut state = self.lock();
@@ -187,12 +187,12 @@ impl Vmm for StandIn {
     }
 
     async fn save(&self, request: Request<v1::SaveRequest>) -> Answered<v1::SaveReply> {
-        if self.is_told("save=full") {
+        if self.has_fault("save=full") {
             return Err(Status::internal(
                 "write state file: No space left on device (os error 28)",
             ));
         }
-        if self.is_told("save=hang") {
+        if self.has_fault("save=hang") {
             std::future::pending::<()>().await;
         }
         let request = request.into_inner();
@@ -214,7 +214,7 @@ impl Vmm for StandIn {
     }
 
     async fn stop(&self, _: Request<v1::StopRequest>) -> Answered<v1::StopReply> {
-        if self.is_told("stop=hang") {
+        if self.has_fault("stop=hang") {
             std::future::pending::<()>().await;
         }
         self.exit("stopped")?;

@@ -81,10 +81,10 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         "agent started"
     );
     let tls = identity.tls(|files| server_config(files, AGENT_PORT_ROLES)).context("set up TLS")?;
-    let (tell, told) = tokio::sync::watch::channel(Vec::new());
+    let (report, reported) = tokio::sync::watch::channel(Vec::new());
     let own_identity = identity.server(move |update| {
         if let AddressUpdate::Controllers(controllers) = update {
-            tell.send_replace(controllers);
+            report.send_replace(controllers);
         }
     });
     let ceph = Ceph::new(&config);
@@ -109,7 +109,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let packages_interval = capacity::PACKAGES_INTERVAL.saturating_mul(config.patience);
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
-        .with_reported_controllers(told)
+        .with_reported_controllers(reported)
         .with_ceph(Arc::clone(&ceph))
         .with_capabilities(capabilities);
     tokio::select! {

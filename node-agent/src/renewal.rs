@@ -77,7 +77,7 @@ pub struct Renewal {
     tls: Reloadable<Arc<ClientConfig>>,
     rotation: Rotation<KnownController>,
     /// The list of controllers that a leader has sent to this agent's port.
-    told: watch::Receiver<Vec<KnownController>>,
+    reported: watch::Receiver<Vec<KnownController>>,
     /// The client, with the TLS configuration that was current when it was created.
     client: Option<(NodesClient<Channel>, Arc<ClientConfig>)>,
     lease_ms: u64,
@@ -111,7 +111,7 @@ impl Renewal {
             capabilities: watch::channel(Vec::new()).1,
             tls,
             rotation,
-            told: watch::channel(Vec::new()).1,
+            reported: watch::channel(Vec::new()).1,
             client: None,
             lease_ms: 0,
             replaces: String::new(),
@@ -126,8 +126,11 @@ impl Renewal {
         Self { processor, ..self }
     }
 
-    pub fn with_reported_controllers(self, told: watch::Receiver<Vec<KnownController>>) -> Self {
-        Self { told, ..self }
+    pub fn with_reported_controllers(
+        self,
+        reported: watch::Receiver<Vec<KnownController>>,
+    ) -> Self {
+        Self { reported, ..self }
     }
 
     pub fn with_ceph(self, ceph: Arc<Ceph>) -> Self {
@@ -252,11 +255,11 @@ impl Renewal {
     /// Adds the controllers that a leader has reported to this agent, so that the node finds them even if all their
     /// addresses have changed. No controller is removed, because the reporting leader may have been deposed.
     fn add_reported_controllers(&mut self) {
-        if !self.told.has_changed().unwrap_or(false) {
+        if !self.reported.has_changed().unwrap_or(false) {
             return;
         }
         let mut all = self.member.controllers.clone();
-        let reported = self.told.borrow_and_update().clone();
+        let reported = self.reported.borrow_and_update().clone();
         all.extend(reported.into_iter().filter(|it| !self.member.controllers.contains(it)));
         self.rotation.learn(all);
     }

@@ -110,7 +110,7 @@ impl NodeSession {
         let vms = reply.vm_handover_holds_ms.iter();
         let vms_ms = vms.filter_map(|(vm, ms)| Some((vm.parse().ok()?, *ms))).collect();
         self.lock().handover_hold =
-            HandoverHold { heard: clock::now(), all_ms: reply.handover_hold_ms, vms_ms };
+            HandoverHold { received_at: clock::now(), all_ms: reply.handover_hold_ms, vms_ms };
     }
 
     pub fn is_handover_held(&self, vm: VmId) -> bool {

@@ -30,12 +30,12 @@ pub enum StorageError {
     )]
     NotOurs { path: PathBuf, dir: PathBuf },
     #[error(
-        "shared storage `{}` does not belong to this node's cluster: its `{mark}` {said}. Mount the \
+        "shared storage `{}` does not belong to this node's cluster: its `{mark}` {problem}. Mount the \
          cluster's storage there or, if this is the right storage, write the cluster ID {ours} into \
          that file",
         path.display()
     )]
-    OtherCluster { path: PathBuf, mark: &'static str, said: String, ours: ClusterId },
+    OtherCluster { path: PathBuf, mark: &'static str, problem: String, ours: ClusterId },
     #[error(
         "`{}` is on a file system whose locks are not known to be exclusive between nodes ({class}); use \
          a local file system, NFSv4 or CephFS",
@@ -99,7 +99,7 @@ pub fn require_owner(storage: &Path, ours: ClusterId) -> Result<(), StorageError
         Ok(None) => "does not exist".to_owned(),
         Err(error) => format!("cannot be read: {error}"),
     };
-    Err(StorageError::OtherCluster { path: storage.into(), mark, said: problem, ours })
+    Err(StorageError::OtherCluster { path: storage.into(), mark, problem, ours })
 }
 
 /// Refuses a file system whose locks do not exclude other nodes.

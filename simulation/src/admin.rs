@@ -83,7 +83,7 @@ pub async fn ask(world: &Shared, call: ApiCall) -> AdminReply {
 }
 
 fn acknowledged(world: &Shared, call: &ApiCall, operation: u64, index: u64, outcome: &Outcome) {
-    world.told(index, outcome);
+    world.check_acknowledged(index, outcome);
     // A pause is a log entry followed by a command to the agent. The log holds only the first half, and that entry is
     // not linked to a client operation. So skip the linearizability check.
     if !matches!(call, ApiCall::SetPaused { .. }) {

@@ -36,7 +36,7 @@ struct Operation {
 #[derive(Default)]
 pub struct Linearizability {
     operations: BTreeMap<u64, Operation>,
-    told: u64,
+    last_visible: u64,
     last: u64,
     /// The versions of each VM, with the log index at which each took effect.
     history: BTreeMap<VmId, Vec<(u64, Option<Vm>)>>,
@@ -49,7 +49,7 @@ impl Linearizability {
     /// Records the start of an operation, and returns its number.
     pub fn called(&mut self) -> u64 {
         let number = self.operations.len() as u64 + 1;
-        let operation = Operation { floor: self.told, entry: None, undone: false };
+        let operation = Operation { floor: self.last_visible, entry: None, undone: false };
         self.operations.insert(number, operation);
         number
     }
@@ -85,7 +85,7 @@ impl Linearizability {
 
     /// Records that the caller received the outcome of this entry.
     pub fn acknowledged(&mut self, operation: u64, index: u64) -> Checked {
-        self.told = self.told.max(index);
+        self.last_visible = self.last_visible.max(index);
         let Some(operation) = self.operations.get(&operation) else { return Ok(()) };
         match operation.entry {
             Some(entry) if entry == index => check_order(index, operation.floor),
@@ -113,7 +113,7 @@ impl Linearizability {
     /// Checks a read of a VM from a state that had applied the log up to `index`.
     pub fn read(&mut self, operation: u64, index: u64, id: VmId, vm: Option<&Vm>) -> Checked {
         self.reads += 1;
-        self.told = self.told.max(index);
+        self.last_visible = self.last_visible.max(index);
         let floor = self.operations.get(&operation).map_or(0, |operation| operation.floor);
         if index > self.last {
             return Err(format!("a read saw entry {index}, but the last entry is {}", self.last));

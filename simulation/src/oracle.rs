@@ -243,7 +243,7 @@ impl Oracle {
     }
 
     /// Checks that an acknowledged command is in the log, with the outcome that the API reported.
-    pub fn told(&mut self, index: u64, outcome: &Outcome) {
+    pub fn check_acknowledged(&mut self, index: u64, outcome: &Outcome) {
         let kept = self.committed.get(&index).is_some_and(|known| known.outcome == *outcome);
         self.check(kept || self.is_recovered, || {
             format!(

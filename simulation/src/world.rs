@@ -324,7 +324,7 @@ impl World {
         }
     }
 
-    pub fn told(&self, index: u64, outcome: &Outcome) {
-        self.oracle.borrow_mut().told(index, outcome);
+    pub fn check_acknowledged(&self, index: u64, outcome: &Outcome) {
+        self.oracle.borrow_mut().check_acknowledged(index, outcome);
     }
 }

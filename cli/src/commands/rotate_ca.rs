@@ -81,15 +81,15 @@ async fn wait_until_ready(
     cluster: &Cluster,
     mut status: v1::CaStatus,
 ) -> Result<(), Failure> {
-    let (id, mut said, mut polls) = (status.task_id, String::new(), 0);
+    let (id, mut last_line, mut polls) = (status.task_id, String::new(), 0);
     while PREPARING.contains(&status.phase.as_str()) {
         let mut line = format!("task {id}: {}", explain(&status.phase));
         if polls >= QUIET_POLLS {
             line += &format!("; waiting for {}", status.waiting_for.join(", "));
         }
-        if line != said {
+        if line != last_line {
             session.output.note(&escape(&line));
-            said = line;
+            last_line = line;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         let next = get(cluster).await?;

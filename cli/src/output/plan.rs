@@ -98,14 +98,14 @@ mod tests {
             ..Default::default()
         };
         let text = migration_plan(&plan);
-        for said in [
+        for expected in [
             "300 MiB in 3 rounds",
             "1.30 s",
             "31.4 ms",
             "assumed to be 900 MiB/s",
             "never measured",
         ] {
-            assert!(text.contains(said), "{said}\n{text}");
+            assert!(text.contains(expected), "{expected}\n{text}");
         }
         assert!(!text.contains("Refused"), "{text}");
         plan.refusals.push("it is paused".into());

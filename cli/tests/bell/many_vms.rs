@@ -56,10 +56,10 @@ fn all_requests_go_out_before_any_wait_and_a_failure_stops_no_other() {
     let requests = ["shutdown a", "shutdown locked", "shutdown hung", "shutdown b"];
     assert_eq!(calls.lock().unwrap()[5..9], requests);
     assert_eq!((ran.code, ran.stdout.matches("VM ").count()), (1, 2), "{ran:?}");
-    for said in
+    for expected in
         ["for 2 of 4 VMs", "  locked: cannot shut down VM locked: VM locked is busy", "(task 13)"]
     {
-        assert!(ran.stderr.contains(said), "{said}\n{ran:?}");
+        assert!(ran.stderr.contains(expected), "{expected}\n{ran:?}");
     }
     let json = lab.bell("vm pause a locked -o json");
     let all = json.json();
@@ -72,7 +72,7 @@ fn all_requests_go_out_before_any_wait_and_a_failure_stops_no_other() {
 #[test]
 fn nothing_is_changed_unless_the_selection_is_clear_and_confirmed() {
     let (lab, calls) = Lab::with(Behaviour::ServeAll);
-    for (line, code, said) in [
+    for (line, code, expected) in [
         ("start a gone", 3, "there is no VM gone"),
         ("start --tag none", 3, "no VM matches --tag none"),
         ("start a --tag tier", 2, "cannot be used with"),
@@ -83,7 +83,7 @@ fn nothing_is_changed_unless_the_selection_is_clear_and_confirmed() {
         ("delete --tag tier", 2, "remedy: bell vm delete --tag tier --yes"),
     ] {
         let ran = lab.bell(&format!("vm {line}"));
-        assert!(ran.code == code && ran.stderr.contains(said), "{line}: {ran:?}");
+        assert!(ran.code == code && ran.stderr.contains(expected), "{line}: {ran:?}");
     }
     assert!(take_requests(&calls).iter().all(|call| call.starts_with("find")));
 }

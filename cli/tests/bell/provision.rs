@@ -85,7 +85,7 @@ fn a_failure_says_whether_the_vm_exists() {
 #[test]
 fn a_file_without_a_public_key_is_refused_and_never_quoted() {
     let (lab, calls) = Lab::with(Behaviour::ServeAll);
-    for (text, said) in [
+    for (text, expected) in [
         ("-----BEGIN OPENSSH PRIVATE KEY-----\nSECRET\n", "key.pub; `ssh-keygen -y -f"),
         ("PuTTY-User-Key-File-3: ssh-ed25519\nSECRET\n", "is a private key"),
         ("# SECRET\n", "contains no key"),
@@ -93,7 +93,7 @@ fn a_file_without_a_public_key_is_refused_and_never_quoted() {
     ] {
         let refused =
             lab.bell(&format!("vm create a --image debian --ssh-key {}", lab.file("key", text)));
-        assert!(refused.code == 2 && refused.stderr.contains(said), "{refused:?}");
+        assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");
         assert!(!refused.stderr.contains("SECRET"), "{refused:?}");
     }
     assert!(calls.lock().unwrap().is_empty());

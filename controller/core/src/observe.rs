@@ -131,17 +131,18 @@ impl Observed {
     /// The answer is no if a newer renewal has arrived. While a different promise is being committed, the answer is
     /// yes, even if this promise equals the one in the state. The promise with the higher nonce then wins, in whichever
     /// order the two are committed.
-    pub(crate) fn begins_to_commit(&mut self, node: &Node, said: &NodeWatchdog) -> bool {
-        let same_boot = |boot_id| said.boot_id == boot_id;
+    pub(crate) fn begins_to_commit(&mut self, node: &Node, reported: &NodeWatchdog) -> bool {
+        let same_boot = |boot_id| reported.boot_id == boot_id;
         let report = self.nodes.get(&node.id).filter(|report| same_boot(report.boot_id));
-        if report.is_some_and(|report| report.nonce > said.nonce) {
+        if report.is_some_and(|report| report.nonce > reported.nonce) {
             return false;
         }
         let begun = self.promises.get(&node.id).filter(|begun| same_boot(begun.boot_id));
-        if watchdog::repeats(node, said) && (begun.is_none() || begun == node.watchdog.as_ref()) {
+        if watchdog::repeats(node, reported) && (begun.is_none() || begun == node.watchdog.as_ref())
+        {
             return false;
         }
-        self.promises.insert(node.id, said.clone());
+        self.promises.insert(node.id, reported.clone());
         true
     }
 

@@ -36,8 +36,8 @@ pub enum PowerError {
     Metadata { agent: PathBuf, source: MetadataError },
     #[error("{}", list(.0))]
     Settings(Vec<Problem>),
-    #[error("`{action}` of fence agent `{}`: {source}{}", agent.display(), in_its_words(.said))]
-    Failed { agent: PathBuf, action: &'static str, source: Failure, said: String },
+    #[error("`{action}` of fence agent `{}`: {source}{}", agent.display(), in_its_words(.output))]
+    Failed { agent: PathBuf, action: &'static str, source: Failure, output: String },
     #[error(
         "fence agent `{}` reported a successful power-off, but {} ms later the status is still \
          on: the host may be running",
@@ -143,7 +143,7 @@ impl Switch {
         let output = self.config.parameters.redact(output);
         let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
         let output = output.chars().take(OUTPUT_EXCERPT_MAX).collect();
-        PowerError::Failed { agent: self.agent.clone(), action, source, said: output }
+        PowerError::Failed { agent: self.agent.clone(), action, source, output }
     }
 }
 
@@ -157,12 +157,7 @@ pub fn describe(agent: &Path) -> Result<Metadata, PowerError> {
     if finished.ended != Ended::Code(0) {
         let source = done(finished.ended).err().unwrap_or(Failure::Timeout);
         let output = finished.errors.trim().chars().take(OUTPUT_EXCERPT_MAX).collect();
-        return Err(PowerError::Failed {
-            agent: agent.into(),
-            action: "metadata",
-            source,
-            said: output,
-        });
+        return Err(PowerError::Failed { agent: agent.into(), action: "metadata", source, output });
     }
     Metadata::parse(&finished.output)
         .map_err(|source| PowerError::Metadata { agent: agent.into(), source })

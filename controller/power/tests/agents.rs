@@ -53,7 +53,7 @@ impl Host {
 
     fn failure(&self, manner: &str) -> (&'static str, Failure, String) {
         match self.switch(manner).off().unwrap_err() {
-            PowerError::Failed { action, source, said, .. } => (action, source, said),
+            PowerError::Failed { action, source, output, .. } => (action, source, output),
             other => panic!("{other}"),
         }
     }
@@ -156,9 +156,9 @@ fn a_status_that_hangs_dies_or_contradicts_itself_is_no_proof() {
 #[test]
 fn a_secret_goes_to_standard_input_only() {
     let host = Host::running();
-    let (_, source, said) = host.failure("fail");
+    let (_, source, output) = host.failure("fail");
     assert_eq!(source, Failure::Code { code: 3, meaning: "the login was denied" });
-    assert_eq!(said, "login with [secret] was refused");
+    assert_eq!(output, "login with [secret] was refused");
     let log = std::fs::read_to_string(host.plug().with_extension("log")).unwrap();
     assert_eq!(log, "off 0 0\n", "no argument, nothing in the environment");
     let shown = format!("{:?}", host.config("fail"));

@@ -31,8 +31,8 @@ pub enum CodecError {
     Magic,
     #[error("version {0} is not supported; this program reads versions 1 and 2")]
     Version(u8),
-    #[error("the header declares a body of {said} bytes, but there are {found}")]
-    Length { said: u64, found: u64 },
+    #[error("the header declares a body of {declared} bytes, but there are {found}")]
+    Length { declared: u64, found: u64 },
     #[error("the checksum does not match: the bytes are corrupt")]
     Checksum,
     #[error("cannot decode the body: {0}")]
@@ -95,9 +95,9 @@ pub(crate) fn verify_snapshot(bytes: &[u8]) -> Result<(Encoding, &[u8]), CodecEr
     let (encoding, rest) = split_encoding(rest)?;
     let (length, rest) = rest.split_first_chunk::<8>().ok_or_else(short)?;
     let (checksum, body) = rest.split_first_chunk::<16>().ok_or_else(short)?;
-    let (said, found) = (u64::from_le_bytes(*length), body.len() as u64);
-    if said != found {
-        return Err(CodecError::Length { said, found });
+    let (declared, found) = (u64::from_le_bytes(*length), body.len() as u64);
+    if declared != found {
+        return Err(CodecError::Length { declared, found });
     }
     if u128::from_le_bytes(*checksum) != xxh3_128(body) {
         return Err(CodecError::Checksum);

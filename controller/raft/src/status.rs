@@ -44,7 +44,7 @@ pub struct RaftStatus {
     pub replicated: BTreeMap<u64, Option<u64>>,
     /// On the leader: for each other controller, how long ago the last request that it answered was sent. A controller
     /// that has not answered this leader yet is absent.
-    pub heard_ago: BTreeMap<u64, Duration>,
+    pub last_seen_ago: BTreeMap<u64, Duration>,
     /// Why Raft has stopped, if it has.
     pub stopped: Option<String>,
 }
@@ -73,7 +73,9 @@ impl RaftStatus {
             voters,
             learners,
             replicated: replicated.map(|(id, at)| (*id, at.map(|id| id.index))).collect(),
-            heard_ago: heartbeats.filter_map(|(id, at)| Some((*id, (*at)?.elapsed()))).collect(),
+            last_seen_ago: heartbeats
+                .filter_map(|(id, at)| Some((*id, (*at)?.elapsed())))
+                .collect(),
             stopped,
         }
     }

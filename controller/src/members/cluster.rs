@@ -41,9 +41,13 @@ pub fn controllers(
         let release = releases.get(&member.id);
         let labels = state.topology.of(&member.name);
         let itself = member.id == status.node_id;
-        let heard_ago =
-            if itself { Some(Duration::ZERO) } else { status.heard_ago.get(&member.id).copied() };
-        let heard_ms_ago = heard_ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX));
+        let last_seen_ago = if itself {
+            Some(Duration::ZERO)
+        } else {
+            status.last_seen_ago.get(&member.id).copied()
+        };
+        let heard_ms_ago =
+            last_seen_ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX));
         v1::ControllerStatus {
             member: Some(view::member(member)),
             leader: status.leader.as_ref().is_some_and(|(id, _)| *id == member.id),

@@ -35,7 +35,7 @@ fn reachability_changes(
         return Vec::new();
     }
     let changed = |id: &u64| {
-        let is_reachable = match status.heard_ago.get(id) {
+        let is_reachable = match status.last_seen_ago.get(id) {
             _ if *id == status.node_id => true,
             Some(ago) => *ago < LOST_AFTER,
             None if leading_since.elapsed() < LOST_AFTER => return None,

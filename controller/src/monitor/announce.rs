@@ -85,6 +85,9 @@ fn compare(
     lost.truncate(BATCH_MAX);
     regained.truncate(BATCH_MAX);
     ended.truncate(BATCH_MAX);
-    let has_news = !(lost.is_empty() && regained.is_empty() && ended.is_empty());
-    (failing, has_news.then_some(ReadinessChange::Announce { protection, lost, regained, ended }))
+    let has_changes = !(lost.is_empty() && regained.is_empty() && ended.is_empty());
+    (
+        failing,
+        has_changes.then_some(ReadinessChange::Announce { protection, lost, regained, ended }),
+    )
 }

@@ -64,7 +64,7 @@ pub async fn watch(controller: &Controller) {
         // A removed controller gets no heartbeats from a leader, and no replies to its own heartbeats.
         let is_in_touch = |id: &u64| {
             if status.is_leader() {
-                status.heard_ago.get(id).is_some_and(|ago| *ago < INTERVAL)
+                status.last_seen_ago.get(id).is_some_and(|ago| *ago < INTERVAL)
             } else {
                 status.leader.is_some() && has_working_leader(controller)
             }

@@ -27,7 +27,7 @@ impl Local for LocalAnswers {
         // quorum would let unauthenticated callers cause Raft traffic.
         let follows = |id: &&u64| {
             **id == status.node_id
-                || status.heard_ago.get(*id).is_some_and(|ago| *ago < SILENCE_MAX)
+                || status.last_seen_ago.get(*id).is_some_and(|ago| *ago < SILENCE_MAX)
         };
         status.voters.keys().filter(follows).count() * 2 > status.voters.len()
     }

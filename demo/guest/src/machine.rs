@@ -198,12 +198,12 @@ impl Machine {
     /// the host is unplugging, but a disk only after its last journal record is written.
     fn replug(&mut self, now: u64) {
         let Some(slots) = &mut self.slots else { return };
-        let news = slots.look(now);
-        self.leaving |= news.leaving;
-        for slot in slots_of(news.come) {
+        let changes = slots.look(now);
+        self.leaving |= changes.leaving;
+        for slot in slots_of(changes.come) {
             println!("slot {slot} come");
         }
-        if news.come != 0 && self.disk.is_none() {
+        if changes.come != 0 && self.disk.is_none() {
             self.disk = Disk::start(&self.params);
         }
         for slot in slots_of(self.leaving) {

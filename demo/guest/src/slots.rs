@@ -19,7 +19,7 @@ pub struct Slots {
 
 /// Hotplug events, with one bit per slot.
 #[derive(Clone, Copy, Default)]
-pub struct News {
+pub struct SlotChanges {
     pub come: u32,
     pub leaving: u32,
 }
@@ -35,18 +35,18 @@ impl Slots {
         is_there.then_some(Self { next_look_ns: 0 })
     }
 
-    pub fn look(&mut self, now_ns: u64) -> News {
+    pub fn look(&mut self, now_ns: u64) -> SlotChanges {
         if now_ns < self.next_look_ns {
-            return News::default();
+            return SlotChanges::default();
         }
         self.next_look_ns = now_ns + POLL_INTERVAL_NS;
         // SAFETY: only this module reads these registers, and every event that is read here is passed to the caller.
         unsafe {
             if inw(EVENT_STATUS) & EVENT == 0 {
-                return News::default();
+                return SlotChanges::default();
             }
             outw(EVENT_STATUS, EVENT);
-            News { come: inl(INSERTED), leaving: inl(LEAVING) }
+            SlotChanges { come: inl(INSERTED), leaving: inl(LEAVING) }
         }
     }
 

@@ -21,8 +21,8 @@ impl DebugPort {
 
 impl PortDevice for DebugPort {
     fn read(&self, _offset: u16, data: &mut [u8]) {
-        let is_heard = tracing::enabled!(Level::DEBUG);
-        data.fill(if is_heard { PRESENT_MAGIC } else { 0xff });
+        let is_logged = tracing::enabled!(Level::DEBUG);
+        data.fill(if is_logged { PRESENT_MAGIC } else { 0xff });
     }
 
     fn write(&self, _offset: u16, data: &[u8]) -> Option<GuestEnd> {

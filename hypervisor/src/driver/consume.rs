@@ -43,7 +43,7 @@ impl Drop for Consumption {
     fn drop(&mut self) {
         self.hurry.set();
         if let Some(thread) = self.thread.take() {
-            let _it_has_said_why = thread.join();
+            let _already_reported = thread.join();
         }
     }
 }

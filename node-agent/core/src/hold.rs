@@ -12,7 +12,7 @@ use crate::lease::Stamp;
 /// The remaining failover suspensions, as reported in the reply to the last renewal.
 #[derive(Clone, Debug, Default)]
 pub struct HandoverHold {
-    pub heard: Stamp,
+    pub received_at: Stamp,
     /// The remaining suspension that applies to all VMs.
     pub all_ms: u64,
     pub vms_ms: BTreeMap<VmId, u64>,
@@ -21,7 +21,7 @@ pub struct HandoverHold {
 impl HandoverHold {
     pub fn covers(&self, vm: VmId, now: Stamp) -> bool {
         let hold_ms = self.vms_ms.get(&vm).map_or(self.all_ms, |own| self.all_ms.max(*own));
-        now.since(&self.heard) / 1_000_000 < hold_ms
+        now.since(&self.received_at) / 1_000_000 < hold_ms
     }
 }
 
@@ -34,7 +34,8 @@ mod tests {
         let at = |s: u64| Stamp { boot_ns: s * 1_000_000_000, raw_ns: s * 1_000_000_000 };
         let vm = VmId::MIN;
         assert!(!HandoverHold::default().covers(vm, at(0)));
-        let mut hold = HandoverHold { heard: at(100), all_ms: 5_000, vms_ms: BTreeMap::new() };
+        let mut hold =
+            HandoverHold { received_at: at(100), all_ms: 5_000, vms_ms: BTreeMap::new() };
         assert!(hold.covers(vm, at(104)) && !hold.covers(vm, at(105)));
         hold.vms_ms.insert(vm, 9_000);
         assert!(hold.covers(vm, at(108)) && !hold.covers(vm, at(109)));

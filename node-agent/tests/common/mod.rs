@@ -46,7 +46,7 @@ impl Received {
 /// The controllers' side of the Nodes service, played by the test.
 #[derive(Clone)]
 pub struct Controller {
-    heard: watch::Sender<Received>,
+    received: watch::Sender<Received>,
     grants: Arc<Mutex<Vec<v1::Grant>>>,
     members: Arc<Mutex<Vec<v1::Member>>>,
     term: Arc<Mutex<u64>>,
@@ -67,7 +67,7 @@ impl Nodes for Controller {
         request: Request<v1::RegisterRequest>,
     ) -> Result<Response<v1::RegisterReply>, Status> {
         let request = request.into_inner();
-        self.hear(&request.vms, |heard| heard.registrations.push(request.clone()));
+        self.hear(&request.vms, |received| received.registrations.push(request.clone()));
         let storage = self.storage.display().to_string();
         Ok(Response::new(v1::RegisterReply { storage, lease_ms: 3_000, ..Default::default() }))
     }
@@ -77,8 +77,8 @@ impl Nodes for Controller {
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::RenewReply>, Status> {
         let request = request.into_inner();
-        let known = self.heard.borrow().registrations.last().map(|it| it.boot_id.clone());
-        self.hear(&request.vms, |heard| heard.renewals += 1);
+        let known = self.received.borrow().registrations.last().map(|it| it.boot_id.clone());
+        self.hear(&request.vms, |received| received.renewals += 1);
         Ok(Response::new(v1::RenewReply {
             watch: vec![],
             named_storages: vec![],
@@ -98,9 +98,9 @@ impl Nodes for Controller {
 
 impl Controller {
     fn hear(&self, vms: &[v1::VmObservation], note: impl FnOnce(&mut Received)) {
-        self.heard.send_modify(|heard| {
-            heard.vms = vms.iter().map(|vm| (vm.vm_id.clone(), vm.clone())).collect();
-            note(heard);
+        self.received.send_modify(|received| {
+            received.vms = vms.iter().map(|vm| (vm.vm_id.clone(), vm.clone())).collect();
+            note(received);
         });
     }
 }
@@ -110,7 +110,7 @@ pub struct Lab {
     pub dir: tempfile::TempDir,
     pub client: AgentClient<Channel>,
     controller: Controller,
-    heard: watch::Receiver<Received>,
+    received: watch::Receiver<Received>,
     ca: Ca,
     agent_addr: SocketAddr,
     agent: Option<Child>,
@@ -145,7 +145,7 @@ impl Lab {
     pub async fn new() -> Self {
         let mut lab = Self::without_agent(stand_in()).await;
         lab.start_agent();
-        lab.until("registered", |heard| !heard.registrations.is_empty()).await;
+        lab.until("registered", |received| !received.registrations.is_empty()).await;
         lab
     }
 
@@ -158,9 +158,9 @@ impl Lab {
             std::fs::create_dir_all(storage.join(dir)).unwrap();
         }
         std::fs::write(storage.join("cluster.id"), format!("{}\n", ca.cluster())).unwrap();
-        let (sender, heard) = watch::channel(Received::default());
+        let (sender, received) = watch::channel(Received::default());
         let controller = Controller {
-            heard: sender,
+            received: sender,
             grants: Arc::default(),
             members: Arc::default(),
             term: Arc::new(Mutex::new(1)),
@@ -172,7 +172,7 @@ impl Lab {
             client: agent_client(agent_addr, &files(&ca, Role::Controller, 1, "c1")),
             dir,
             controller,
-            heard,
+            received,
             ca,
             agent_addr,
             agent: None,
@@ -268,9 +268,9 @@ impl Lab {
 
     /// Starts a new agent on the same directories, and waits until it has registered.
     pub async fn restart_agent(&mut self) {
-        let before = self.heard.borrow().registrations.len();
+        let before = self.received.borrow().registrations.len();
         self.start_agent();
-        self.until("registered again", |heard| heard.registrations.len() > before).await;
+        self.until("registered again", |received| received.registrations.len() > before).await;
     }
 
     /// Waits until the received messages meet a condition.
@@ -279,14 +279,14 @@ impl Lab {
         what: &str,
         condition: impl FnMut(&Received) -> bool,
     ) -> Received {
-        let waited = tokio::time::timeout(TIMEOUT, self.heard.wait_for(condition)).await;
-        if let Ok(heard) = waited {
-            return heard.unwrap().clone();
+        let waited = tokio::time::timeout(TIMEOUT, self.received.wait_for(condition)).await;
+        if let Ok(received) = waited {
+            return received.unwrap().clone();
         }
         let log = std::fs::read_to_string(self.dir.path().join("agent.log")).unwrap();
         let lines: Vec<_> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(40)..].join("\n");
-        panic!("never: {what}; heard {:?}\n{tail}", self.controller.heard.borrow());
+        panic!("never: {what}; received {:?}\n{tail}", self.controller.received.borrow());
     }
 
     /// Waits until the stand-in VMM of an incarnation has made this file.
@@ -307,7 +307,7 @@ impl Lab {
     }
 
     pub async fn until_state(&mut self, vm: &str, state: &str) -> Received {
-        self.until(&format!("{vm} {state}"), |heard| heard.state(vm) == state).await
+        self.until(&format!("{vm} {state}"), |received| received.state(vm) == state).await
     }
 
     /// Sets the list of controllers that the test's controller announces, given by their API ports.
@@ -323,9 +323,9 @@ impl Lab {
 
     /// Serves a second controller that knows the registration. Returns its API port, and the messages that it receives.
     pub async fn second_controller(&self) -> (u16, watch::Receiver<Received>) {
-        let (heard, receiver) =
-            watch::channel(Received { renewals: 0, ..self.heard.borrow().clone() });
-        (serve(&self.ca, Controller { heard, ..self.controller.clone() }).await.port(), receiver)
+        let (received, receiver) =
+            watch::channel(Received { renewals: 0, ..self.received.borrow().clone() });
+        (serve(&self.ca, Controller { received, ..self.controller.clone() }).await.port(), receiver)
     }
 
     /// The controllers that the agent has stored in its data directory.

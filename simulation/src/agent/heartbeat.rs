@@ -156,7 +156,7 @@ impl Agent {
     /// Asks the oracle to check a decision to hand VMs over. The decision is valid only with evidence that the
     /// controllers had a quorum after this node last reached them.
     fn check_verdict(&self) {
-        let contact = self.session.borrow().heard_at;
+        let contact = self.session.borrow().last_contact_at;
         let rose = self.world.storage.server(|server| server.pulse_rose.get(&self.node).copied());
         self.world.oracle.borrow_mut().verdict(self.node, contact, rose);
     }

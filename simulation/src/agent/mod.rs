@@ -55,7 +55,7 @@ struct NodeSession {
     lease: Lease,
     last_contact: Option<Stamp>,
     /// When the agent last reached a controller, by the simulator's clock rather than the host's. For the oracle.
-    heard_at: Nanos,
+    last_contact_at: Nanos,
     lease_ms: u64,
     /// The highest pulse in the renewal replies so far. It is evidence that the controllers had a quorum.
     pulse: Option<Pulse>,
@@ -94,7 +94,7 @@ pub fn start(world: &Shared, node: NodeId) {
     let session = NodeSession {
         lease: Lease::new(boot, first_nonce),
         last_contact: None,
-        heard_at: 0,
+        last_contact_at: 0,
         lease_ms: 0,
         pulse: None,
         handover_hold: Default::default(),
@@ -400,7 +400,7 @@ impl Agent {
             return answer;
         }
         session.last_contact = Some(self.stamp());
-        session.heard_at = self.world.kernel.now();
+        session.last_contact_at = self.world.kernel.now();
         session.lease_ms = lease_ms;
         session.grants = grants.clone();
         session.answered = nonce;

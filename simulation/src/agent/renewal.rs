@@ -124,7 +124,7 @@ impl Renewal {
                 let mut session = self.agent.session.borrow_mut();
                 session.lease_ms = lease_ms;
                 session.last_contact = Some(now);
-                session.heard_at = self.agent.world.kernel.now();
+                session.last_contact_at = self.agent.world.kernel.now();
                 session.knows_storage = true;
                 Some(true)
             }
@@ -192,9 +192,9 @@ impl Renewal {
         let pulse = Some(Pulse { term, ms: pulse_ms });
         let mut session = self.agent.session.borrow_mut();
         session.pulse = session.pulse.max(pulse);
-        let (heard, vms_ms) = (self.agent.stamp(), hold.vms.into_iter().collect());
+        let (received_at, vms_ms) = (self.agent.stamp(), hold.vms.into_iter().collect());
         session.handover_hold =
-            bellwether_agent_core::HandoverHold { heard, all_ms: hold.all_ms, vms_ms };
+            bellwether_agent_core::HandoverHold { received_at, all_ms: hold.all_ms, vms_ms };
         Some(false)
     }
 

@@ -71,9 +71,9 @@ async fn switch_off(this: This, node: NodeId, boot_id: BootId) {
         Ok(()) => {
             let device = DEVICE.to_owned();
             let _asked_again = this.propose(Change::SwitchedOff { node, boot_id, device }).await;
-            this.said(node, Ok(false));
+            this.record_status(node, Ok(false));
         }
-        Err(reason) => this.said(node, Err(reason)),
+        Err(reason) => this.record_status(node, Err(reason)),
     }
     this.note_switch(node, |switch| switch.is_switching = false);
 }
@@ -87,7 +87,7 @@ impl super::Controller {
         });
     }
 
-    fn said(&self, node: NodeId, word: Result<bool, String>) {
+    fn record_status(&self, node: NodeId, word: Result<bool, String>) {
         let now = self.now_ms();
         let is_online = self.state().nodes.get(&node).is_some_and(Node::is_online);
         self.note_switch(node, |switch| {

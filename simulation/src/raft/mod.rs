@@ -176,7 +176,7 @@ struct Core {
     round: u64,
     answered: BTreeMap<u64, u64>,
     first_of_term: u64,
-    heard_at: Nanos,
+    last_contact_at: Nanos,
     patience: Nanos,
     beat_at: Nanos,
 }
@@ -251,7 +251,7 @@ impl Raft {
             round: 0,
             answered: BTreeMap::new(),
             first_of_term: 0,
-            heard_at: kernel.now(),
+            last_contact_at: kernel.now(),
             patience: 0,
             beat_at: 0,
         };
@@ -305,7 +305,7 @@ impl Raft {
     fn be_patient(&self) {
         let patience = self.rng.borrow_mut().within(ELECTION_MIN, ELECTION_MAX);
         let mut core = self.core.borrow_mut();
-        core.heard_at = self.kernel.boottime(self.host());
+        core.last_contact_at = self.kernel.boottime(self.host());
         core.patience = patience;
     }
 
@@ -316,7 +316,11 @@ impl Raft {
             let now = self.kernel.boottime(self.host());
             let (role, late, beat) = {
                 let core = self.core.borrow();
-                (core.role, now.saturating_sub(core.heard_at) > core.patience, now >= core.beat_at)
+                (
+                    core.role,
+                    now.saturating_sub(core.last_contact_at) > core.patience,
+                    now >= core.beat_at,
+                )
             };
             match role {
                 Role::Leader if beat => {

@@ -13,7 +13,7 @@ pub fn is_released_log(log: &[String]) -> bool {
 }
 
 /// Whether this log has a maintenance that release 0.2 recorded. That release began a host's command before the last
-/// migration had ended, so all later times differ from today's.
+/// migration had ended, so all later times differ from those of this version.
 pub fn has_released_maintenance(log: &[String]) -> bool {
     log.iter().any(|line| line.contains("s  host     ") && !line.ends_with(", and has no VMs"))
 }

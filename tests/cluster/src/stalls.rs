@@ -40,11 +40,11 @@ impl Stalls {
         for processor in (0..CpuSet::MAX_CPU).filter(|number| allowed.is_set(*number)) {
             let (spans, end) = (Arc::default(), Arc::clone(&stalls.has_ended));
             stalls.late.push(Arc::clone(&spans));
-            let (told, begins) = std::sync::mpsc::sync_channel(1);
+            let (sender, begins) = std::sync::mpsc::sync_channel(1);
             thread::spawn(move || {
                 let begun = stay_on(processor);
                 let may_watch = begun.is_ok();
-                if told.send(begun).is_ok() && may_watch {
+                if sender.send(begun).is_ok() && may_watch {
                     watch(&spans, &end);
                 }
             });

@@ -181,12 +181,12 @@ fn verdict(
     operation: &Operation,
     is_unauthenticated: bool,
     is_denied: bool,
-    said: &str,
+    message: &str,
 ) -> PermissionResult {
     let is_public = operation.permission == "public";
-    if is_unauthenticated && (!is_public || said.contains("needs a login")) {
+    if is_unauthenticated && (!is_public || message.contains("needs a login")) {
         PermissionResult::NeedsLogin
-    } else if is_denied && said.contains("lacks the permission") {
+    } else if is_denied && message.contains("lacks the permission") {
         PermissionResult::Forbidden
     } else {
         PermissionResult::Passed

@@ -47,8 +47,8 @@ impl Bench {
     async fn expect(&self, line: &str, code: i32, text: &str) -> Result<()> {
         let line = line.replace('@', &format!("{}/", self.directory.display()));
         let answer = self.site.spawn(&line).answer().await?;
-        let is_said = answer.out.contains(text) || answer.err.contains(text);
-        ensure!(answer.code == code && is_said, "bell {line}: {answer:?}");
+        let is_printed = answer.out.contains(text) || answer.err.contains(text);
+        ensure!(answer.code == code && is_printed, "bell {line}: {answer:?}");
         Ok(())
     }
 

@@ -265,9 +265,9 @@ mod tests {
         let mut c = TestNic::plug(&fabric, &directory, "c", 3);
         // A broadcast must reach both other hosts, and a unicast only its destination. First wait until frames get
         // through, because nothing else shows that a port's writer thread has its connection.
-        until_heard(&mut a, &mut b);
-        until_heard(&mut b, &mut a);
-        until_heard(&mut a, &mut c);
+        until_received(&mut a, &mut b);
+        until_received(&mut b, &mut a);
+        until_received(&mut a, &mut c);
         a.send(mac(Network::Storage, 2), b"for b");
         a.send(EVERYBODY, b"for all");
         assert_eq!((drain(&mut b, b"for all"), drain(&mut c, b"for all")), (true, false));
@@ -295,7 +295,7 @@ mod tests {
         }
     }
 
-    fn until_heard(from: &mut TestNic, to: &mut TestNic) {
+    fn until_received(from: &mut TestNic, to: &mut TestNic) {
         to.0.set_read_timeout(Some(std::time::Duration::from_millis(50))).unwrap();
         loop {
             from.send(EVERYBODY, b"hello");

@@ -133,8 +133,8 @@ mod tests {
         let ticks = [("node1", 1, 3_000), ("node3", 4, 19_500), ("node1", 5, 40_000)];
         for (host, epoch, ms) in ticks {
             let first_tick = Some(Duration::from_millis(ms));
-            let first_heard = Duration::from_millis(ms - 700);
-            let incarnation = Incarnation { first_heard, first_tick, ..Incarnation::default() };
+            let first_seen = Duration::from_millis(ms - 700);
+            let incarnation = Incarnation { first_seen, first_tick, ..Incarnation::default() };
             guest.incarnations.insert((host.to_owned(), epoch), incarnation);
         }
         let found = measure(&task, &events, &guest, fault, &timeline).unwrap();

@@ -43,8 +43,8 @@ impl Monitor {
     }
 
     fn take(&self, host: &str, line: &str, timeline: &Timeline) {
-        let Ok(said) = serde_json::from_str::<Value>(line) else { return };
-        match said["event"].as_str() {
+        let Ok(message) = serde_json::from_str::<Value>(line) else { return };
+        match message["event"].as_str() {
             Some("WATCHDOG") => {
                 timeline.note(host, "machine: its watchdog fires");
                 let mut fired = self.fired.lock().unwrap_or_else(PoisonError::into_inner);

@@ -40,8 +40,8 @@ pub struct Vm {
 
 #[derive(Clone, Default, Debug)]
 pub struct Incarnation {
-    pub first_heard: Duration,
-    pub last_heard: Duration,
+    pub first_seen: Duration,
+    pub last_seen: Duration,
     pub first_tick: Option<Duration>,
     pub last_tick: Option<Duration>,
     pub ticks: u64,
@@ -128,8 +128,8 @@ impl Vm {
         let incarnation = self
             .incarnations
             .entry((host.to_owned(), epoch))
-            .or_insert_with(|| Incarnation { first_heard: now, ..Incarnation::default() });
-        incarnation.last_heard = now;
+            .or_insert_with(|| Incarnation { first_seen: now, ..Incarnation::default() });
+        incarnation.last_seen = now;
         match word {
             "boot" => incarnation.booted = true,
             "tick" => {
@@ -170,7 +170,7 @@ impl Vm {
 
     /// When the first VMM that started after this moment ran its guest.
     pub fn start_after(&self, moment: Duration) -> Option<Duration> {
-        let starts = self.incarnations.values().map(|incarnation| incarnation.first_heard);
+        let starts = self.incarnations.values().map(|incarnation| incarnation.first_seen);
         starts.filter(|start| *start > moment).min()
     }
 

@@ -215,7 +215,11 @@ impl Protocol {
                 self.take(s, id, Answer::Sealed)?;
                 let (attempt, file) = (to?, source.epoch);
                 self.name_runner(s, id, attempt);
-                self.enter(s, id, Step::Resume { attempt, from: source, file, told: false })
+                self.enter(
+                    s,
+                    id,
+                    Step::Resume { attempt, from: source, file, is_activate_sent: false },
+                )
             }
             Commit::Failed => {
                 self.take(s, id, Answer::NotSealed)?;
@@ -279,14 +283,14 @@ impl Protocol {
 
     /// Handles the `Resume` step, in which the destination was committed as the runner together with the seal.
     fn resumed(&self, s: &mut State, id: VmId, task: Task, event: Commit) -> Option<()> {
-        let Step::Resume { attempt, from, file, told } = task.step else { return None };
+        let Step::Resume { attempt, from, file, is_activate_sent } = task.step else { return None };
         match event {
-            Commit::Tell if !told => self.tell(s, id),
+            Commit::Tell if !is_activate_sent => self.tell(s, id),
             Commit::Adopted => {
                 let (from, file) = (Some(from), Some(file));
                 self.enter(s, id, Step::Activate { attempt, from, file })
             }
-            Commit::Failed if !told || self.config.has(Flaw::TakenBackWhenTold) => {
+            Commit::Failed if !is_activate_sent || self.config.has(Flaw::TakenBackWhenTold) => {
                 s.vm_mut(id).place = Place::Sealed { file, sealer: Some(from) };
                 self.mark(Mark::NeverTold);
                 self.not_loaded(s, id, task, attempt)
@@ -306,7 +310,7 @@ impl Protocol {
         let Step::Resume { attempt, from, file, .. } = task.step else { return None };
         self.order(s, id, Attempt { node: from.node, epoch: from.epoch }, CommandKind::Release);
         self.order(s, id, attempt, CommandKind::Activate { file: Some(file) });
-        let step = Step::Resume { attempt, from, file, told: true };
+        let step = Step::Resume { attempt, from, file, is_activate_sent: true };
         s.vm_mut(id).task = Some(Task { step, ..task });
         Some(())
     }

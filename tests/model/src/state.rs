@@ -97,12 +97,12 @@ pub enum Step {
     TakeOver(Attempt),
     Seal(Option<Attempt>),
     Load(Attempt),
-    /// `told` is true once `Activate` has been sent. Only the leader that committed this step knows its value.
+    /// Only the leader that committed this step knows `is_activate_sent`.
     Resume {
         attempt: Attempt,
         from: Runner,
         file: Epoch,
-        told: bool,
+        is_activate_sent: bool,
     },
     Activate {
         attempt: Attempt,

@@ -97,7 +97,7 @@ impl Run<'_> {
         let dirtied_mib_s = (to_mib - from_mib) / (to_s - from_s);
         // Wait for the cleanup, so that its effect on the guest counts for this migration and not the next.
         nothing_left(cluster, MIGRATION_TIMEOUT).await?;
-        let source = watch.record().lines[..mark].last().map(|heard| heard.who);
+        let source = watch.record().lines[..mark].last().map(|it| it.who);
         let pauses = pauses_of_move(watch, mark, source).await?;
         let inside = |pause: &Pause| pause.inside;
         let outage = pauses.iter().map(inside).max().context("the guest never paused")?;

@@ -120,13 +120,13 @@ struct DrainProgress {
     memory_mib: u64,
     /// The last reported percentage, and the seconds left at that time. The estimate is updated only when the
     /// percentage changes, because without a terminal every change prints a new line.
-    told: (u64, u64),
+    reported: (u64, u64),
 }
 
 impl DrainProgress {
     fn new(node: Option<&v1::Node>) -> Self {
         let (vms, memory_mib) = node.map_or((0, 0), |node| (node.vms.len(), node.memory_used_mib));
-        Self { begun: Instant::now(), vms, memory_mib, told: (0, 0) }
+        Self { begun: Instant::now(), vms, memory_mib, reported: (0, 0) }
     }
 
     /// Describes how much has migrated, and estimates the remaining time from the memory that is still to be copied.
@@ -137,13 +137,13 @@ impl DrainProgress {
         if percent == 0 {
             return String::new();
         }
-        if percent != self.told.0 {
+        if percent != self.reported.0 {
             let rest = elapsed.as_secs_f64() * to_come_mib as f64 / done_mib as f64;
-            self.told = (percent, rest.ceil() as u64);
+            self.reported = (percent, rest.ceil() as u64);
         }
         let left = self.vms.saturating_sub(node.vms.len());
         let text = format!(": {percent} % of memory copied, {left} of {} VMs migrated", self.vms);
-        match self.told.1 {
+        match self.reported.1 {
             0 => text,
             rest_s => format!("{text}, about {rest_s} s left"),
         }

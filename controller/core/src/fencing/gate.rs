@@ -51,6 +51,6 @@ pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> 
 /// may have taken over that VMM's VM.
 fn may_open(observed: &Observed, node: &Node) -> bool {
     let report = observed.nodes.get(&node.id);
-    let is_heard = node.is_online() && report.map(|report| report.boot_id) == node.boot_id;
-    is_heard && !observed.surplus().any(|(on, ..)| on == node.id)
+    let has_reported = node.is_online() && report.map(|report| report.boot_id) == node.boot_id;
+    has_reported && !observed.surplus().any(|(on, ..)| on == node.id)
 }

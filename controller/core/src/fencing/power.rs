@@ -49,18 +49,18 @@ pub struct FenceDeviceStatus {
     /// The host is being powered off.
     pub is_switching: bool,
     /// The time and the result of the device's latest status query: whether the host has power, or the error.
-    pub said: Option<(u64, Result<bool, String>)>,
+    pub last_query: Option<(u64, Result<bool, String>)>,
     /// When the device first reported *off* for a host that was online. Cleared when it reports *on* for an online
     /// host.
     denied_at: Option<u64>,
-    /// Whether the field `said` holds the result of a test rather than of a fencing attempt.
+    /// Whether the field `last_query` holds the result of a test rather than of a fencing attempt.
     is_from_test: bool,
 }
 
 impl FenceDeviceStatus {
     /// A fence device that has not been queried yet.
     pub fn new(device: String) -> Self {
-        Self { device, is_switching: false, said: None, denied_at: None, is_from_test: false }
+        Self { device, is_switching: false, last_query: None, denied_at: None, is_from_test: false }
     }
 
     /// Whether the device is the host's own management controller, which also stops answering in a power cut.
@@ -79,7 +79,7 @@ impl FenceDeviceStatus {
             Ok(false) if is_online => self.denied_at = self.denied_at.or(Some(now)),
             _ => {}
         }
-        (self.said, self.is_from_test) = (Some((now, word)), false);
+        (self.last_query, self.is_from_test) = (Some((now, word)), false);
         self.denied_at.is_some() && !had_denied
     }
 
@@ -92,7 +92,7 @@ impl FenceDeviceStatus {
 
     /// The device's last error, unless a new attempt is in progress.
     pub(crate) fn failure(&self) -> Option<&str> {
-        match &self.said {
+        match &self.last_query {
             Some((_, Err(reason))) if !self.is_switching => Some(reason),
             _ => None,
         }
@@ -100,11 +100,11 @@ impl FenceDeviceStatus {
 
     /// Whether the device last reported that the host is off.
     pub(crate) fn is_off(&self) -> bool {
-        matches!(self.said, Some((_, Ok(false))))
+        matches!(self.last_query, Some((_, Ok(false))))
     }
 
     pub(crate) fn is_due(&self, now: u64) -> bool {
-        match &self.said {
+        match &self.last_query {
             Some((at, Err(_))) if !self.is_from_test => {
                 !self.is_switching && now >= at.saturating_add(RETRY_DELAY_MS)
             }

@@ -179,7 +179,7 @@ pub(crate) fn access_updates(
     let online = || state.nodes.values().filter(|node| node.is_online());
     let have_it = online().filter(|node| witness.has_had_it(node, LOST_MS, now)).count();
     let others_have_it = 2 * have_it >= online().count();
-    let news = |node: &Node| {
+    let update_of = |node: &Node| {
         let known = node.access.as_ref();
         let is_lost = known.is_some_and(|known| known.lost.is_some());
         let beats = known.is_some_and(|known| known.beats);
@@ -207,7 +207,7 @@ pub(crate) fn access_updates(
         }
     };
     let change = |node: &Node| {
-        let (boot_id, news) = (node.boot_id?, news(node)?);
+        let (boot_id, news) = (node.boot_id?, update_of(node)?);
         Some(Change::NoteAccess { node: node.id, boot_id, news })
     };
     state.nodes.values().filter_map(change).collect()
@@ -249,9 +249,9 @@ impl fmt::Display for StorageAccess {
 impl StorageAccess {
     /// Applies an update. Returns `None` if nothing changed. Otherwise returns the event to log: whether it is a
     /// warning, and its text.
-    pub(crate) fn take(&mut self, news: AccessUpdate) -> Option<(bool, String)> {
+    pub(crate) fn take(&mut self, update: AccessUpdate) -> Option<(bool, String)> {
         let cut = |text: String| text.chars().take(REASON_MAX).collect::<String>();
-        let is_new = match &news {
+        let is_new = match &update {
             AccessUpdate::Lost(_) => self.lost.is_none(),
             AccessUpdate::Back => self.lost.is_some(),
             AccessUpdate::Beats => !self.beats,
@@ -263,7 +263,7 @@ impl StorageAccess {
         if !is_new {
             return None;
         }
-        Some(match news {
+        Some(match update {
             AccessUpdate::Lost(why) => {
                 let why = cut(why);
                 let text = format!(

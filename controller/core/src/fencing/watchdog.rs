@@ -196,7 +196,7 @@ fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Proof
         Some(FenceDeviceStatus { device, .. }) if power::is_of_another_host(observed, node.id) => {
             (None, format!("{device}: {}", power::OF_ANOTHER_HOST))
         }
-        Some(FenceDeviceStatus { device, said, .. }) => match said {
+        Some(FenceDeviceStatus { device, last_query, .. }) => match last_query {
             None => (Some(switch_off_after_ms), format!("{device}, not tested yet")),
             Some((_, Ok(true))) => {
                 (Some(switch_off_after_ms), format!("{device} reports that the host is on"))
@@ -211,10 +211,10 @@ fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Proof
 }
 
 /// Whether a reported watchdog promise equals the committed one.
-pub(crate) fn repeats(node: &Node, said: &NodeWatchdog) -> bool {
-    match node.watchdog.as_ref().filter(|known| known.boot_id == said.boot_id) {
-        Some(known) => known.promise == said.promise,
+pub(crate) fn repeats(node: &Node, reported: &NodeWatchdog) -> bool {
+    match node.watchdog.as_ref().filter(|known| known.boot_id == reported.boot_id) {
+        Some(known) => known.promise == reported.promise,
         // With no promise on record, a report that the node has no watchdog changes nothing.
-        None => said.promise.is_err(),
+        None => reported.promise.is_err(),
     }
 }

@@ -336,23 +336,24 @@ impl State {
     }
 
     /// Records the watchdog promise from a renewal.
-    pub(crate) fn note_watchdog(&mut self, at: u64, id: NodeId, said: NodeWatchdog) -> Applied {
+    pub(crate) fn note_watchdog(&mut self, at: u64, id: NodeId, reported: NodeWatchdog) -> Applied {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(Outcome::Unchanged);
         };
-        let newer =
-            |known: &NodeWatchdog| known.boot_id == said.boot_id && known.nonce >= said.nonce;
-        if node.boot_id != Some(said.boot_id) || node.watchdog.as_ref().is_some_and(newer) {
+        let newer = |known: &NodeWatchdog| {
+            known.boot_id == reported.boot_id && known.nonce >= reported.nonce
+        };
+        if node.boot_id != Some(reported.boot_id) || node.watchdog.as_ref().is_some_and(newer) {
             return Ok(Outcome::Unchanged);
         }
         // Store the promise even if it is unchanged. With the newer nonce on record, an older promise that arrives late
         // is ignored.
-        if watchdog::repeats(node, &said) {
-            node.watchdog = Some(said);
+        if watchdog::repeats(node, &reported) {
+            node.watchdog = Some(reported);
             return Ok(Outcome::Done);
         }
         let name = node.name.clone();
-        let (level, text) = match &said.promise {
+        let (level, text) = match &reported.promise {
             Ok(bound) => (
                 Level::Info,
                 format!(
@@ -364,7 +365,7 @@ impl State {
                 (Level::Warn, format!("{name} can no longer be fenced by its watchdog: {reason}"))
             }
         };
-        node.watchdog = Some(said);
+        node.watchdog = Some(reported);
         self.event(at, level, EventSubject::node(&name), text);
         Ok(Outcome::Done)
     }
@@ -374,14 +375,14 @@ impl State {
         at: u64,
         id: NodeId,
         boot_id: BootId,
-        news: AccessUpdate,
+        update: AccessUpdate,
     ) -> Applied {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.boot_id == Some(boot_id))
         else {
             return Ok(Outcome::Unchanged);
         };
-        let is_loss = matches!(news, AccessUpdate::Lost(_));
-        let Some((is_alarm, mut text)) = node.access.get_or_insert_default().take(news) else {
+        let is_loss = matches!(update, AccessUpdate::Lost(_));
+        let Some((is_alarm, mut text)) = node.access.get_or_insert_default().take(update) else {
             return Ok(Outcome::Unchanged);
         };
         let name = node.name.clone();

@@ -17,7 +17,8 @@ pub struct Voters(pub BTreeMap<u64, bool>);
 impl Voters {
     /// The quorum that would remain without these controllers.
     pub fn without(&self, gone: &BTreeSet<u64>) -> Quorum {
-        let left = self.0.iter().filter(|(id, is_heard)| **is_heard && !gone.contains(id)).count();
+        let left =
+            self.0.iter().filter(|(id, is_reachable)| **is_reachable && !gone.contains(id)).count();
         Quorum { left, voters: self.0.len() }
     }
 }

@@ -136,12 +136,12 @@ impl<'a> Evidence<'a> {
             Place::Runner(runner) | Place::Revoked(runner) => self.state.node_name(runner.node),
             Place::Stopped | Place::Sealed { .. } => String::new(),
         };
-        let (spec, hardware_news) = self.hardware(vm).unzip();
+        let (spec, hardware_note) = self.hardware(vm).unzip();
         let is_sealed = matches!(place, Place::Sealed { .. });
         let halts = vmm.is_none() && desired == Desired::Running && !is_sealed;
         let notes = [
             (!note.is_empty()).then(|| note.replace("NODE", &holder)),
-            hardware_news,
+            hardware_note,
             halts.then(|| "is restarted only by `bell vm start`".to_owned()),
         ];
         let note = Vec::from_iter(notes.into_iter().flatten()).join("; it ");

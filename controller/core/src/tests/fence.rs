@@ -320,18 +320,18 @@ fn a_failed_test_of_a_fence_device_does_not_postpone_fencing() {
 }
 
 #[test]
-fn a_switch_that_fails_is_told_of_and_asked_again_after_a_pause() {
+fn a_failing_fence_device_is_reported_and_retried_after_a_pause() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     let failed = (model.now, Err("no route to host".to_owned()));
-    model.observed.fence_devices.get_mut(&node).unwrap().said = Some(failed);
+    model.observed.fence_devices.get_mut(&node).unwrap().last_query = Some(failed);
     let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
     let power = proofs.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("no route to host"), "{power:?}");
     model.power_off(node);
     model.settle(80);
     let asked = (model.now, Err("no route to host".to_owned()));
-    model.observed.fence_devices.get_mut(&node).unwrap().said = Some(asked);
+    model.observed.fence_devices.get_mut(&node).unwrap().last_query = Some(asked);
     model.settle(8);
     assert_eq!(wanted(&model), []);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
@@ -401,12 +401,12 @@ fn only_an_off_status_after_the_power_off_is_a_proof() {
 }
 
 /// Puts a controller on each node's host, and sets which of them the leader can reach.
-fn with_controllers(model: &mut Model, are_heard: [bool; 3]) {
+fn with_controllers(model: &mut Model, are_reachable: [bool; 3]) {
     let first = model.state.controllers[&1].clone();
     for id in 2..=3 {
         model.state.controllers.insert(id, Member { id, name: format!("n{id}"), ..first.clone() });
     }
-    model.observed.voters = Voters((1..).zip(are_heard).collect());
+    model.observed.voters = Voters((1..).zip(are_reachable).collect());
 }
 
 /// Powering the host off would lose the quorum, and the VM could then be started nowhere.
@@ -471,7 +471,7 @@ fn turns(model: &Model) -> Vec<(NodeId, Turn)> {
 
 fn gate_says(model: &mut Model, node: NodeId, is_on: bool) {
     let word = Some((model.now, Ok(is_on)));
-    model.observed.gates.get_mut(&node).unwrap().said = word;
+    model.observed.gates.get_mut(&node).unwrap().last_query = word;
 }
 
 /// The storage releases the host's locks early only once the host is proven off.

@@ -13,8 +13,8 @@ use crate::{TaskKind, Timing, version};
 
 const FIRST: NodeId = NodeId(1);
 
-fn controllers(leader: u64, heard: &[bool]) -> Controllers {
-    let voters = Voters((1..).zip(heard.iter().copied()).collect());
+fn controllers(leader: u64, reachable: &[bool]) -> Controllers {
+    let voters = Voters((1..).zip(reachable.iter().copied()).collect());
     Controllers { leader, by_node: voters.0.keys().map(|id| (NodeId(*id), *id)).collect(), voters }
 }
 
@@ -218,8 +218,8 @@ fn a_vm_that_cannot_leave_is_found_beforehand() {
 #[test]
 fn a_small_cluster_may_lose_quorum_unless_a_vm_needs_its_lease() {
     let (mut model, vm, _) = begun();
-    let allows = |model: &Model, heard: &[bool]| {
-        check_quorum(&model.state, &controllers(1, heard), FIRST).is_ok()
+    let allows = |model: &Model, reachable: &[bool]| {
+        check_quorum(&model.state, &controllers(1, reachable), FIRST).is_ok()
     };
     assert!(allows(&model, &[true]) && allows(&model, &[true, true]));
     assert!(!allows(&model, &[true, false]) && !allows(&model, &[true, true, false]));

@@ -33,8 +33,8 @@ fn cut(model: &mut Model, node: NodeId, cut: bool) {
     model.hosts.get_mut(&node).unwrap().connected = !cut;
 }
 
-fn orders(model: &mut Model, node: NodeId, heard: bool) {
-    model.hosts.get_mut(&node).unwrap().orders = heard;
+fn orders(model: &mut Model, node: NodeId, are_delivered: bool) {
+    model.hosts.get_mut(&node).unwrap().orders = are_delivered;
 }
 
 /// The epoch of the runner that is revoked now.

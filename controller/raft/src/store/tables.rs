@@ -186,7 +186,7 @@ pub(crate) fn read_snapshot(
     let found = image.len() as u64;
     if found != record.length {
         let declared = record.length;
-        return Err(corrupt(codec::CodecError::Length { said: declared, found }));
+        return Err(corrupt(codec::CodecError::Length { declared, found }));
     }
     codec::verify_snapshot(&image).map_err(corrupt)?;
     Ok(Some((record, image)))

@@ -176,7 +176,7 @@ async fn leader_reports_the_time_since_each_controllers_last_reply() {
     let cluster = Cluster::of(3, plain).await;
     let long = Duration::from_secs(1);
     let has_replied =
-        |status: &RaftStatus, id| status.heard_ago.get(&id).is_some_and(|ago| *ago < long);
+        |status: &RaftStatus, id| status.last_seen_ago.get(&id).is_some_and(|ago| *ago < long);
     let mut status = cluster[1].watch_status();
     soon("both", status.wait_for(|it| has_replied(it, 2) && has_replied(it, 3))).await.unwrap();
     cluster.isolate(3, true);

@@ -66,12 +66,12 @@ async fn a_leader_learns_what_the_others_support() {
     let supported = |cluster: &Cluster, since| -> Vec<(u64, u32)> {
         cluster[1].releases(since).iter().map(|(id, it)| (*id, it.max_cluster_version)).collect()
     };
-    let heard_from_all = async {
+    let all_have_answered = async {
         while supported(&cluster, None).len() < 3 {
             cluster[1].confirm_leadership().await.unwrap();
         }
     };
-    soon("an answer of each follower", heard_from_all).await;
+    soon("an answer of each follower", all_have_answered).await;
     assert_eq!(supported(&cluster, None), [(1, 2), (2, 2), (3, 1)]);
     cluster.kill(3).await;
     let since = Some(tokio::time::Instant::now());

@@ -282,13 +282,13 @@ pub fn note_call(controller: &Controller, site: ClusterId) {
 /// For a connection from a paired site, returns a future that ends when the site is removed or falls silent.
 pub fn admit(controller: &Arc<Controller>, info: &ConnectInfo) -> Option<BoxFuture<'static, ()>> {
     let site = site_with_key(&controller.state(), &info.peer_spki().ok()?)?.id;
-    let (controller, mut heard_at) = (Arc::clone(controller), Instant::now());
+    let (controller, mut last_seen_at) = (Arc::clone(controller), Instant::now());
     Some(Box::pin(async move {
         let silent = async {
-            while heard_at.elapsed() < SILENCE_MAX {
-                sleep_until(heard_at + SILENCE_MAX).await;
+            while last_seen_at.elapsed() < SILENCE_MAX {
+                sleep_until(last_seen_at + SILENCE_MAX).await;
                 let called_at = lock(&peer(&controller, site).known).called_at;
-                heard_at = called_at.map_or(heard_at, |at| at.max(heard_at));
+                last_seen_at = called_at.map_or(last_seen_at, |at| at.max(last_seen_at));
             }
         };
         let removed =

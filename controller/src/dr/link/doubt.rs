@@ -29,7 +29,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Presence {
     /// When this controller last led with a quorum, or received a heartbeat. The sender of a heartbeat may lack a
     /// quorum.
-    heard_at: Option<u64>,
+    last_seen_at: Option<u64>,
     /// When the site was last known to be up. At that time a leader had a quorum, and any earlier outage had been
     /// handled by marking the site's ownership as unconfirmed.
     up_at: Option<u64>,
@@ -43,7 +43,7 @@ impl Presence {
     /// Records that this leader has a quorum. That alone does not mark the site as up after downtime; [`doubt_if_down`]
     /// does.
     fn note_quorum(&mut self, at: u64) {
-        self.heard_at = self.heard_at.max(Some(at));
+        self.last_seen_at = self.last_seen_at.max(Some(at));
         if is_recent(self.up_at, at) {
             self.note_up(at);
         }
@@ -77,12 +77,12 @@ impl v1::presence_server::Presence for PresenceService {
 
 /// Records that the leader, another controller, has sent log entries or a heartbeat.
 pub fn note_heartbeat(controller: &Controller) {
-    lock(&controller.part::<Links>().presence).heard_at = Some(boot_ms());
+    lock(&controller.part::<Links>().presence).last_seen_at = Some(boot_ms());
 }
 
 /// Whether this process has recently led, or had a heartbeat from another leader.
 pub fn has_working_leader(controller: &Controller) -> bool {
-    is_recent(lock(&controller.part::<Links>().presence).heard_at, boot_ms())
+    is_recent(lock(&controller.part::<Links>().presence).last_seen_at, boot_ms())
 }
 
 /// Keeps the [`Presence`] current. It runs as long as the process.

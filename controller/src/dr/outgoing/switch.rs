@@ -26,8 +26,8 @@ pub struct Pieces {
     /// The path of the state file that is being written, and the pieces that the mover has not been given yet.
     path: String,
     waiting: VecDeque<v1::MemoryPiece>,
-    /// How many pieces the VMM has completed (`told`), and how many the receiver has acknowledged (`marked`).
-    told: u64,
+    /// How many pieces the VMM has completed, and how many the receiver has acknowledged (`marked`).
+    completed: u64,
     marked: u64,
     pub total_bytes: u64,
     pub sent_bytes: u64,
@@ -35,14 +35,15 @@ pub struct Pieces {
 
 /// Records that the receiver has the first `count` pieces of a VM.
 pub fn mark(switch: &Switch, vm: VmId, count: u64) {
-    switch.update(vm, |it| it.memory.marked = count.clamp(it.memory.marked, it.memory.told));
+    switch.update(vm, |it| it.memory.marked = count.clamp(it.memory.marked, it.memory.completed));
 }
 
 /// Waits for pieces that the VM's mover has to send. `None` once the file is sealed and the mover has received all
 /// pieces.
 pub async fn next_pieces(switch: &Switch, vm: VmId) -> Option<v1::MirrorPieces> {
-    let has_news = |it: &steps::Member<Pieces>| !it.memory.waiting.is_empty() || it.file.is_some();
-    switch.until(|shared| shared.members.get(&vm).is_none_or(has_news).then_some(())).await;
+    let has_update =
+        |it: &steps::Member<Pieces>| !it.memory.waiting.is_empty() || it.file.is_some();
+    switch.until(|shared| shared.members.get(&vm).is_none_or(has_update).then_some(())).await;
     switch.update(vm, |member| member.memory.next_batch()).flatten()
 }
 
@@ -55,7 +56,7 @@ impl Pieces {
             bytes += PAGE_BYTES * pages(&piece).max(1);
             pieces.push(piece);
         }
-        let (path, count) = (self.path.clone(), self.told - self.waiting.len() as u64);
+        let (path, count) = (self.path.clone(), self.completed - self.waiting.len() as u64);
         (bytes > 0).then_some(v1::MirrorPieces { path, pieces, count })
     }
 }
@@ -89,7 +90,7 @@ impl Mirror {
     pub fn tell(&self, about: &v1::PreCopyProgress, pieces: Vec<v1::MemoryPiece>) {
         self.switch.update(self.vm, |member| {
             member.memory.path.clone_from(&about.path);
-            member.memory.told += pieces.len() as u64;
+            member.memory.completed += pieces.len() as u64;
             member.memory.waiting.extend(pieces);
             member.is_ready |= about.phase == "ready";
         });

@@ -120,11 +120,11 @@ impl FenceDevices {
 pub fn see_voters(controller: &Controller) {
     let status = controller.raft.status();
     let suspect_after = Duration::from_millis(controller.timing.suspect_after_ms);
-    let is_heard = |id: &u64| {
-        let heard_ago = status.heard_ago.get(id);
-        *id == status.node_id || heard_ago.is_some_and(|ago| *ago <= suspect_after)
+    let is_reachable = |id: &u64| {
+        let last_seen_ago = status.last_seen_ago.get(id);
+        *id == status.node_id || last_seen_ago.is_some_and(|ago| *ago <= suspect_after)
     };
-    let voters = status.voters.keys().map(|id| (*id, is_heard(id))).collect();
+    let voters = status.voters.keys().map(|id| (*id, is_reachable(id))).collect();
     controller.observed().voters = Voters(voters);
 }
 

@@ -46,14 +46,14 @@ impl TestSchedule {
             .flat_map(|(device, known)| known.iter().map(move |(node, it)| (device, *node, it)))
             .filter(|(device, node, _)| !running.contains(&(*device, *node)))
             .filter(|(device, node, switch)| now >= due_at(observed, *device, *node, switch))
-            .min_by_key(|(.., switch)| switch.said.as_ref().map(|(at, _)| *at))?;
+            .min_by_key(|(.., switch)| switch.last_query.as_ref().map(|(at, _)| *at))?;
         self.last_start = Some(now);
         Some((device, node))
     }
 }
 
 fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &FenceDeviceStatus) -> u64 {
-    let Some((at, result)) = &switch.said else { return 0 };
+    let Some((at, result)) = &switch.last_query else { return 0 };
     let is_retried = match device {
         // Retry soon after an error: the node may be blocked from the storage, and its access is restored only after a
         // test has reported the block.

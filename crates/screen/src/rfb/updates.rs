@@ -132,9 +132,9 @@ impl Updates {
 
     /// Whether there is an answer to the viewer's request.
     fn is_ready(&self) -> bool {
-        let has_news =
+        let has_update =
             |area| self.must_resize() || self.owes_extended_keys || self.unseen.touches(area);
-        self.screen.is_whole() && !self.needs_fresh_frame && self.requested.is_some_and(has_news)
+        self.screen.is_whole() && !self.needs_fresh_frame && self.requested.is_some_and(has_update)
     }
 
     pub fn has_output(&self) -> bool {

@@ -62,9 +62,9 @@ impl Port {
     pub fn drive(&mut self, take: impl FnOnce(&[u8])) {
         if self.control_out.is_free() {
             let (mut answer, mut is_console) = (None, false);
-            self.control_in.receive(|said| {
-                answer = reply(said);
-                is_console = said == message(CONSOLE, PORT_IS_CONSOLE);
+            self.control_in.receive(|received| {
+                answer = reply(received);
+                is_console = received == message(CONSOLE, PORT_IS_CONSOLE);
             });
             if is_console && self.shown.is_free() {
                 self.shown.send(GREETING);
@@ -96,11 +96,11 @@ fn message(port: u32, event: u16) -> [u8; 8] {
     [a, b, c, d, e, f, 1, 0]
 }
 
-fn reply(said: &[u8]) -> Option<[u8; 8]> {
-    let said = said.first_chunk::<8>()?;
-    let added = |port: &u32| *said == message(*port, DEVICE_ADD);
+fn reply(received: &[u8]) -> Option<[u8; 8]> {
+    let received = received.first_chunk::<8>()?;
+    let added = |port: &u32| *received == message(*port, DEVICE_ADD);
     if let Some(port) = [CONSOLE, AGENT].into_iter().find(added) {
         return Some(message(port, PORT_READY));
     }
-    (*said == message(AGENT, PORT_OPEN)).then(|| message(AGENT, PORT_OPEN))
+    (*received == message(AGENT, PORT_OPEN)).then(|| message(AGENT, PORT_OPEN))
 }

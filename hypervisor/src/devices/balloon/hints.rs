@@ -31,7 +31,7 @@ struct State {
     /// The last command ID that requested hints. IDs are not reused.
     last: u32,
     /// The command ID that the driver has sent last. The hints that follow belong to that command.
-    heard: u32,
+    received: u32,
     /// The bitmap that records the hints of the current command.
     pages: Option<Arc<FreePages>>,
 }
@@ -69,13 +69,13 @@ impl Hints {
 
     /// Records the command ID that the driver has sent. The hints that follow belong to that command.
     pub fn set_command_id(&self, command: u32) {
-        self.state().heard = command;
+        self.state().received = command;
     }
 
     /// Records a free page hint, if it belongs to the current command.
     pub fn note(&self, ram: &GuestRam, piece: &Piece) {
         let state = self.state();
-        let Some(pages) = state.pages.as_ref().filter(|_| state.heard == state.command) else {
+        let Some(pages) = state.pages.as_ref().filter(|_| state.received == state.command) else {
             return;
         };
         if let Err(error) = pages.insert(ram, piece.address.0, piece.len.into()) {

@@ -19,7 +19,7 @@ pub struct Flow {
     taken: u32,
     passed: u32,
     /// The number of consumed bytes (`passed`) that was last reported to the guest.
-    told: u32,
+    reported: u32,
 }
 
 impl Flow {
@@ -48,13 +48,13 @@ impl Flow {
     /// Counts `len` bytes as consumed from the buffer. Returns true if a credit update is due.
     pub fn pass(&mut self, len: usize) -> bool {
         self.passed = self.passed.wrapping_add(len as u32);
-        self.passed.wrapping_sub(self.told) >= CREDIT_UPDATE_BYTES
+        self.passed.wrapping_sub(self.reported) >= CREDIT_UPDATE_BYTES
     }
 
     /// Writes the host's credit information into a packet for the guest.
     pub fn tell(&mut self, header: &mut Header) {
         (header.room, header.passed) = (BUFFER_BYTES as u32, self.passed);
-        self.told = self.passed;
+        self.reported = self.passed;
     }
 }
 

@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn only_the_guests_run_time_is_counted() {
         const SECOND: u64 = 1_000_000_000;
-        let (watchdog, _said) = started(2 * TICKS_A_SECOND);
+        let (watchdog, _receiver) = started(2 * TICKS_A_SECOND);
         let mut state = watchdog.lock();
         let begun = state.counted_ns;
         let mut left = |free_since: Option<u64>, at: u64| {
@@ -259,12 +259,12 @@ mod tests {
 
     #[test]
     fn locked_watchdog_stays_enabled_after_a_restore() {
-        let (watchdog, _said) = started(TICKS_A_SECOND);
+        let (watchdog, _receiver) = started(TICKS_A_SECOND);
         watchdog.config_write(LOCK, &[ON | LOCKED]);
         watchdog.config_write(LOCK, &[0]);
         let saved = watchdog.save();
         assert!(saved.timer.is_on);
-        let (other, _said) = started(1);
+        let (other, _receiver) = started(1);
         other.restore(&saved).unwrap();
         other.config_write(LOCK, &[0]);
         assert_eq!(other.save(), saved);
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn lock_does_not_prevent_restoring_an_earlier_state() {
-        let (watchdog, _said) = started(TICKS_A_SECOND);
+        let (watchdog, _receiver) = started(TICKS_A_SECOND);
         let earlier = watchdog.save();
         watchdog.config_write(LOCK, &[ON | LOCKED]);
         watchdog.restore(&earlier).unwrap();

@@ -135,7 +135,7 @@ impl Subject {
     /// Fails if the guest has found damage, or has seen an I/O error.
     pub fn noticed_nothing(&self) -> Result<()> {
         let record = self.watch.record();
-        let failed = record.lines.iter().find(|heard| matches!(heard.line, Line::IoError(_)));
+        let failed = record.lines.iter().find(|it| matches!(it.line, Line::IoError(_)));
         ensure!(failed.is_none(), "the guest saw {failed:?}");
         record.check()
     }

@@ -74,9 +74,9 @@ impl Log {
         // The last line may still be incomplete.
         for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
             let unknown = || format!("the peer's log has an unknown line: {line:?}");
-            let (number, said) = line.split_once(' ').with_context(unknown)?;
+            let (number, message) = line.split_once(' ').with_context(unknown)?;
             let connection = connections.entry(number.parse().with_context(unknown)?).or_default();
-            match said.split_once(' ').unwrap_or((said, "")) {
+            match message.split_once(' ').unwrap_or((message, "")) {
                 ("boot", id) => id.clone_into(&mut connection.boot_id),
                 ("found", record) => connection.found.extend([record.to_owned()]),
                 ("ready", "") => connection.is_ready = true,

@@ -86,7 +86,7 @@ impl Runner<'_> {
     pub(super) fn restarted(&self, vm: &str, limit: Duration) -> Result<()> {
         let outage = *self.outages.last().context("no host has failed yet")?;
         let id = &self.own(vm)?.id;
-        self.lab.watch.wait(id, limit + OVERTIME, |heard: &Vm| heard.start_after(outage).is_some());
+        self.lab.watch.wait(id, limit + OVERTIME, |seen: &Vm| seen.start_after(outage).is_some());
         let started = self.lab.watch.vm(id).start_after(outage);
         let took = started.with_context(|| format!("VM {vm} did not start again"))? - outage;
         ensure!(took <= limit, "VM {vm} started {:.1} s after the fault", took.as_secs_f64());

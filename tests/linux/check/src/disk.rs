@@ -117,7 +117,7 @@ impl Part {
         Self { file, thread, generations: vec![0; count], block: Block::new() }
     }
 
-    fn work(&mut self, told: &dyn Fn()) -> Result<(), String> {
+    fn work(&mut self, report_progress: &dyn Fn()) -> Result<(), String> {
         for index in 0..self.generations.len() {
             self.write(index)?;
         }
@@ -132,7 +132,7 @@ impl Part {
             if step.is_multiple_of(STEPS_PER_FLUSH) {
                 self.file.sync_data().map_err(|error| format!("flush: {error}"))?;
             }
-            told();
+            report_progress();
         }
         Ok(())
     }

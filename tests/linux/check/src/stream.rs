@@ -52,7 +52,7 @@ pub fn fetch(host: &str) -> Result<(), String> {
     check(connection, |tick, bytes| println!("tick {tick} bytes={bytes}"))
 }
 
-fn check(source: impl Read, told: impl Fn(u64, u64)) -> Result<(), String> {
+fn check(source: impl Read, report_progress: impl Fn(u64, u64)) -> Result<(), String> {
     let mut source = BufReader::new(source);
     let mut block = vec![0; WORDS * 8];
     for number in 0_u64.. {
@@ -65,7 +65,7 @@ fn check(source: impl Read, told: impl Fn(u64, u64)) -> Result<(), String> {
         }
         let bytes = at + block.len() as u64;
         if bytes.is_multiple_of(TICK_BYTES) {
-            told(bytes / TICK_BYTES, bytes);
+            report_progress(bytes / TICK_BYTES, bytes);
         }
     }
     Ok(())

@@ -86,7 +86,7 @@ struct State {
     found: Option<Option<PausePromise>>,
     place: Place,
     /// The tick of the last lease renewal or of the leader's election, whichever is later.
-    heard_tick: u64,
+    last_seen_tick: u64,
     commit_tick: Option<u64>,
 }
 
@@ -164,9 +164,10 @@ impl Promised {
     }
 
     fn commit_tick(&self, state: &State, found: Option<PausePromise>) -> u64 {
-        let heard_tick = if self.has(Flaw::WaitIgnoresLease) { 0 } else { state.heard_tick };
+        let last_seen_tick =
+            if self.has(Flaw::WaitIgnoresLease) { 0 } else { state.last_seen_tick };
         found.filter(|_| state.old != Old::HandedOver).map_or(state.tick, |found| {
-            stopped_at(found, LEASE_MS, heard_tick * TICK_MS, state.tick * TICK_MS)
+            stopped_at(found, LEASE_MS, last_seen_tick * TICK_MS, state.tick * TICK_MS)
                 .div_ceil(TICK_MS)
         })
     }
@@ -180,9 +181,9 @@ impl Promised {
             Action::Stall if old == Old::Healthy => state.tick += 2,
             Action::Fail if old == Old::Healthy => state.old = Old::Failing,
             Action::Renew if place == Place::Runner => {
-                (state.heard_tick, state.granted_tick) = (tick, Some(tick));
+                (state.last_seen_tick, state.granted_tick) = (tick, Some(tick));
             }
-            Action::Renew => state.heard_tick = tick,
+            Action::Renew => state.last_seen_tick = tick,
             Action::Write if holds_locks => self.write(state),
             Action::HandOver if holds_locks => {
                 (state.old, state.fencer) = (Old::HandedOver, Fencer::Idle);
@@ -201,7 +202,7 @@ impl Promised {
             Action::Abandon if self.has(Flaw::WaitSurvivesReinstatement) => state.found = None,
             Action::Abandon => (state.found, state.commit_tick) = (None, None),
             Action::Elect => {
-                state.heard_tick = if self.has(Flaw::WaitIgnoresElection) { 0 } else { tick };
+                state.last_seen_tick = if self.has(Flaw::WaitIgnoresElection) { 0 } else { tick };
                 state.commit_tick = None;
             }
             Action::Commit if tick >= state.commit_tick? => state.place = Place::Replaced,
@@ -239,7 +240,7 @@ impl System for Promised {
             fencer: Fencer::Idle,
             found: None,
             place: Place::Runner,
-            heard_tick: FIRST_TICK,
+            last_seen_tick: FIRST_TICK,
             commit_tick: None,
         }
     }
@@ -248,7 +249,7 @@ impl System for Promised {
         let timers = [
             state.granted_tick.map(|at| state.tick - at),
             Some((state.tick - state.written_tick).min(4)),
-            Some((state.tick - state.heard_tick).min(AGE_MAX)),
+            Some((state.tick - state.last_seen_tick).min(AGE_MAX)),
             state.commit_tick.map(|at| at.saturating_sub(state.tick)),
         ];
         (timers, self.fencer_key(state), [Some(state.claim), state.found], state.old, state.place)

@@ -117,7 +117,7 @@ fn move_leadership(
         let is_its = |node: &NodeId| by_node.get(node) == Some(id);
         maintenance.hosts.iter().position(is_its).unwrap_or(usize::MAX)
     };
-    let others = voters.0.iter().filter(|(id, is_heard)| **is_heard && *id != leader);
+    let others = voters.0.iter().filter(|(id, is_reachable)| **is_reachable && *id != leader);
     let to = others.map(|(id, _)| *id).max_by_key(turn);
     to.map(|to| Action::MoveLeadership { to })
         .ok_or_else(|| "no other controller is reachable".into())

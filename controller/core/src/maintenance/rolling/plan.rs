@@ -52,7 +52,7 @@ pub fn check_quorum(state: &State, controllers: &Controllers, node: NodeId) -> R
     if quorum.is_kept() {
         return Ok(());
     }
-    if quorum.voters > 2 || voters.0.values().any(|is_heard| !is_heard) {
+    if quorum.voters > 2 || voters.0.values().any(|is_reachable| !is_reachable) {
         return Err(format!(
             "without its controller, {} of {} would be left, which is no quorum; `bell cluster status` shows \
              which are unreachable",

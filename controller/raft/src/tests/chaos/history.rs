@@ -19,7 +19,7 @@ enum WriteOutcome {
 
 struct Write {
     called: u64,
-    told: WriteOutcome,
+    outcome: WriteOutcome,
 }
 
 /// The history of calls. Time is a counter that advances with every call and every reply.
@@ -46,19 +46,19 @@ impl History {
     /// Records the start of a write, and returns its number.
     pub fn called(&mut self) -> u64 {
         let (called, number) = (self.now(), self.writes.len() as u64 + 1);
-        self.writes.insert(number, Write { called, told: WriteOutcome::Nothing });
+        self.writes.insert(number, Write { called, outcome: WriteOutcome::Nothing });
         number
     }
 
     pub fn done(&mut self, number: u64) {
         let now = self.now();
         self.acknowledged += 1;
-        self.writes.get_mut(&number).unwrap().told = WriteOutcome::Done(now);
+        self.writes.get_mut(&number).unwrap().outcome = WriteOutcome::Done(now);
     }
 
     pub fn nothing_done(&mut self, number: u64) {
         self.refused += 1;
-        self.writes.get_mut(&number).unwrap().told = WriteOutcome::Refused;
+        self.writes.get_mut(&number).unwrap().outcome = WriteOutcome::Refused;
     }
 
     /// Records that a quorum confirmed this controller's leadership.
@@ -73,7 +73,7 @@ impl History {
         self.look(view);
         let order = order(view);
         for (number, write) in &self.writes {
-            if let WriteOutcome::Done(at) = write.told
+            if let WriteOutcome::Done(at) = write.outcome
                 && at < asked
             {
                 let there = order.contains_key(number);
@@ -95,7 +95,7 @@ impl History {
         let known = *self.states.entry(index).or_insert(digest);
         assert_eq!(known, digest, "two controllers have different states as of entry {index}");
         for number in order.keys() {
-            let outcome = self.writes[number].told;
+            let outcome = self.writes[number].outcome;
             assert_ne!(outcome, WriteOutcome::Refused, "write {number} was refused, but applied");
         }
     }
@@ -110,7 +110,7 @@ impl History {
         let mut called_last = 0;
         for number in by_place.values() {
             let write = &self.writes[number];
-            if let WriteOutcome::Done(at) = write.told {
+            if let WriteOutcome::Done(at) = write.outcome {
                 assert!(at > called_last, "write {number} follows one that was called later");
             }
             called_last = called_last.max(write.called);
