@@ -10,7 +10,7 @@ use crate::fencing::storage_access::AccessUpdate;
 use crate::fencing::watchdog::{self, NodeWatchdog};
 use crate::placement::topology::positions;
 use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token};
-use crate::version::BY_ID;
+use crate::version::{BY_ID, FACTS};
 
 /// How long after its expiry a join token is forgotten, whether it was used or not.
 const TOKEN_MEMORY_MS: u64 = 24 * 3_600 * 1_000;
@@ -63,6 +63,11 @@ impl State {
         if from < BY_ID && to >= BY_ID {
             self.migrate_vm_references();
             self.bind_replicated_names();
+        }
+        if from < FACTS && to >= FACTS {
+            for line in self.tasks.values_mut().flat_map(|task| &mut task.log) {
+                line.is_proof = line.records_proof(from);
+            }
         }
         let text = format!("the cluster version is now {to}; all controllers support it");
         self.event(at, Level::Info, EventSubject::default(), text);
