@@ -67,7 +67,8 @@ macro_rules! services {
     ($times:expr => $($client:ty),*) => {$(
         impl Service for $client {
             fn over(connection: Connection) -> Self {
-                // Guests may print faster than a terminal reads, and lists may be long.
+                // Raise the size limit of replies: console output can pile up behind a slow terminal, and lists may be
+                // long.
                 Self::new(connection).max_decoding_message_size(64 << 20)
             }
 
@@ -201,7 +202,7 @@ impl Cluster {
         )
     }
 
-    /// Like [`Self::ask`], for the service that the closure's parameter names.
+    /// Like [`Self::ask`], but for any gRPC service. The type of the closure's parameter selects the service.
     pub async fn query<S: Service, T>(
         &self,
         what: &str,
@@ -211,7 +212,7 @@ impl Cluster {
         self.call(Kind::Query, what, subject, call).await
     }
 
-    /// Like [`Self::act`], for the service that the closure's parameter names.
+    /// Like [`Self::act`], but for any gRPC service. The type of the closure's parameter selects the service.
     pub async fn change<S: Service, T>(
         &self,
         what: &str,
@@ -342,14 +343,14 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// Whether there is time for another attempt. A controller without a leader takes a while to say so. If the request
-    /// timed out first, that reason would be hidden, and the outcome of a mutation would be unknown.
+    /// Whether enough time is left for another attempt. A controller takes a while to reply that it has no leader. An
+    /// attempt that timed out before that reply would hide this reason, and leave the outcome of a mutation unknown.
     fn has_time(&self) -> bool {
         Instant::now() + QUERY_TIMEOUT_MIN < self.until
     }
 
-    /// The deadline for one controller. A mutation gets all the remaining time, because no other controller will be
-    /// tried.
+    /// The deadline for the attempt on one controller. A query gets a share of the remaining time. A mutation gets all
+    /// of it, because no other controller is tried after a mutation has timed out.
     fn share(&self) -> Instant {
         let left = self.until.saturating_duration_since(Instant::now());
         let others = u32::try_from(self.endpoints.len() - self.reasons.len()).unwrap_or(1);

@@ -29,8 +29,8 @@ impl Random {
     }
 }
 
-/// Fills the part of a disk that comes after the guest's journal. Every other MiB is random. The rest is made of 256
-/// different words, and so compresses like text. There are no holes and no duplicates.
+/// Fills a disk, except for its start, which the test guest uses as a journal. Every other MiB is random. The rest is
+/// made of 256 different words, and so compresses like text. There are no holes and no duplicates.
 pub fn fill(path: &Path, mib: u64) -> Result<()> {
     let (file, mut random, mut piece) = (File::create(path)?, Random(1), vec![0; MIB]);
     for index in (JOURNAL_BYTES / MIB) as u64..mib {

@@ -44,8 +44,8 @@ const VM: &str = "bench";
 /// The name of a VM that is restored from the first backup. It is never backed up, so its changes are not tracked.
 const UNTRACKED: &str = "untracked";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Long enough for the VMM to save its changed-block bitmaps, and to unmark the regions that are no longer being
-/// written.
+/// The time between the guest's last change and the power cut. It lets the VMM save its changed-block bitmaps, and
+/// clear its marks on the disk regions that may have unsaved changes.
 const QUIET_TIME: Duration = Duration::from_secs(20);
 const RATE_ROUNDS: usize = 15;
 const POINTS: usize = 10;
@@ -232,8 +232,8 @@ impl Run {
         self.site.bell(&format!("vm delete {UNTRACKED} --delete-disks --yes")).await.map(drop)
     }
 
-    /// Measures the guest's write rate during a nearly stalled backup. The backup reads the previous round's changes at
-    /// 1 KiB/s.
+    /// Measures the guest's write rate during a backup that is nearly stalled: it is limited to 1 KiB/s, and has the
+    /// guest's earlier writes to copy.
     async fn stalled_write_rate(&self) -> Result<f64> {
         let mark = self.vm.watch.mark();
         let running = self.site.spawn(&format!("backup create {VM} --bandwidth 1K"));

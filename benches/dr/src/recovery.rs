@@ -40,7 +40,7 @@ pub async fn switchover(report: &mut Report) -> Result<()> {
     pair.finish()
 }
 
-/// Measures the time from the start of the command until every VMM reports that it runs.
+/// Measures the failover of a recovery plan, from the start of the command until every VMM at the recovery site runs.
 pub async fn plan(report: &mut Report) -> Result<()> {
     let mut pair = start_pair(1).await?;
     let names: Vec<String> = (1..=PLAN_VMS).map(|number| format!("vm-{number}")).collect();

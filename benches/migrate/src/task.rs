@@ -9,7 +9,7 @@ use bellwether_proto::v1;
 use crate::workload::ANSWER_TIME;
 
 pub const MIGRATION_TIMEOUT: Duration = Duration::from_secs(900);
-/// The interval is long, because the threads that answer a poll take CPU time from the guest.
+/// How often a task is polled. It is long, because the threads that answer a poll take CPU time from the guest.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until a task has succeeded.

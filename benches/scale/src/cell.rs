@@ -50,7 +50,7 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     ensure!(read == cluster.state, "the decoded state differs from the original");
     drop(read);
 
-    // A restarted controller reads the snapshot, and replays the log after it.
+    // Estimate the time of a controller's restart: it reads the snapshot, and replays up to `LOG_MAX` commands.
     let replay_ms = fill_ms * LOG_MAX as f64 / commands as f64;
     let recover_ms = read_ms + replay_ms;
     let (idle, idle_plan_ms) = timed(|| cluster.plan());
@@ -74,8 +74,8 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     }))
 }
 
-/// Times the two parts of the readiness survey. The first plans for the loss of each node, assuming that all probes
-/// pass. The second computes the readiness of every VM.
+/// Times the two parts of the readiness survey. The first part plans for the loss of each node, assuming that every VM
+/// passes its test on the chosen node. The second computes the readiness of every VM.
 fn readiness(cluster: &Cluster) -> Result<(f64, f64)> {
     let Cluster { state, observed, now, .. } = cluster;
     let (mut survey, host) = (Survey::default(), Host::default());

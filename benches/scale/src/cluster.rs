@@ -122,7 +122,7 @@ impl Cluster {
         nodes.into_iter().filter(|node| !silent(*node)).for_each(|node| self.report(node));
     }
 
-    /// Creates VMs and starts all of them: seven commands for each.
+    /// Creates VMs and starts all of them. Each VM takes seven replicated commands.
     pub fn fill(&mut self, vms: u64) {
         for first in (0..vms).step_by(1_000) {
             for number in first..vms.min(first + 1_000) {

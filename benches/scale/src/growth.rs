@@ -5,8 +5,8 @@ use std::fmt::Write;
 
 use serde_json::{Value, json};
 
-/// Two growth exponents for each measure. One is for a growing number of VMs on a fixed number of nodes, and the other
-/// for the reverse.
+/// Two growth exponents for each measure: one for more VMs on a fixed number of nodes, and one for more nodes with a
+/// fixed number of VMs.
 pub fn exponents(cells: &[Value], measures: &[&str]) -> Value {
     let over = |varied: &str, fixed: &str, measure: &str| {
         let points: Vec<(f64, f64)> = most_alike(cells, fixed)
@@ -24,7 +24,7 @@ pub fn exponents(cells: &[Value], measures: &[&str]) -> Value {
         .collect()
 }
 
-/// The measure's value in the cluster size with the most VMs, divided by its value in the size with the fewest.
+/// The value of `measure` in the result with the most VMs, divided by its value in the result with the fewest.
 pub fn ratio(cells: &[Value], measure: &str) -> Option<f64> {
     let vms = |cell: &&Value| cell["vms"].as_u64();
     let (fewest, most) = (cells.iter().min_by_key(vms)?, cells.iter().max_by_key(vms)?);
@@ -41,7 +41,7 @@ fn most_alike<'a>(cells: &'a [Value], key: &str) -> Vec<&'a Value> {
     values.iter().map(alike).max_by_key(Vec::len).unwrap_or_default()
 }
 
-/// The least-squares slope of the logarithms; null for fewer than two points.
+/// The slope of a least-squares line through `points` on log-log axes; null for fewer than two points.
 fn slope(points: &[(f64, f64)]) -> Value {
     let logs: Vec<(f64, f64)> = points
         .iter()
@@ -60,7 +60,8 @@ fn slope(points: &[(f64, f64)]) -> Value {
     }
 }
 
-/// Formats a table with a row for each measure and a column for each cluster size. The exponents come last.
+/// Formats a table with a row for each measure and a column for each cluster size. The last two columns are the growth
+/// exponents.
 pub fn table(cells: &[Value], growth: &Value, measures: &[&str]) -> String {
     let mut text = String::new();
     for name in ["nodes", "vms"].iter().chain(measures) {

@@ -82,7 +82,8 @@ impl FromStr for Size {
     }
 }
 
-/// The cluster sizes. The first ones vary only the number of VMs, the next only the number of nodes, and the last both.
+/// The sizes of the in-memory clusters. The first four vary only the number of VMs, the next four only the number of
+/// nodes, and the last two vary both.
 const CORE: [Size; 10] = [
     Size(250, 12_500),
     Size(250, 25_000),

@@ -16,7 +16,8 @@ const NODES: u64 = 40;
 /// The lowest acceptable share of the cluster's capacity that the planner fills.
 const SHARE_MIN: f64 = 0.95;
 
-/// Packs random clusters in two ways: in the order of the leader's planning rounds, and in order of arrival.
+/// Packs random clusters in two orders: the leader's placement order (by priority, then larger VMs first), and the
+/// order in which the VMs were created.
 pub fn measure(clusters: u64) -> Result<Value> {
     let mut rounds = Vec::new();
     let mut one_by_one = Vec::new();

@@ -180,7 +180,7 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
                 let turn = (side.turn(workload.job, args.turn_ms)).with_context(|| {
                     format!("measure {} on the side `{}`", workload.name, side.name)
                 })?;
-                // The first round warms up.
+                // Discard the first round, which is only a warm-up.
                 turns[index].extend((round > 0).then_some(turn));
             }
         }

@@ -1,7 +1,7 @@
-//! `cargo xtask bench vmm`: the same guest under our jailed VMM and under QEMU, in turns.
+//! `cargo xtask bench vmm`: runs the same guest under our jailed VMM and under QEMU, and compares them.
 //!
-//! The speed of a shared machine drifts within seconds, so there are many short turns, and the order of the two
-//! sides alternates. Each figure is the median of its turns.
+//! The speed of a shared machine drifts within seconds. So the two VMMs take many short turns at each measurement, and
+//! alternate in going first. Each reported figure is the median over the turns.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark reports")]
 

@@ -1,8 +1,8 @@
 //! Each VM's network, in a separate network namespace. It is a bridge with two taps: the VM's and the benchmark's.
 //!
 //! Frames that the guest sends end at the benchmark's tap, which drops them. Frames for the guest are queued in the
-//! VM's tap before a turn, and the turn times how fast they are delivered. A sender that ran at the same time would
-//! need a CPU of its own, and its speed would be part of the result.
+//! VM's tap beforehand, and the benchmark then times how fast they are delivered. A sender that ran at the same time
+//! would need a CPU of its own, and its speed would be part of the result.
 
 use std::fs;
 use std::os::unix::process::CommandExt;

@@ -146,7 +146,8 @@ fn plan(host: &Host, vm: VmId, home: &Path) -> Result<Plan> {
         grants: home.join("grants.json"),
         state_key: [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).concat(),
         group: group.transpose().context("create the VMM's cgroup")?,
-        // Like QEMU, the VMM stays in this session, so that Ctrl-C ends it and the scheduler treats both alike.
+        // Like QEMU, the VMM stays in the benchmark's process session, so that Ctrl-C ends it and the kernel's
+        // scheduler treats both VMMs alike.
         own_session: false,
         limits_log: true,
     })
@@ -174,7 +175,7 @@ async fn boot(
     let (typed, inputs) = tokio::sync::mpsc::channel(1);
     let mut outputs = client.console(ReceiverStream::new(inputs)).await?.into_inner();
     let (sender, lines) = mpsc::channel();
-    // The task ends with the VMM.
+    // Split the console's output into lines. This Tokio task ends when the VMM exits.
     tokio::spawn(async move {
         let mut pending = String::new();
         while let Ok(Some(output)) = outputs.message().await {

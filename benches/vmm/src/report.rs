@@ -11,7 +11,8 @@ pub enum Goal {
     Cost(f64),
     /// Bellwether's value divided by QEMU's must be at most this.
     Fraction(f64),
-    /// Bellwether's value must be at most this, in the row's unit. The ratio is that value divided by QEMU's.
+    /// Bellwether's value must be at most this, in the row's unit. The reported ratio is Bellwether's value divided by
+    /// QEMU's.
     Limit(f64),
     /// The row has no goal, and only explains another row. The ratio is Bellwether's value divided by QEMU's.
     None,

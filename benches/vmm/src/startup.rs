@@ -1,5 +1,5 @@
-//! The time from executing a VMM to the guest's first line, and the memory of a VM that has just started. These VMs
-//! have no disk and no NIC, because QEMU's `microvm` has no PCI bus.
+//! Measures the time from executing a VMM to the guest's first line, and the memory of a VM that has just started.
+//! These VMs have no disk and no NIC, because QEMU's `microvm` has no PCI bus.
 
 use std::time::{Duration, Instant};
 
@@ -43,7 +43,7 @@ pub fn measure(host: &Host, turns: u64) -> Result<(Vec<Row>, Vec<Row>)> {
         qemu.push(time(|| Ok((peer::start(host, &mut microvm)?, Steps::new())))?);
         unjailed.push(time(|| Ok((Vm::on_stdio(&mut run, log.clone())?, Steps::new())))?);
     }
-    // The first turn fills the page cache.
+    // Discard the first start of each kind, which only fills the page cache.
     let (jailed, qemu, unjailed) = (&jailed[1..], &qemu[1..], &unjailed[1..]);
 
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
@@ -64,7 +64,7 @@ pub fn measure(host: &Host, turns: u64) -> Result<(Vec<Row>, Vec<Row>)> {
     Ok((start, memory))
 }
 
-/// The rows for the total memory of a VMM and its jailer, and for its parts.
+/// The report's rows for memory: the total of a VMM and its jailer, then that total split by kind and by process.
 pub fn memory_rows(name: &str, goal: Goal, sides: [Vec<[Resident; 2]>; 2]) -> Vec<Row> {
     let row = |part: &str, goal, value: fn(Resident, Resident) -> f64| {
         let turns = sides

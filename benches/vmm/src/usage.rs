@@ -11,8 +11,8 @@ use crate::vm::{MEMORY_MIB, Processes};
 const KTHREADD: &str = "2";
 
 /// The CPU time of each thread of a VMM, of its jailer and of the kernel. The workers of io_uring are threads of the
-/// VMM. Kernel threads count because they complete direct I/O, although on a busy host they also work for other
-/// processes.
+/// VMM. Kernel threads are included because they complete the VMM's direct I/O, although on a busy host they also work
+/// for other processes.
 pub struct CpuTimes(BTreeMap<String, Thread>);
 
 struct Thread {
@@ -92,8 +92,8 @@ impl Resident {
         self.anonymous + self.file_backed
     }
 
-    /// Parses `/proc/PID/smaps`. Also returns whether it found the guest's RAM: a mapping at least that large, with
-    /// pages in use.
+    /// Parses `/proc/PID/smaps`. Also returns whether it found the guest's RAM: a mapping of at least `MEMORY_MIB` that
+    /// has resident pages.
     fn parse(smaps: &str) -> (Self, bool) {
         let (mut sum, mut has_guest) = (Self::default(), false);
         let (mut size, mut resident) = (0.0, 0.0);

@@ -4,7 +4,7 @@ use clap::{Arg, ArgAction, Command};
 
 const REMOVALS: [&str; 4] = ["delete", "remove", "revoke", "prune"];
 
-/// Adds the option to each removal below `parent` that does not have it.
+/// Adds `--yes` to each subcommand below `parent` that removes something and does not have that option yet.
 pub fn accept_yes(parent: Command) -> Command {
     parent.mut_subcommands(|command| {
         let has_yes = command.get_arguments().any(|it| it.get_long() == Some("yes"));

@@ -4,8 +4,8 @@ use clap::Command;
 
 const SYNONYMS: [&[&str]; 2] = [&["list", "ls"], &["delete", "remove", "rm"]];
 
-/// An alias that must not be added. It would run `bell vm disk remove`, which keeps the disk's data, although
-/// `bell disk delete` destroys data.
+/// An alias that must not be added. It would stand for `bell vm disk remove`, which keeps the disk's data, but it reads
+/// like `bell disk delete`, which destroys the data.
 const MISLEADING: &str = "bell vm disk delete";
 
 /// Adds the aliases to all commands below `parent`, whose command line is `path`.

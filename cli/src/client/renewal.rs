@@ -21,7 +21,8 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Renewal {
     dir: PathBuf,
     files: IdentityFiles,
-    /// Whether the certificate needs renewal. A TLS handshake can set this too, so detecting a new CA costs no request.
+    /// Whether the certificate needs renewal. It is also set when a TLS handshake shows that the cluster has a new CA,
+    /// so detecting that needs no extra request.
     is_due: Arc<AtomicBool>,
     was_tried: AtomicBool,
 }

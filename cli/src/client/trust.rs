@@ -50,7 +50,8 @@ impl Trust {
         let pinned = self.pinned();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(pinned.iter().cloned());
-        // Check the host name even with the cluster's CA, because that CA also signs the agents' certificates.
+        // Check the host name even if the pinned CA is the cluster's. That CA also signs the agents' certificates, so
+        // its signature alone does not show that the server is a controller.
         let names =
             self.hosts.iter().filter_map(|it| ServerName::try_from(it.clone()).ok()).collect();
         let algorithms = provider().signature_verification_algorithms;

@@ -128,7 +128,7 @@ async fn export(
     Ok(count)
 }
 
-/// The file appears only when it is complete, and never replaces an earlier export.
+/// Exports the audit log to a file. The file appears only when it is complete, and never replaces an existing one.
 async fn export_to(session: &Session<'_>, path: &Path, after: u64) -> Result<(), Failure> {
     check_path("--to", path)?;
     if path.exists() {

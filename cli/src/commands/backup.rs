@@ -83,7 +83,8 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
         })
         .await?
     };
-    // Older controllers treat `--detach` as `--no-wait`.
+    // Report only that the backup has begun. This also applies to `--detach` with an older controller, which treats it
+    // as `--no-wait`.
     if !keep_running || (request.detach && result.backups.is_empty()) {
         let text = "the backup has begun; `bell backup status` shows its progress";
         return report(session, &result, || text.to_owned());

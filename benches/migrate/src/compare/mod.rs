@@ -25,7 +25,7 @@ use self::serial::Serial;
 use self::silence::Silence;
 use crate::workload::Workload;
 
-/// A guest runs for this many ticks before and after each migration, to show its steady state.
+/// A guest runs for this many ticks of its timer before and after each migration, to show its steady state.
 const STEADY_TICKS: usize = 150;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
@@ -107,7 +107,7 @@ struct Completed {
     /// The number of lines that the source had printed when the migration was requested.
     mark: usize,
     requested_at: Instant,
-    /// When the guest was running on the destination with all its memory.
+    /// The moment at which the guest was running on the destination with all its memory.
     ended_at: Instant,
     /// The measurements that the contender itself reports.
     measures: BTreeMap<String, u64>,
@@ -121,7 +121,7 @@ struct Migration {
     measures: BTreeMap<String, u64>,
 }
 
-/// Returns one cell of the report for each dirty rate.
+/// Runs the comparison for one workload, and returns one entry of the report for each dirty rate.
 pub async fn run(cluster: &Cluster, plan: &Plan, workload: &Workload) -> Result<Vec<Value>> {
     let (mut ours, mut peer) = tokio::try_join!(
         paused(BellwetherVm::start(cluster, workload)),

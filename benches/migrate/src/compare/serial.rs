@@ -61,12 +61,12 @@ impl Serial {
         }
     }
 
-    /// The number of lines so far.
+    /// The number of lines received so far. Other methods take it as `mark`, to look only at later lines.
     pub fn mark(&self) -> usize {
         self.lines.borrow().len()
     }
 
-    /// The lines after a mark, with times since `origin`.
+    /// The lines after the first `mark`, with their arrival times counted from `origin`.
     pub fn samples(&self, mark: usize, origin: Instant) -> Vec<Sample> {
         let sample = |received: &Received| Sample {
             arrived_ms: received.at.duration_since(origin).as_secs_f64() * 1e3,
@@ -78,7 +78,8 @@ impl Serial {
         self.lines.borrow()[mark..].iter().map(sample).collect()
     }
 
-    /// Waits for the `count`th matching line after a mark. Fails if the guest reports a failed check instead.
+    /// Waits for the `count`th matching line, skipping the first `mark` lines of the output. Fails if the guest reports
+    /// a failed check instead.
     async fn wait(
         &self,
         (mark, count): (usize, usize),
@@ -118,7 +119,7 @@ impl Serial {
         self.wait((0, 1), "the guest to fill its memory", FILL_TIME, is_ready).await.map(drop)
     }
 
-    /// Waits for this many further ticks.
+    /// Waits until the guest has printed `count` more ticks (lines with its own time).
     pub async fn ticks(&self, count: usize) -> Result<()> {
         let is_tick = |line: &Line| matches!(line, Line::Tick { .. });
         self.wait((self.mark(), count), "the guest's ticks", ANSWER_TIME, is_tick).await.map(drop)
@@ -154,7 +155,7 @@ impl Serial {
         if workload.in_use_mib.is_none() {
             self.ask("verify-fill", FILL_TIME, |line| *line == Line::FillVerified).await?;
         }
-        // Wait for two passes, because the first may have begun before the mark.
+        // Wait for two passes over the memory, because the first may have begun before this call.
         let is_pass = |line: &Line| matches!(line, Line::Pattern { .. });
         self.wait((mark, 2), "the guest to verify its memory", FILL_TIME, is_pass).await.map(drop)
     }

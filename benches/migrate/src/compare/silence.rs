@@ -1,13 +1,15 @@
 //! Measures how long a guest's serial port is silent during a migration, by the host's clock.
 //!
-//! Output arrives in batches, so arrival times alone are up to [`BATCH_MS`] late. The guest prints regular *ticks*,
-//! lines with its own time, which tell when each line of a batch was written. The tick with the smallest delay gives
-//! the offset between the guest's clock and the host's. Source and destination each get their own offset, so it does
-//! not matter whether the guest's clock ran during the pause.
+//! Output arrives in batches, so a line arrives up to [`BATCH_MS`] after it was written. To correct for that, this
+//! module uses the guest's regular *ticks*: lines that contain the guest's own time. The tick that arrived with the
+//! least delay gives the offset between the guest's clock and the host's. Source and destination each get their own
+//! offset, so it does not matter whether the guest's clock ran during the pause.
 
-/// How long a batch is held: a sleep of 2 ms, which Tokio rounds up to the next millisecond.
+/// How long the guest's output is buffered before it is delivered as one batch: a sleep of 2 ms, which Tokio rounds up
+/// to the next millisecond.
 const BATCH_MS: f64 = 3.0;
-/// A silence counts as downtime if it is within this time of the moment at which the guest changes processes.
+/// A gap in the guest's output counts as downtime if it is within this time of the switch from the source VMM to the
+/// destination VMM.
 const WINDOW_MS: f64 = 50.0;
 
 /// One line of output.
@@ -28,9 +30,9 @@ pub struct Silence {
     pub switchover_ms: f64,
     /// Like `switchover_ms`, but from the raw arrival times, without the correction for batching.
     pub arrival_gap_ms: f64,
-    /// The longest silence of the whole migration.
+    /// The longest gap in the guest's output during the whole migration.
     pub longest_ms: f64,
-    /// The longest gap between two ticks in the window, by the guest's clock.
+    /// The longest gap between two ticks within `WINDOW_MS` of the switchover, by the guest's clock.
     pub guest_clock_gap_ms: f64,
     /// How far the guest's clock fell behind the host's. `guest_clock_gap_ms` is too short by this amount.
     pub guest_clock_lag_ms: f64,
@@ -61,13 +63,14 @@ impl Silence {
     }
 }
 
-/// The host's time minus the guest's.
+/// The host's clock minus the guest's clock, estimated from the tick that arrived with the least delay.
 fn clock_offset_ms(samples: &[Sample]) -> Option<f64> {
     samples.iter().filter_map(|it| Some(it.arrived_ms - it.guest_ms?)).min_by(f64::total_cmp)
 }
 
-/// Estimates when each line was written. No estimate is earlier than the start of the line's batch, because a guest can
-/// be paused between reading its clock and printing.
+/// Estimates when each line was written, by the host's clock. A guest can be paused between reading its clock and
+/// printing, so a tick's own time may be too early. Therefore no estimate is earlier than the start of the line's
+/// batch.
 fn written_ms(samples: &[Sample], offset_ms: f64) -> Vec<f64> {
     let place = |latest: &mut f64, sample: &Sample| {
         let by_guest = sample.guest_ms.map_or(f64::MIN, |ms| ms + offset_ms);
@@ -85,7 +88,8 @@ fn longest<'a>(pairs: impl Iterator<Item = &'a [f64]>) -> f64 {
 mod tests {
     use super::*;
 
-    /// Test ticks that are written 2 ms apart and arrive in pairs. The first is at the host's time `from_ms`.
+    /// Makes `count` ticks that are written 2 ms apart and arrive in pairs. The first is written at `from_ms` by the
+    /// host's clock.
     fn ticks(from_ms: f64, count: u32, clock_lag_ms: f64) -> Vec<Sample> {
         let tick = |number: u32| Sample {
             arrived_ms: from_ms + f64::from(number / 2 * 4 + 3),

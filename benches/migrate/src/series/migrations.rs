@@ -26,8 +26,9 @@ struct Migration {
     /// The longest pause that ended at the destination: the migration's own pause, or a later wait for memory to load.
     switchover_ms: f64,
     total_s: f64,
-    /// The CPU time that both hosts and the controllers used until the state file was gone. The idle CPU use is not
-    /// subtracted. It includes running the guest, which stops while the guest is paused or waiting.
+    /// The CPU time that both hosts and the controllers used until the state file was gone. Their usual CPU use without
+    /// a migration is not subtracted, because part of it is the guest's, which stops while the guest is paused or
+    /// waiting.
     processor_s: f64,
     /// The guest's actual dirty rate, which is lower than requested if its CPU is too slow.
     dirtied_mib_s: f64,
@@ -110,9 +111,9 @@ impl Run<'_> {
         let switchover = pauses.iter().filter(|pause| Some(pause.who) != source).map(inside).max();
         let stood: u64 = PAUSED_PHASES.iter().filter_map(|part| task.measures.get(*part)).sum();
         let inside = u64::try_from(outage.as_micros())?;
-        // The longest pause is the migration, or a later stall while memory loads. Both count as downtime. If that
-        // pause is far shorter than the task reports, the guest's clock must have stopped too, so the measurement is
-        // invalid.
+        // The guest's longest pause is the migration itself, or a later wait for memory to load. Both count as
+        // downtime. If that pause is far shorter than the one that the task reports, the guest's clock must have
+        // stopped while the guest was paused, so the measurement is invalid.
         if inside < stood / 2 {
             bail!(
                 "the guest's clock counted {inside} us during a migration that paused it for {stood} us; \
@@ -161,8 +162,8 @@ fn cell(memory_mib: u64, dirty_fraction: f64, at_rest: f64, moved: Vec<Migration
     })
 }
 
-/// The phases during which the guest is certainly paused. Each other phase ends with a reply, which may arrive after
-/// the guest has resumed.
+/// The phases of a migration during which the guest is certainly paused. The other phases in `PARTS` end when a reply
+/// arrives, which may be after the guest has resumed.
 const PAUSED_PHASES: [&str; 6] =
     ["stop_us", "save_us", "seal_us", "load_us", "lock_us", "resume_us"];
 
@@ -188,7 +189,8 @@ fn parts(measures: &BTreeMap<String, u64>) -> String {
     format!("[{}, {rounds} rounds]", PARTS.iter().map(part).collect::<Vec<_>>().join(", "))
 }
 
-/// Waits until the guest has reported the migration's pause and has ticked again, and returns all its pauses.
+/// Waits until the guest has reported the migration's pause, and has printed a tick on the destination. Returns all its
+/// pauses since `mark`.
 async fn pauses_of_move(watch: &Watch, mark: usize, source: Option<usize>) -> Result<Vec<Pause>> {
     wait_for("the guest's ticks after the migration", MIGRATION_TIMEOUT, async || {
         let record = watch.record();

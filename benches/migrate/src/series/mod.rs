@@ -17,11 +17,11 @@ use crate::statistics::spread;
 use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
 
 const VM: &str = "bench";
-/// The interval at which the guest prints ordinary ticks, because each line takes CPU time. It prints every pause
-/// regardless.
+/// The guest prints a tick (a line with its own time) only at this interval, because each line takes CPU time. It still
+/// reports every pause.
 const QUIET_MS: u64 = 50;
 
-/// Runs the series, and returns its part of the report.
+/// Measures Bellwether alone under each workload, and returns that part of the report.
 pub async fn run(cluster: &Cluster, cli: &Cli, workloads: &[Workload]) -> Result<Value> {
     let unknown = |error: &_| eprintln!("cannot detect stalls of this machine: {error:#}");
     let stalls = Stalls::watch().inspect_err(unknown).ok();
@@ -45,7 +45,7 @@ pub async fn run(cluster: &Cluster, cli: &Cli, workloads: &[Workload]) -> Result
     Ok(run.report())
 }
 
-/// A series in progress, with its results so far.
+/// A run of Bellwether's own measurements, with its results so far.
 struct Run<'a> {
     cluster: &'a Cluster,
     plain: Plain,

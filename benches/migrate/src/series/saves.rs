@@ -15,7 +15,8 @@ use crate::task::{MIGRATION_TIMEOUT, done};
 use crate::workload::{ANSWER_TIME, TICK_MS};
 
 impl Run<'_> {
-    /// Measures the guest's longest pause during a checkpoint. The guest reports no pause shorter than two ticks.
+    /// Measures the guest's longest pause during a checkpoint. The guest does not report pauses shorter than two tick
+    /// intervals, so that length is assumed if it reports none.
     pub(super) async fn checkpoints(
         &mut self,
         watch: &Watch,

@@ -31,7 +31,8 @@ const QUERIES: [&str; 9] = [
     "page_size=1000&state=stopped",
 ];
 
-/// With `keep`, the cluster stays up until a line is read from standard input.
+/// Measures how long pages of the VM list take to fetch. With `keep`, the cluster then stays up until a line is read
+/// from standard input.
 pub async fn measure(vms: usize, keep: bool) -> Result<Value> {
     let mut bench = Bench::start(NODES.min(vms / 50).max(1), vms).await?;
     let token = bench.cluster.token("bench", "viewer").await?;

@@ -34,7 +34,7 @@ const CONTROLLERS: usize = 3;
 /// The silence after which a node is marked unknown. It is long, so that a busy machine does not look like dead
 /// hosts.
 const SUSPECT_AFTER_MS: u64 = 6_000;
-/// A failover that takes longer is still measured, but the controllers' logs are kept.
+/// A failover that takes longer than this is still measured, but the controllers' logs are kept for inspection.
 const SLOW_FAILOVER_MS: f64 = 3.0 * SUSPECT_AFTER_MS as f64;
 /// A timeout that only catches a hang.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -67,7 +67,7 @@ pub const MEASURES: [&str; 22] = [
     "failover_group_cpu_ms",
 ];
 
-/// Measures one size. The idle cluster is observed for `rest`.
+/// Measures a cluster of one size. `rest` is how long the cluster is observed while it is idle.
 pub async fn measure(nodes: usize, vms: usize, rest: Duration) -> Result<Value> {
     let mut bench = Bench::start(nodes, vms).await?;
     bench.fill().await?;
@@ -198,7 +198,7 @@ impl Bench {
         self.all_settled().await
     }
 
-    /// Waits until the hosts' own records show that all VMs run.
+    /// Waits until the simulated hosts' claims show that all VMs are running.
     async fn all_run(&self) -> Result<()> {
         let mut running = self.fleet.claims.running();
         let all = running.wait_for(|running| *running == self.vms);

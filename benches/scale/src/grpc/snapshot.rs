@@ -24,7 +24,7 @@ pub async fn measure(directory: &Path, node_id: u64) -> Result<Value> {
     let (open_ms, open_cpu_ms) = (milliseconds(begun), own_cpu_ms() - cpu_ms);
     let view = raft.view();
     let applied = view.last_applied.map_or(0, |at| at.index);
-    // Raft's status lags slightly behind the state.
+    // Raft's status is updated slightly later than the state, so wait until it shows the same applied index.
     let mut status = raft.watch_status();
     let caught_up = status.wait_for(|status| status.last_applied.unwrap_or(0) >= applied);
     let covered = tokio::time::timeout(TIMEOUT, caught_up).await.context("no status")??.snapshot;

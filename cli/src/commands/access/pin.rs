@@ -71,8 +71,8 @@ fn with_fingerprint(
     chain: Certificates,
     wanted: CaPin,
 ) -> Result<CertificateDer<'static>, Failure> {
-    // Take the last certificate with this fingerprint as the CA. Its key must either have signed the server's
-    // certificate, or be the server's own key.
+    // A fingerprint identifies a key, so several certificates may match. Take the last one as the CA. The server is
+    // then accepted only if that key signed its certificate, or is its own key.
     chain.into_iter().rfind(|it| CaPin::of(it).is_ok_and(|pin| pin == wanted)).ok_or_else(|| {
         Failure::new(Exit::Forbidden, "cannot log in: no certificate of the server has this fingerprint")
             .remedy("check the address and the fingerprint; if the server has the operator's own certificate, use --ca-file")

@@ -1,4 +1,4 @@
-//! Matches the disks and NICs in the file of `bell apply` with those that a VM has.
+//! Matches the disks and NICs in the file given to `bell apply` with those that a VM has.
 
 use bellwether_proto::v1;
 use bellwether_types::Mac;
@@ -19,7 +19,7 @@ use crate::spec_file::Draft;
 #[derive(Default)]
 pub struct Known<'a> {
     networks: &'a [v1::Network],
-    /// The networks of the file, which may not exist yet.
+    /// The names of the networks in the applied file, which may not exist yet.
     planned: Vec<&'a str>,
     volumes: Vec<v1::Volume>,
 }
@@ -284,8 +284,9 @@ impl Devices {
     }
 }
 
-/// Fails if unnamed disks cannot safely be matched by position, because an entry may have been removed from or inserted
-/// into the middle of the file's list. `unnamed` has each unnamed entry, with the existing disk at its position.
+/// Disks that have no name in the applied file are matched with the VM's disks by position. This fails if that is
+/// unsafe, because an entry may have been removed from or inserted into the middle of the list. `unnamed` has each
+/// unnamed entry, with the existing disk at its position.
 fn check_unambiguous(
     unnamed: &[(&v1::NewDisk, Option<&v1::Volume>)],
     detached: &[&v1::Volume],
@@ -299,7 +300,8 @@ fn check_unambiguous(
         };
         paired.len() < unnamed.len() && resized.any(is_displaced)
     } else {
-        // Tell generated names from names that an operator chose. The file would have listed the latter by name.
+        // A name that ends in a number looks generated. If an operator had chosen a disk's name, the applied file would
+        // list the disk by that name.
         let is_numbered = |disk: &v1::Volume| {
             disk.name.rsplit_once('-').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
         };

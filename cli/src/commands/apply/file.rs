@@ -1,4 +1,4 @@
-//! The format of the file, and the checks that need no cluster.
+//! The format of the file that `bell apply` reads, and the checks that need no cluster.
 
 use std::collections::BTreeSet;
 use std::path::Path;

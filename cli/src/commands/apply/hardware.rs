@@ -1,4 +1,4 @@
-//! Compares the machine type, firmware and CD of the file with those of a VM.
+//! Compares the machine type, firmware and CD in the applied file with those of a VM.
 
 use bellwether_proto::v1;
 use bellwether_types::vm::{DiskBus, Hardware};
@@ -8,8 +8,8 @@ use super::step::Differences;
 use crate::exit::{Exit, Failure};
 use crate::spec_file::Draft;
 
-/// Whether a disk on this bus comes from another setting rather than from the file's list of disks. That is so for a CD
-/// or NVRAM disk that the file does not list.
+/// Whether the VM's disk on this bus is implied by another setting in the applied file, rather than listed among the
+/// disks. That is the case for a CD or an NVRAM disk that the file does not list.
 pub fn is_implied(draft: &Draft, bus: &str) -> bool {
     let is_listed = draft.disks.iter().any(|disk| disk.spec.options.bus.as_str() == bus);
     [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()].contains(&bus) && !is_listed
@@ -31,7 +31,8 @@ pub fn changes(
         Failure::new(Exit::Conflict, error.to_string()).remedy("upgrade `bell`")
     })?;
     let wanted = &draft.spec.options.hardware;
-    // A PC keeps its machine type even if no setting in the file requires it any more.
+    // The machine type cannot change. A `pc-1` VM is not a conflict merely because the applied file no longer has a
+    // setting that needs `pc-1`.
     if wanted.machine != has.machine && (draft.machine.is_some() || wanted.is_pc()) {
         let (old, new) = (has.machine, wanted.machine);
         let message = format!("its machine type cannot change from {old} to {new}");

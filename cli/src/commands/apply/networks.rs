@@ -109,7 +109,7 @@ fn request(entry: &NetworkEntry) -> Result<v1::CreateNetworkRequest, String> {
         subnet: subnet.map(|it| it.to_string()).unwrap_or_default(),
         range: entry.range.clone().unwrap_or_default(),
         mtu: entry.mtu.unwrap_or(0),
-        // The firewall rules are set in a separate step, because that also works with older leaders.
+        // The firewall rules are set in a later step, because older leaders do not support them in this request.
         firewall: Vec::new(),
     })
 }

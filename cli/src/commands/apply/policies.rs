@@ -72,7 +72,8 @@ pub async fn plan(cluster: &Cluster, wanted: &Wanted) -> Result<Vec<Step>, Failu
     Ok(steps)
 }
 
-/// `vms` are the VMs of the file.
+/// The step that makes a backup policy match `entry`, if one is needed. `vms` are the names of the VMs in the applied
+/// file.
 fn step(
     entry: &PolicyEntry,
     existing: Option<&v1::BackupPolicy>,

@@ -12,7 +12,8 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
 use crate::spec_file::Draft;
 
-/// Makes one change. `$on` is a tuple of the cluster, the change's description, and its subject.
+/// Sends one request that changes the cluster. `$on` is a tuple of the cluster, a description of the change, and the
+/// `Subject` that is changed.
 macro_rules! call {
     ($on:expr, $client:ty, $rpc:ident, $request:expr) => {{
         let ((cluster, what, subject), request) = ($on, $request);
@@ -25,7 +26,8 @@ pub struct Step {
     pub verb: &'static str,
     pub kind: &'static str,
     pub name: String,
-    /// The ID of the VM that was compared with the file. Another VM may take the name before the step is carried out.
+    /// The ID of the VM that was compared with the applied file. The step addresses the VM by this ID, because another
+    /// VM may take the name before the step is carried out.
     vm_id: Option<String>,
     pub details: Vec<String>,
     /// Whether the step needs confirmation.
@@ -170,7 +172,7 @@ impl Step {
 }
 
 impl VmChange {
-    /// Returns the task that completes the change, or 0.
+    /// Changes the VM. Returns the ID of the task that completes the change, or 0 if there is no such task.
     async fn carry_out(
         self,
         session: &Session<'_>,

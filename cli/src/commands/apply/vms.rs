@@ -87,7 +87,7 @@ fn plan_one(
     };
     let keeps_running = desired != "stopped" && state != Some(VmState::Stopped);
     let is_new = existing.is_none();
-    // For a new VM, this only checks that everything it refers to exists.
+    // For a new VM the differences are not used, but computing them checks that everything the VM refers to exists.
     let mut differences = Differences::default();
     let change = change(draft, existing.unwrap_or_default(), nodes, known, &mut differences)?;
     let own = if is_new {
@@ -153,8 +153,8 @@ fn change(
         ..rules(draft.rules.clone(), vm.rules.clone().unwrap_or_default(), nodes, found)?
     };
     let edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
-    // If the file sets no `pool`, leave the VM in its current pool. The cluster may have assigned that pool by itself,
-    // as it does for the VMs of a delegated user.
+    // If the applied file sets no `pool`, leave the VM in its current pool. The cluster may have chosen that pool by
+    // itself, as it does for a user who may create VMs in only one pool.
     let pool = draft.pool.clone().and_then(|pool| found.of("pool", vm.pool, pool));
     Ok(VmChange { edit, changes, hardware, devices, pool })
 }
