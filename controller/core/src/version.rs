@@ -22,7 +22,8 @@ use crate::storage::catalog::CatalogChange;
 use crate::tasks::task::StepEvent;
 use crate::vm::hardware::HardwareChange;
 
-/// The version of the first release, which reports none. A new cluster begins with it, too.
+/// The cluster version of the first release, whose controllers report no version. A new cluster also begins at this
+/// version.
 pub const FIRST: u32 = 1;
 /// From this version on, stored data and Raft messages are in Protocol Buffers.
 pub const PROTOBUF: u32 = 2;
@@ -42,14 +43,16 @@ pub const PC: u32 = 2;
 pub const DIRECT: u32 = 2;
 /// From this version on, the results of readiness tests and the expiry of API tokens are recorded.
 pub const READINESS: u32 = 3;
-/// From this version on, references are by ID, and a VM's settings are carried over to its copies and to other sites.
+/// From this version on, VMs and disks are referred to by ID instead of by name, and a VM's settings are carried over
+/// to its copies and to other sites.
 pub const BY_ID: u32 = 3;
 /// From this version on, one join token can admit a host both as a node and as a controller. No other host can then use
 /// that token.
 pub const HOST_TOKENS: u32 = 3;
 /// From this version on, all long work is a task, which can outlive its client and its leader.
 pub const TASKS: u32 = 3;
-/// From this version on, facts that earlier versions keep only in the text of a message are recorded beside it.
+/// From this version on, facts such as a VMM's exit reason have their own fields. Earlier versions keep them only in
+/// the text of a message.
 pub const FACTS: u32 = 3;
 /// From this version on, the request that creates a network can carry its firewall rules.
 pub const INITIAL_FIREWALL: u32 = 3;

@@ -78,7 +78,8 @@ impl Gateway {
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         address: IpAddr,
     ) {
-        // Each request holds a receiver until its response has been sent.
+        // This channel tracks whether the connection is idle: each request holds a receiver until its response has been
+        // sent.
         let activity = watch::Sender::new(());
         let requests = activity.clone();
         let visitor = Arc::new(Visitor { gateway: Arc::clone(&self), login: Mutex::default() });

@@ -51,8 +51,9 @@ impl Drop for WebRuntime {
     }
 }
 
-/// Wraps `api` so that it runs on the caller's threads, but spawns its tasks and connections on the runtime `home`.
-/// This matters because a connection to the leader that a web request opens is later reused for lease renewals.
+/// Wraps `api` so that its calls run on the caller's threads, but create their tasks and connections on the runtime
+/// `home`. A web request may open a connection to the leader that lease renewals later reuse, and those must not depend
+/// on the gateway's threads.
 pub fn at_home(api: Api, home: Handle) -> Api {
     Api::new(tower::service_fn(move |request| {
         let (api, home) = (api.clone(), home.clone());

@@ -124,7 +124,8 @@ impl Default for Timers {
 /// Size limits.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// The number of entries between snapshots. A cluster with more VMs than this number skips some snapshots.
+    /// The number of entries between snapshots. A cluster with more VMs than this takes snapshots less often, because
+    /// each one encodes every VM.
     pub snapshot_entries: u64,
     /// How many entries stay in the log although a snapshot covers them. They let a slightly lagging follower catch up
     /// without a snapshot.

@@ -107,8 +107,8 @@ impl RaftHandle {
         Release::own(self.config.max_cluster_version)
     }
 
-    /// The releases of this controller and of each peer that has replied to it. With `since`, only replies to calls
-    /// sent at or after that time count.
+    /// The software release that this controller runs, and that of each peer that has replied to it. With `since`, only
+    /// replies to calls sent at or after that time count.
     pub fn releases(&self, since: Option<Instant>) -> BTreeMap<u64, Release> {
         let mut releases = self.store.versions().peers(since);
         releases.insert(self.config.node_id, self.own_release());
@@ -183,8 +183,8 @@ impl RaftHandle {
         }
     }
 
-    /// Whether a refused write is worth retrying. If no other leader is known, either this leader is waiting for its
-    /// first quorum, or an election is in progress.
+    /// Whether to retry a write that failed with `NotLeader`. That is worthwhile unless another controller is known to
+    /// lead: this one may be a new leader that waits for its first quorum, or an election may be in progress.
     pub(crate) fn may_lead(&self, leader: &LeaderHint) -> bool {
         leader.as_ref().is_none_or(|(id, _)| *id == self.config.node_id)
     }

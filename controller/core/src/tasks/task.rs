@@ -107,12 +107,12 @@ pub struct Attempt {
 /// The current step of a task. The diagram is in [`crate::saga`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Find a node, or first a proof that the old runner is gone.
+    /// The task looks for a node. If the old runner may still be alive, the task may first need a fence proof.
     Choose,
     Prepare(Attempt),
     /// The attempt's VMM takes the locks that the lost runner held: that is the fence proof.
     TakeOver(Attempt),
-    /// The runner seals its state. In a migration, the attempt is the prepared destination.
+    /// The runner seals the VM's state file. In a migration, the `Attempt` is the prepared destination.
     Seal(Option<Attempt>),
     /// The destination reads the sealed file, except for the contents of memory.
     Load(Attempt),
@@ -162,7 +162,7 @@ pub enum Step {
     BringBack(Attempt),
     /// The runner copies a disk while its guest runs, and then holds back the guest's I/O to that disk.
     CopyDisk,
-    /// The runner is told to switch to the copy, or to drop it.
+    /// The runner is told to switch to the copy of the disk, or to keep using the original.
     SettleDisk {
         switch: bool,
     },
@@ -357,7 +357,7 @@ pub enum StepEvent {
     DiskCopied {
         bytes: u64,
     },
-    /// The runner has carried out the decision on a disk move.
+    /// The runner has switched to the copy of the disk, or has kept the original, as it was told.
     DiskSettled,
 }
 
@@ -393,7 +393,8 @@ pub struct Task {
     pub destination: Option<NodeId>,
     pub proof: Option<FenceProof>,
     pub outcome: Option<Result<(), String>>,
-    /// When the VM was last changed before this task began, by the clock of the leader at that time.
+    /// The VM's `changed_at` from before this task began, by the clock of the leader at that time. It shows how long a
+    /// guest ran before it crashed.
     pub since: u64,
     pub created_at: u64,
     pub ended_at: u64,

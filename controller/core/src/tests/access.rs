@@ -104,8 +104,8 @@ fn other_nodes_watch_a_silent_nodes_heartbeat_and_one_event_reports_it() {
     model.settle(8);
     let asked = (1..=5).filter(|id| to_watch(&model.state, NodeId(*id)) == [node]);
     assert_eq!(asked.collect::<Vec<_>>(), [2, 3, 4]);
-    // Neither the first value that is read nor a single advance shows that the node is alive: that write may have been
-    // in flight when the node fell silent.
+    // Neither the first heartbeat count that is read nor a single increase shows that the node is alive: one write may
+    // still have been in flight when the node fell silent.
     for count in [7, 7, 8] {
         tell(&mut model, NodeId(2), (node, count, 0));
         model.settle(1);
@@ -132,7 +132,7 @@ fn no_watchdog_proof_while_the_storage_heartbeat_shows_running_guests() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("its storage heartbeat is active"), "{pending}");
-    // The heartbeat now shows no running VMs, so the elapsed time is a proof again.
+    // The heartbeat now shows no running VMs, so the time that has passed counts as a `watchdog` fence proof.
     tell(&mut model, NodeId(2), (node, 200, 0));
     let task = model.state.active_tasks().next().unwrap();
     let next = next_action(&model.state, &model.observed, task, model.now);

@@ -211,7 +211,7 @@ fn a_restore_that_cannot_begin_leaves_the_vm_as_it_was() {
     assert_eq!(model.state.vms[&vm].spec.memory_mib, 1_024);
 }
 
-/// Another VMM holds the disks' locks. Only this attempt knows that it has written no disk.
+/// Another VMM holds the disks' locks, so each attempt to revert fails, and reports that it has written to no disk.
 #[test]
 fn a_restore_that_gets_no_locks_leaves_the_vm_as_it_was() {
     let (mut model, vm, memory) = kept("a");
@@ -234,7 +234,8 @@ fn a_restore_that_gets_no_locks_leaves_the_vm_as_it_was() {
     assert!(model.memory(vm).is_some_and(|now| now != memory));
 }
 
-/// A device has become too small. An attempt detects that before it writes, but an earlier attempt may have written.
+/// A disk's device has become too small for the revert. An attempt detects that before it writes, but an earlier
+/// attempt may already have written to the disks.
 #[test]
 fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
     for is_half in [false, true] {

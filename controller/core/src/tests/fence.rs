@@ -30,7 +30,7 @@ fn promise(model: &mut Model, node: NodeId, nonce: u64, promise: Promise) -> Out
     model.apply(Change::NoteWatchdog { node, said })
 }
 
-/// A running VM, in a cluster in which every node has made this watchdog promise.
+/// A running VM, in a cluster in which every node reports `promised`: its watchdog's time limits, or why it has none.
 pub(super) fn running(arbiter: Arbiter, promised: &Promise) -> (Model, VmId, NodeId) {
     let mut model = Model::new(3);
     model.observed.leader_timing = Some(leader_timing(0));
@@ -39,7 +39,7 @@ pub(super) fn running(arbiter: Arbiter, promised: &Promise) -> (Model, VmId, Nod
     }
     let vm = model.create("web");
     if arbiter == Arbiter::Lease {
-        // The arbiter is set when a VM is created.
+        // Create a second VM, this time under the lease arbiter.
         let (mut spec, id) =
             (model.state.vms[&vm].spec.clone(), VmId::from_uuid(uuid::Uuid::from_u128(77)));
         spec.name = "leased".into();
@@ -103,7 +103,7 @@ fn without_an_armed_hardware_watchdog_only_an_operator_gives_a_proof() {
     for promised in [Err("no watchdog is armed".to_owned()), Ok(BOUND)] {
         let (mut model, vm, node) = running(Arbiter::Lease, &promised);
         if promised.is_ok() {
-            // A later renewal withdraws the promise.
+            // A later lease renewal reports that the node's watchdog is no longer armed.
             assert_eq!(
                 promise(&mut model, node, 2, Err("no watchdog is armed".into())),
                 Outcome::Done
@@ -139,7 +139,7 @@ fn a_watchdog_that_the_waiting_time_does_not_cover_proves_nothing() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
 }
 
-/// A node keeps petting its watchdog for a VM under the storage arbiter, with or without a lease.
+/// A VM under the storage arbiter may run without a lease, so its node keeps feeding the watchdog and is never reset.
 #[test]
 fn time_proves_nothing_about_a_vm_under_the_storage_arbiter() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Ok(BOUND));
@@ -260,8 +260,8 @@ fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("fence_ipmilan will power off"), "{pending}");
-    // This `NoNode` event is about a missing fence proof, not about placement. So the task's own executor records it,
-    // and a planning round does not.
+    // The task reports `NoNode` because a fence proof is missing, not because it needs a node. So the task's executor
+    // records the event (`own_action`), rather than leaving it to a planning round.
     model.state.vms.get_mut(&vm).unwrap().pending = None;
     let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
     let action = next_action(&model.state, &model.observed, task, u64::MAX);
@@ -344,7 +344,7 @@ fn a_failing_fence_device_is_reported_and_retried_after_a_pause() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
 }
 
-/// This happens when a host was replaced, and the settings still name the old host's BMC.
+/// A fence device reports a live host as off if the host was replaced and the settings still name the old host's BMC.
 #[test]
 fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
@@ -360,7 +360,8 @@ fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on(
     let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
     let power = proofs.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("another host"), "{power:?}");
-    // A status for an unreachable host changes nothing: somebody may have powered on the other host.
+    // While the host is unreachable, no status makes the fence device usable again: *on* may only mean that somebody
+    // has powered on the wrong host that the device controls.
     model.hosts.get_mut(&node).unwrap().agent = false;
     for is_on in [false, true] {
         model.settle(80);
@@ -419,7 +420,8 @@ fn a_host_whose_controller_is_needed_for_quorum_is_not_powered_off() {
     model.hosts.get_mut(&node).unwrap().agent = false;
     model.settle(80);
     assert_eq!(wanted(&model), []);
-    // The other controller may have become unreachable after the power-off was planned.
+    // The check just before a power-off refuses too. It matters if another controller becomes unreachable after the
+    // power-off was planned.
     let boot_id = model.state.nodes[&node].boot_id.unwrap();
     assert!(!awaits(&model, node, boot_id));
     let pending = model.state.vms[&vm].pending.clone().unwrap();
@@ -428,7 +430,7 @@ fn a_host_whose_controller_is_needed_for_quorum_is_not_powered_off() {
     assert_eq!(wanted(&model), [node]);
 }
 
-/// This happens when a faulty update ends all agents at once.
+/// All three hosts fall silent together, as when a faulty update makes every agent exit.
 #[test]
 fn only_one_of_three_hosts_with_controllers_is_powered_off() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
@@ -486,8 +488,8 @@ fn a_dead_host_is_powered_off_and_blocked_from_storage_until_it_returns() {
         model.settle(1);
     }
     assert!(matches!(model.place(vm), Place::Revoked(_)));
-    // Until the host is powered off, it may be alive. Its guest would then run until the host's clock shows that the
-    // storage server's lease has expired.
+    // The host is not blocked from the storage until it is proven off. If it were alive and the storage dropped its
+    // locks early, its guest would keep running until the host expects the storage server's lease to expire.
     assert_eq!((wanted(&model), turns(&model)), (vec![node], vec![]));
     model.power_off(node);
     assert_eq!(switched_off(&mut model, node), Outcome::Done);
@@ -559,7 +561,8 @@ fn start_on(model: &mut Model, node: NodeId) -> VmId {
     panic!("no VM was placed on {node}");
 }
 
-/// A power-off would destroy the guests' memory, which the host hands over by itself.
+/// The host is cut off but still writes its storage heartbeat, so it can hand its VMs over with their memory. A
+/// power-off would destroy that memory.
 #[test]
 fn a_host_that_is_only_cut_off_keeps_its_power() {
     let (mut model, _, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));

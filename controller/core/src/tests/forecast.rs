@@ -121,7 +121,8 @@ fn a_migration_dry_run_matches_the_actual_migration() {
     let here = model.place(vm).runner().unwrap().node;
     assert!(plan(&model, Some(here)).refusals[0].contains("already"));
 
-    // A small pre-copy does not predict the next one: the guest may fill its memory meanwhile.
+    // The last pre-copy wrote only 9 MiB. The forecast must still assume all of the guest's memory, because the guest
+    // may fill it before the next migration.
     let measures = [
         ("precopy_bytes", 9 << 20),
         ("dirty_bytes_per_s", 2_000 << 20),

@@ -110,7 +110,7 @@ pub struct Model {
     next_uuid: u128,
 }
 
-/// The entry in `ran` for disks that are partly reverted to a checkpoint.
+/// The marker in `Model::ran` for a VM whose disks are partly reverted to a checkpoint.
 const HALF: Epoch = Epoch(0);
 
 type NextAction = fn(&State, &Observed, &Task, u64) -> Action;
@@ -330,8 +330,8 @@ impl Model {
         moved
     }
 
-    /// Runs the step `Resume` as the leader that committed this step, and so knows which commands were sent since.
-    /// `Delivery::Slow` stands for a change of leader.
+    /// Runs the step `Resume` as the leader that committed it. Only that leader knows whether the destination was told
+    /// to run the guest. `Delivery::Slow` stands for a change of leader.
     fn resume(&mut self, vm: VmId, step: &Step, delivery: Delivery) -> Option<StepEvent> {
         let Step::Resume { attempt, from, file, .. } = step else { return None };
         let is_lost = !self.state.nodes[&attempt.node].is_online();
@@ -461,7 +461,7 @@ impl Model {
             Action::ClaimBack { source, sealed, .. } => self.claim_back(vm, source, sealed),
             Action::Abandon(attempt) | Action::Release(attempt) => Ok(self.release(vm, attempt)),
             Action::AskGuest(runner) => {
-                // An agent refuses what its VMM cannot do.
+                // A real agent refuses a shutdown request for a guest that is already sealed.
                 let vmm = self.hosts[&runner.node].vmms.get(&(vm, runner.epoch));
                 if vmm.is_some_and(|vmm| vmm.kept || vmm.phase == Phase::Sealed) {
                     return Err(Miss::Refused);

@@ -15,7 +15,7 @@ use crate::tasks::task::TaskRequest;
 use crate::vm::hardware::drives::{append, disk_on, take_cd};
 use crate::{HardwareChange, Outcome, Place, TaskKind, saga, version};
 
-/// One node for each list of packages. All have the machine type.
+/// A cluster with one node for each list of extra capabilities. Every node supports the machine type `pc-1`.
 fn cluster(nodes: &[&[&str]]) -> Model {
     let mut model = Model::new(nodes.len() as u64);
     for (node, more) in (1..).map(NodeId).zip(nodes) {
@@ -186,7 +186,7 @@ fn firmware_is_needed_to_boot_but_not_to_migrate() {
     model.settle(40);
     let pending = model.state.vms[&vm].pending.clone().unwrap_or_default();
     assert!(pending.contains("n1 (has no UEFI firmware; install the package ovmf"), "{pending}");
-    // The fence proof for the VM's runner does not need a node that supports its hardware.
+    // A VMM that only takes the VM's locks, to get a fence proof, needs none of the VM's PC hardware.
     let mut stopped = model.state.vms[&vm].clone();
     assert!(matches!(stopped.place, Place::Revoked(_)));
     stopped.desired = crate::Desired::Stopped;

@@ -143,7 +143,8 @@ fn the_answer_of_a_node_that_is_lost_is_not_waited_for() {
     assert!(is_overtaken(&model, &task), "it has passed");
 }
 
-/// No guest runs on the attempt's node, so waiting for that node would only keep the VM down.
+/// A failover's new node is lost during the takeover. No guest runs there yet, so waiting for that node would only keep
+/// the VM down.
 #[test]
 fn an_attempt_on_a_node_that_is_lost_is_left_behind_at_once() {
     let (mut model, vm, node) = running();

@@ -253,7 +253,7 @@ fn a_vm_that_is_not_running_follows_the_disk_moves_that_the_state_does_not_know(
     for (recorded, are_known, expected) in [
         (&["/s/a", "/s/x"][..], false, &["/s/c", "/s/x"][..]),
         (&["/s/b"], false, &["/s/c"]),
-        // An operator has attached the source disk of a move again.
+        // The state knows of the disk moves, so an operator must have attached the old disk again on purpose.
         (&["/s/a"], true, &["/s/a"]),
         (&["/s/c", "/s/b"], false, &["/s/c", "/s/b"]),
     ] {

@@ -97,7 +97,8 @@ fn the_id_of_a_removed_member_is_never_reused() {
     (1..=3).for_each(|id| controller(&mut model, id));
     model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
     remove_node(&mut model, 3).unwrap();
-    // That host's controller is still a member, and a new agent would normally share its ID.
+    // Node 3's host still has controller 3. A new agent normally gets the ID of its host's controller, but must not get
+    // the ID of the removed node.
     assert_eq!(join(&mut model, MemberRole::Agent, "n3"), 4);
     remove(&mut model, MemberRole::Controller, 3).unwrap();
     assert_eq!(join(&mut model, MemberRole::Controller, "n3"), 4, "with the new agent of its name");

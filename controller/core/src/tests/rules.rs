@@ -142,7 +142,8 @@ fn a_migration_by_an_operator_is_not_undone_even_if_the_planner_chose_the_node()
     assert_eq!(node_of(&model, vm), 1);
 }
 
-/// The text is what version 0.1.0 stored for `bell vm start --on n1`.
+/// Version 0.1.0 recorded only in the placement's text that an operator chose the node. This test uses the text that it
+/// stored for `bell vm start --on n1`.
 #[test]
 fn a_stored_decision_for_a_named_node_is_recognised() {
     let mut model = Model::new(2);
@@ -384,7 +385,7 @@ fn a_start_that_would_use_the_reserve_is_refused_with_the_numbers() {
     for part in ["loss of 1 node", "need 4352 MiB and 17 vCPUs", "have 8192 MiB and 16 vCPUs"] {
         assert!(refused.text.contains(part), "{refused}");
     }
-    // A VM that waits for a start dependency is checked too, and is accepted if there is capacity.
+    // The reserve also applies to a VM that has a start dependency: its start is refused until there is capacity.
     set(&mut model, vms[16], after(&[vms[15]]));
     assert!(matches!(model.begin(vms[16], TaskKind::Start), Outcome::Rejected(_)));
     model.begin(vms[15], TaskKind::Stop);

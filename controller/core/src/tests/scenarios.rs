@@ -369,8 +369,8 @@ fn a_late_registration_of_an_ended_boot_is_no_proof() {
     assert_eq!(model.running(vm).len(), 1);
 }
 
-/// A late registration comes from a boot that the cluster never saw, so the boot is not in `past_boots`. The
-/// registration must still not replace the live boot (simulation seed 536).
+/// A registration arrives late from an earlier boot of the node. The cluster never saw that boot, so it is not in
+/// `past_boots`. The registration must still not replace the current boot (simulation seed 536).
 #[test]
 fn a_late_registration_of_an_unknown_boot_does_not_replace_the_live_one() {
     let (mut model, _, node) = running();

@@ -111,7 +111,7 @@ fn a_load_gets_time_to_read_all_memory_unless_the_source_can_resume() {
 #[test]
 fn the_memory_of_a_sealed_vmm_that_died_is_loaded_from_its_file() {
     let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
-    // No lock is held any more, and no other node has room for the VM.
+    // Cordon the other nodes, so that none of them takes the VM over when killing its VMM frees the locks.
     for other in [1, 2, 3].map(NodeId).into_iter().filter(|other| *other != node) {
         model.apply(Change::Cordon { node: other, cordoned: true });
     }
@@ -176,7 +176,8 @@ fn every_step_of_the_recovery_may_fail() {
     }
 }
 
-/// If the agent does not return the file, or the leader rejects it, the failover must continue without it.
+/// The reply to a seal was lost, and the failover asks the node again for the state file. If the agent does not return
+/// the file, or the leader rejects it, the failover must continue without it.
 #[test]
 fn a_seal_that_is_refused_is_given_up() {
     let (mut model, vm, node, _) = lost_in_seal(Delivery::AnswerLost);
@@ -456,8 +457,8 @@ fn the_shutdown_of_a_handed_over_guest_fails_and_the_guest_resumes() {
     assert_eq!(model.memory(vm), memory, "{:?}", model.place(vm));
 }
 
-/// The source exits while the destination refuses to start. A claim back would then have an unknown outcome, and the
-/// memory would be lost.
+/// The destination of a migration refuses to start the guest after the source has been released. Asking the exited
+/// source to claim the VM back would have an unknown outcome, and the guest's memory would be lost.
 #[test]
 fn a_released_source_is_not_asked_to_claim_its_vm_back() {
     let (mut model, vm, _) = running();
@@ -527,8 +528,8 @@ fn a_vm_whose_migration_waits_after_its_seal_can_be_deleted() {
     assert!(!model.state.vms.contains_key(&vm));
 }
 
-/// The planner would not choose a source that is drained, or that lacks capacity for a second copy of the VM. The VM
-/// must resume there anyway.
+/// The VM must resume at the migration's source even if the planner would not choose that node, because it is drained
+/// or lacks capacity for a second copy of the VM.
 #[test]
 fn a_vm_whose_migration_waits_after_its_seal_resumes_at_its_source() {
     for all_are_drained in [true, false] {

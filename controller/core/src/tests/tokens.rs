@@ -1,4 +1,4 @@
-//! A host token admits one host, once.
+//! A join token for a whole host (node and controller) admits only one host, once.
 
 use bellwether_types::MemberRole::{self, Agent, Controller};
 use bellwether_types::Ports;

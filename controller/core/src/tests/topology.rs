@@ -18,7 +18,7 @@ fn label(model: &mut Model, host: &str, site: Option<&str>, rack: Option<&str>) 
     model.apply(Change::Topology(TopologyChange::Label { host, site, rack }))
 }
 
-/// One node for each pair of a site and a rack.
+/// A cluster with one node for each `(site, rack)` in `labels`.
 fn stretched(labels: &[(&str, &str)]) -> Model {
     let mut model = Model::new(labels.len() as u64);
     for (index, &(site, rack)) in labels.iter().enumerate() {
@@ -49,7 +49,7 @@ fn refusal(outcome: Outcome) -> crate::Rejection {
     rejection
 }
 
-/// The nodes of four members of one group, and why the last one was placed there.
+/// Starts four VMs of one anti-affinity group. Returns their nodes, and the planner's reason for the last placement.
 fn spread(mut model: Model) -> ([u64; 4], String) {
     let vms = ["a", "b", "c", "d"].map(|name| start_in_group(&mut model, name, VmPatch::default()));
     let why = model.state.vms[&vms[3]].placed.clone().unwrap().why;

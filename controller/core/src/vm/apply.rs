@@ -23,7 +23,7 @@ fn id_taken(vm: &Vm) -> Rejection {
 }
 
 impl State {
-    /// Checks everything about a new VM that needs no node.
+    /// Runs all checks of a new VM that need no call to a node.
     pub fn check_new_vm(&self, vm: &Vm) -> Result<(), Rejection> {
         match self.replication_of(vm.id) {
             Some(_) => Err(id_taken(vm)),
@@ -164,7 +164,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records why a VMM has paused a guest that should run, as the VM's pending reason, or clears that reason.
+    /// Sets the VM's `pending` text to the reason why its VMM has paused a guest that should run. `None` clears the
+    /// text.
     pub(crate) fn guest_held(
         &mut self,
         at: u64,
@@ -259,9 +260,9 @@ impl State {
         Outcome::Done
     }
 
-    /// Ends the VM's current task, which the new request replaces. If that task is a discard, the VM's next start or
-    /// deletion removes the remaining files. If the request is a stop, it applies the remaining changes of a hotplug,
-    /// and cancels a checkpoint that is being taken.
+    /// Ends the VM's current task, because `request` replaces it. The files that a replaced discard leaves are removed
+    /// by the VM's next start or deletion. A stop that replaces a hotplug applies the remaining hardware changes
+    /// itself. A replaced checkpoint or disk move ends as cancelled.
     fn leave_removal(&mut self, at: u64, request: &TaskRequest) {
         let Some(vm) = self.vms.get_mut(&request.vm) else { return };
         let Some(task) = vm.task.take().and_then(|id| self.tasks.get_mut(&id)) else { return };
@@ -298,7 +299,7 @@ impl State {
         let Some(id) = vm.task else {
             return Ok(None);
         };
-        // The new task replaces this one, if it can begin.
+        // Leave the current task untouched here. The new task replaces it later, provided that the new task can begin.
         if self.tasks.get(&id).is_some_and(|task| task.gives_way_to(request.kind)) {
             return Ok(None);
         }
@@ -308,8 +309,8 @@ impl State {
             TaskKind::Discard => matches!(vm.place, Place::Sealed { .. }),
             _ => false,
         };
-        // If the runner is revoked, a stop is accepted at any step of the failover. Up to this point the failover has
-        // only worked towards the fence proof, which the stop needs too.
+        // If the runner is revoked, a stop is accepted at any step of the failover. While the place is `Revoked`, the
+        // failover only works towards a fence proof, and the stop needs that proof too.
         let lost = matches!(vm.place, Place::Revoked(_)) && request.kind == TaskKind::Stop;
         let gives_way = |task: &&mut Task| ends_it && (task.is_waiting() || lost);
         let Some(task) = self.tasks.get_mut(&id).filter(gives_way) else {
@@ -371,7 +372,8 @@ impl State {
             TaskKind::Migrate | TaskKind::Save if vm.paused => {
                 _ = vm.needs.insert(PAUSED_START.into())
             }
-            // The claim cannot be removed while a VMM holds it, so have the VMM that sealed the VM released.
+            // A VMM that holds the claim prevents its removal. Forget the runner that sealed the VM, so that its VMM is
+            // released.
             TaskKind::Delete => vm.place.forget_sealer(),
             _ => {}
         }
@@ -478,7 +480,7 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
             }
         }
         (kind, Place::Sealed { .. }) if kind.is_save() => Err(Refusal::Nothing),
-        // This failover was planned just before failover was suspended.
+        // Failover was suspended just after this one was planned, so the runner keeps the VM.
         (TaskKind::Failover, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => {
             Err(Refusal::Nothing)
         }

@@ -156,7 +156,8 @@ impl Definition {
             cpu_weight,
             cpu_limit_percent,
             nics,
-            // A forwarded port can belong to only one VM, and no site may open ports at another.
+            // Only a restore of the same VM keeps the forwarded ports: a port can belong to only one VM, and one site
+            // must not open ports at another site.
             forwards: only_if(purpose == Purpose::Restore, forwards),
             quarantine,
             // Only a clone keeps the pool. In another cluster, or at a later time, the same name may belong to someone

@@ -32,7 +32,8 @@ impl Page {
     /// If the operation returns a list, removes the paging parameters from the query and builds a page from them.
     pub fn take_from(op: &Operation, query: &mut Fields) -> Result<Option<Self>, ApiError> {
         let Some(item) = op.paged_item() else {
-            // Return everything in one page, because fetching a second page of a POST would repeat the work.
+            // Only a GET is paged. Return any other list in one page, because fetching a second page of a POST would
+            // repeat its work.
             return Ok(op.list_item().map(|item| Self::new(item, usize::MAX)));
         };
         let mut page = Self::new(item, PAGE_SIZE_MAX);

@@ -20,7 +20,7 @@ async fn every_operation_is_reached_at_its_route() {
         let answer = it.send(&line, &[("accept", "text/event-stream")]).await;
         assert_eq!((answer.status, it.seen().rpc.as_str()), (200, op.name()), "{line}");
     }
-    // This RPC has the same reply type as a list, and so the same schema.
+    // This POST has the same reply type as a list RPC, so its reply has a `next_page_token` too.
     assert_eq!(it.send("POST /api/v1/certificates/revoke", &[]).await.json["next_page_token"], "");
     let served = it.send("GET /api/v1/openapi.json", &[]).await;
     assert!(served.json == bellwether_schema::openapi());

@@ -18,7 +18,8 @@ use bellwether_core::{Command, Outcome, State};
 /// cheaper than catching up.
 const MISSED_COMMANDS_MIN: usize = 4096;
 const SPARES_MAX: usize = 3;
-/// An unneeded spare state is dropped after a number of commands: this factor times the lag that a spare is allowed.
+/// An unneeded spare state is dropped after this many times the number of commands by which a spare may lag (see
+/// `MISSED_COMMANDS_MIN`).
 const SURPLUS_FACTOR: usize = 4;
 
 #[derive(Default)]

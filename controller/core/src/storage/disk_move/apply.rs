@@ -244,7 +244,8 @@ impl State {
         }
     }
 
-    /// Aborts a disk move whose task has ended. Also cleans up after a disk move whose runner can no longer write.
+    /// Marks a VM's disk move as failed if its task has ended. If the runner that was copying is gone, removes the
+    /// record of the move, and releases the files that are no longer needed.
     pub(crate) fn settle_disk_move(&mut self, at: u64, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let Some(mut moving) = vm.profile.disk_move.take() else { return };

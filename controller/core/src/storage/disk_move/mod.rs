@@ -107,8 +107,8 @@ pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action
     if saga::reported(observed, vm, runner) == Some(VmState::Saved) {
         return Action::Advance(StepEvent::RunnerLost { node: runner.node });
     }
-    // End the task. A runner that cannot reach the storage refuses to switch disks, and its VM cannot fail over while
-    // the VM has a task.
+    // If the runner cannot reach the storage, end the task. Such a runner refuses to switch disks, so the task would
+    // never finish, and a VM cannot fail over while it has a task.
     if has_lost_storage(state, runner) {
         return Action::Advance(StepEvent::TimedOut);
     }
@@ -120,7 +120,7 @@ pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action
     }
 }
 
-/// Whether a VM's runner is alive and still waits to be told whether to switch to a copied disk. The VM has no task.
+/// Whether the runner of a VM without a task is alive, and still waits to be told whether to switch to a copied disk.
 pub(crate) fn awaits_decision(state: &State, observed: &Observed, vm: &Vm) -> bool {
     vm.place.runner().filter(|_| vm.profile.disk_move.is_some()).is_some_and(|runner| {
         observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) == Seen::Alive

@@ -83,7 +83,8 @@ impl State {
         let applies = request.kind == TaskKind::Stop && self.version >= MAINTENANCE;
         let Some(vm) = self.vms.get(&request.vm).filter(|_| applies) else { return Ok(None) };
         let task = vm.task.and_then(|id| self.tasks.get(&id));
-        // Skip a migration that waits for a node while its VM runs nowhere: the ordinary stop cancels such a task.
+        // Leave alone a migration that waits for a node while its VM has no runner: `cancel_waiting_task` cancels such
+        // a task for any stop.
         let is_in_the_way = |task: &&Task| {
             task.kind == TaskKind::Migrate && (vm.place.runner().is_some() || !task.is_waiting())
         };

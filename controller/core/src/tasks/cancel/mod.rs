@@ -18,8 +18,8 @@ use super::task::{Step, Task, TaskKind, Then};
 use crate::state::{Desired, Place, State, Vm};
 use crate::tasks::actor::Actor;
 
-/// How long automatic migrations skip a VM after an operator has cancelled its migration. This cannot be longer,
-/// because a retry time further ahead would be mistaken for a timestamp from another leader's clock.
+/// How long automatic migrations skip a VM after an operator has cancelled its migration. It must not exceed the
+/// longest backoff: a retry time further ahead is taken to come from an earlier leader whose clock was ahead.
 pub(crate) const MIGRATION_PAUSE_MS: u64 = crate::saga::transition::BACKOFF_MS_MAX;
 
 /// The error with which a cancelled task ends. Clients recognise it by its first two words.
@@ -53,7 +53,7 @@ pub(crate) fn undo(task: &Task, vm: &Vm, error: String) -> Result<Undo, String> 
     }
 }
 
-/// Whether a task only delays a shutdown, and can be cancelled.
+/// Whether the shutdown of the cluster or of a host may cancel this task instead of waiting for it.
 pub(crate) fn yields_to_shutdown(task: &Task, vm: &Vm) -> bool {
     match task.kind {
         TaskKind::Migrate | TaskKind::Checkpoint => can_interrupt(task, vm),

@@ -121,7 +121,7 @@ impl State {
                 let (outcome, result) =
                     committed.map_or((outcome, result), |it| (Ok(()), it.clone()));
                 work.result = result;
-                // At cluster version 2, only the error text shows a cancellation.
+                // Cluster version 2 records no `is_cancelled` flag, so recognise a cancellation by the error text.
                 let asked = work.cancelled_by.as_deref().map(cancelled_by);
                 let is_cancelled = is_cancelled || asked.is_some_and(|error| outcome == Err(error));
                 if let Some(error) =

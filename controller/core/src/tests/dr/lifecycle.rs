@@ -1,4 +1,4 @@
-//! Pairing, quotas, names, the end of a replication, votes and plans.
+//! Site pairing, quotas, names, the end of a replication, a witness site's votes, and recovery reports.
 
 use bellwether_types::VmPatch;
 

@@ -38,7 +38,7 @@ impl State {
         let changed = self.reconfigure(at, request.vm, name, patch, new_changes)?;
         match self.begin_task(at, request, None) {
             Ok(task @ Outcome::Task(_)) => Ok(task),
-            // The VM has stopped meanwhile, so all changes are applied.
+            // No hotplug task began, for example because the VM has stopped meanwhile. The changes are recorded anyway.
             _ => Ok(changed),
         }
     }
@@ -102,7 +102,7 @@ fn result_text(
     });
     let parts: Vec<_> = made.into_iter().chain(late).collect();
     match (parts.is_empty(), task.log.last()) {
-        // Keep the result that the task had before it queried the devices.
+        // There is no hardware change to report, so keep the task's last log line as its result.
         (true, Some(before)) => before.text.clone(),
         _ => parts.join("; "),
     }

@@ -51,7 +51,8 @@ impl State {
         outcome
     }
 
-    /// Checks that a copy of a stopped VM's disks is consistent: the VM has had no chance to write since.
+    /// Checks that a copy of a stopped VM's disks is consistent: the VM still has the epoch that it had when the copy
+    /// began, so it cannot have run meanwhile.
     pub fn check_unchanged(&self, CopiedAt { vm, epoch }: CopiedAt) -> Result<(), Rejection> {
         self.check_owned(vm, "copy the disks of")?;
         if self.vms.get(&vm).is_some_and(|vm| vm.epoch == epoch) {
@@ -121,8 +122,8 @@ impl State {
             ProfileChange::BeginRevert { name: checkpoint } => {
                 self.check_revertible(vm, &checkpoint)?;
                 let text = format!("VM {name} is being reverted to checkpoint {checkpoint}");
-                // The revert changes the VM's disks. So raise the epoch, which invalidates any copy of them that is in
-                // progress.
+                // The revert changes the VM's disks. Raise the epoch, so that a copy of them that is in progress fails
+                // `check_unchanged`.
                 (profile.reverting, epoch) = (Some(checkpoint), epoch.next());
                 text
             }

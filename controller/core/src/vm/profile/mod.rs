@@ -70,7 +70,7 @@ pub struct Profile {
 pub struct Attachment {
     pub mac: Mac,
     pub network: String,
-    /// `None` on a `bridge` network.
+    /// The NIC's IP address; `None` on a `bridge` network.
     pub address: Option<Ipv4Addr>,
 }
 
