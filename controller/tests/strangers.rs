@@ -74,9 +74,9 @@ async fn entries_during_refusals(cluster: &Cluster, round: u8) -> u64 {
     after - before
 }
 
-/// The test runs several rounds, because a new leader commits a few entries of its own, such as its console's URL. Each
-/// of those entries affects at most one round. If a refusal wrote to the log, it would affect every round, because no
-/// round repeats a name or a token.
+/// Refused join requests must add no entry to the Raft log. A new leader adds a few entries of its own, such as its
+/// console's URL, so the test repeats until it sees a round without new entries. If a refusal did write to the log, it
+/// would do so in every round, because no round repeats a name or a token.
 #[tokio::test]
 async fn a_newcomer_that_is_refused_leaves_nothing_in_the_log() {
     const ROUNDS_MAX: u8 = 10;

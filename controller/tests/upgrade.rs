@@ -55,7 +55,7 @@ async fn fields_that_an_older_leader_would_drop_are_refused() {
     assert_needs_version_3(&upload("qcow2", "", 0).await, "upload a raw file");
     assert_needs_version_3(&upload("raw", "sha256:00", 0).await, "without a checksum");
     assert_needs_version_3(&upload("raw", "", 512).await, "send the whole file");
-    // These reach the leader, which refuses them because they have no size.
+    // These uploads need no newer cluster version, so they reach the leader. It refuses them because they have no size.
     for format in ["", "raw", "auto"] {
         assert_eq!(upload(format, "", 0).await.code(), Code::InvalidArgument, "{format}");
     }

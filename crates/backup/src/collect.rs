@@ -46,7 +46,8 @@ pub struct Collected {
     pub freed_bytes: u64,
     /// The space that a later collection will free, once the backups that are running now have ended.
     pub deferred_bytes: u64,
-    /// Notes for the operator: deferred space, fenced writers, and damage that prevents freeing.
+    /// Notes for the operator: space that can be freed only later, writers that were cancelled, and damage that
+    /// prevents freeing.
     pub notes: Vec<String>,
 }
 
@@ -58,7 +59,7 @@ impl Repository {
         collector.remove_leftovers()?;
         collector.run()?;
         if collector.was_full && collector.deleted_bytes > 0 {
-            // The target was full, but the deletions may have freed enough space to repack now.
+            // The repository's storage was full, but the deletions may have freed enough space to repack now.
             (collector.was_full, collector.notes) = (false, Vec::new());
             collector.run()?;
         }
@@ -164,7 +165,8 @@ impl<'a> Collector<'a> {
     }
 
     /// Returns the packs in `condemned` (marked for deletion) that no running writer can be using, and the IDs of the
-    /// obsolete records in `pending/`. For the remaining packs, it writes a record of the writers that must end first.
+    /// obsolete records in `pending/`. If other packs must wait, it records in `pending/` which writers must end before
+    /// those packs may be deleted.
     fn release(&self, condemned: &Packs) -> Result<(Packs, Vec<u128>)> {
         let (repository, store) = (self.repository, &*self.repository.store);
         let writers = WRITERS.list(store)?;
@@ -199,7 +201,8 @@ impl<'a> Collector<'a> {
         Ok((released, obsolete))
     }
 
-    /// Deletes the released packs, except those with the only copy of a needed blob. Returns the deleted ones.
+    /// Deletes the `released` packs, which no running writer can be using. Keeps those with the only copy of a needed
+    /// blob. Returns the deleted ones.
     fn delete(&mut self, index: &Arc<Index>, released: &Packs) -> Result<Packs> {
         let store = &*self.repository.store;
         if index.packs_from(Source::Nowhere).iter().any(|(pack, _)| released.contains(pack)) {
@@ -289,7 +292,7 @@ impl<'a> Collector<'a> {
         for_each(REQUESTS, &index.objects, |id| INDEX.delete(&*self.repository.store, *id))
     }
 
-    /// Removes the objects, other than packs, that were left behind by writers that were killed or fenced.
+    /// Removes the objects, other than packs, that killed or cancelled writers have left behind.
     fn remove_leftovers(&mut self) -> Result<()> {
         let store = &*self.repository.store;
         let (temporaries, heartbeats) = (store.list(TEMPORARY)?, HEARTBEATS.list(store)?);

@@ -34,15 +34,15 @@ pub enum ErrorKind {
     Invalid,
     /// The key does not open the repository.
     WrongKey,
-    /// The target refuses the credentials, or its permissions forbid the access.
+    /// The repository's storage refuses the credentials, or its permissions forbid the access.
     Denied,
     /// No such repository, backup or file.
     NotFound,
-    /// The target has no free space.
+    /// The repository's storage has no free space.
     Full,
     /// Stored data is missing or fails authentication.
     Damaged,
-    /// The target is not mounted, does not answer, or keeps failing.
+    /// The repository's storage is not mounted, does not answer, or keeps failing.
     Unreachable,
     /// Garbage collection has cancelled this stalled backup, or the host lacks threads or memory. A retry may succeed.
     Busy,

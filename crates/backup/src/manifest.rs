@@ -79,7 +79,8 @@ pub struct BackupFile {
     /// The token by which changed-block tracking identifies the point in time that was backed up.
     #[prost(string, tag = "6")]
     pub token: String,
-    /// Identifies the version of the source file.
+    /// Identifies the state of the source file when it was read, so that the next backup can tell that it is unchanged.
+    /// Empty if unknown.
     #[prost(string, tag = "7")]
     pub version: String,
     /// How many consecutive backups have relied on changed-block tracking.

@@ -23,7 +23,7 @@ const ZSTD_LEVEL: i32 = 3;
 /// The keyed hash of a blob's contents. 0 stands for zeros, which are not stored.
 pub type BlobId = u128;
 
-/// One stored copy of a chunk or of a node. Sorting puts blobs in the order in which they are stored.
+/// One stored copy of a chunk, or of a node of a file's map. Sorting puts blobs in the order in which they are stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Blob {
     pub pack: PackId,

@@ -81,7 +81,7 @@ impl Packer {
         })
     }
 
-    /// The blob, if it was added.
+    /// Where the blob with this ID is stored, if this packer has added it.
     pub fn get(&self, id: BlobId) -> Option<Blob> {
         lock(&self.state).get(id)
     }

@@ -39,7 +39,7 @@ pub struct Repository {
     id: Arc<str>,
 }
 
-/// The result of reading something that the target may have lost or damaged.
+/// The result of reading something that the repository's storage may have lost or damaged.
 pub enum Found<T> {
     Intact(T),
     Absent,

@@ -32,8 +32,8 @@ pub struct Session {
     pub id: BackupId,
     repository: Repository,
     heartbeat: Option<(Sender<()>, JoinHandle<()>)>,
-    /// Set if publishing failed, but the manifest may still arrive at the target. The writer then stays registered, so
-    /// that a garbage collector decides whether the backup counts.
+    /// Set if publishing failed, but the manifest may still arrive at the repository's storage. The writer then stays
+    /// registered, so that a garbage collector decides whether the backup counts.
     is_in_doubt: bool,
 }
 
@@ -50,8 +50,8 @@ impl Session {
             while stopped.recv_timeout(repository.tuning.heartbeat)
                 == Err(RecvTimeoutError::Timeout)
             {
-                // The random salt makes each heartbeat different. Errors are ignored here: if the target is failing,
-                // the uploads report it.
+                // A heartbeat is an encrypted empty object, which differs each time because of its random salt. Errors
+                // are ignored here: if the storage is failing, the uploads report it.
                 let name = HEARTBEATS.object(id);
                 let sealed = repository.keys.seal(&name, &[]);
                 let _ = sealed.and_then(|it| repository.store.overwrite(&name, it.into()));

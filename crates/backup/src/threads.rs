@@ -17,7 +17,7 @@ pub fn cpus() -> usize {
     thread::available_parallelism().map_or(1, usize::from).min(6)
 }
 
-/// How many threads read and decode packs: more than CPUs, because each also waits for the target.
+/// How many threads read and decode packs: more than CPUs, because each also waits for the repository's storage.
 pub fn readers() -> usize {
     cpus() + 2
 }
@@ -30,7 +30,8 @@ pub fn into_inner<T>(mutex: Mutex<T>) -> T {
     mutex.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Sleeps until the deadline. Use it only for rate limits, and for polling a target that cannot notify.
+/// Sleeps until the deadline. Use it only for rate limits, and for polling a repository, which cannot notify of
+/// changes.
 pub fn pause_until(deadline: Instant) {
     while let Some(rest) = deadline.checked_duration_since(Instant::now()) {
         thread::park_timeout(rest);

@@ -16,7 +16,7 @@ use crate::{Damage, Error, Manifest, Progress, Repository, Result};
 
 #[derive(Debug)]
 pub struct Verified {
-    /// The verified backups that cannot be restored, and no others.
+    /// Exactly those of the checked backups that cannot be restored.
     pub damaged: Vec<Damage>,
     /// Notes for the operator, such as damage that affects no backup.
     pub notes: Vec<String>,

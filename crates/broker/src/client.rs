@@ -55,7 +55,8 @@ struct Client {
 }
 
 struct Pool {
-    /// The inherited socket, on which the jailer hands out channels.
+    /// The inherited socket. Over it, the jailer hands out channels: further sockets that each carry one call at a
+    /// time.
     root: UnixStream,
     idle: Vec<UnixStream>,
     opened: usize,

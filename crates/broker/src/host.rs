@@ -115,7 +115,7 @@ impl Serve for HostService {
     }
 }
 
-/// The runner's own directory, which also holds its lease page.
+/// The directory of the VMM's sockets and exit record. It is found as the parent of the lease page.
 fn home(grants: &Grants) -> Option<&Path> {
     grants.runner.as_ref()?.lease_page.parent()
 }

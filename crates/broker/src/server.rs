@@ -64,7 +64,7 @@ impl Server {
         self
     }
 
-    /// Hands out channels until the jailed process closes its socket.
+    /// Hands out channels (sockets that each carry one call at a time) until the jailed process closes `root`.
     pub fn run(self: Arc<Self>, root: &UnixStream) -> io::Result<()> {
         loop {
             wire::receive_bytes(root, 0)?;

@@ -29,8 +29,9 @@ pub fn vmm_files(
     files.extend(boot_files.iter().map(|path| FileGrant::read(path, Reach::File)));
     files.extend(firmware::paths().map(|path| FileGrant::read(path, Reach::File)));
     for disk in disks {
-        // A block device gets no restore map (the record of blocks that an instant restore has yet to fill). A file
-        // next to a device node would be in the host's memory. Detect devices by their path, because a stat could hang.
+        // Never let the VMM write a restore map (the record of blocks that an instant restore has yet to fill) for a
+        // block device: a file next to a device node would be in the host's memory. Detect devices by their path,
+        // because a stat could hang.
         let is_device = disk.path.starts_with("/dev") && !disk.path.starts_with("/dev/shm");
         // Grant the block map of a disk that is being restored, and the temporary file through which that map is
         // replaced.

@@ -54,7 +54,7 @@ pub fn append(directory: &Path, epoch: u64, kind: ConsoleKind, output: &[u8]) ->
     fs::open(current, Open::write().append().create(0o600))?.write_all(output)
 }
 
-/// Creates the directories below the storage, and removes the oldest logs.
+/// Creates `directory` and its parent if they are missing, and removes the logs of the oldest epochs.
 fn prepare(directory: &Path, epoch: u64) -> io::Result<()> {
     for path in [directory.parent(), Some(directory)].into_iter().flatten() {
         match fs::create_dir(path, 0o700) {

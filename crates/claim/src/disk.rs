@@ -86,7 +86,8 @@ impl DiskLock {
             Some(libc::ESHUTDOWN) => {
                 !disk.metadata().is_ok_and(|it| it.file_type().is_block_device())
             }
-            // After a restart of the server, the client cannot open the file again and reports EIO.
+            // NFS normally refuses a previous owner with EACCES. After a restart of the NFS server, the client cannot
+            // reopen the file and reports EIO instead.
             Some(libc::EACCES | libc::EIO) => {
                 is_runner() && ask(&Request::IsShutOut, Some(disk)).unwrap_or(false)
             }

@@ -98,7 +98,7 @@ impl fmt::Display for DiskVersion {
     }
 }
 
-/// The list of disk versions accepted for a state file.
+/// The path of the file that lists the disk versions on which this state file may resume.
 pub fn accepted_path(state_file: &Path) -> PathBuf {
     let mut name = state_file.as_os_str().to_owned();
     name.push(ACCEPTED_SUFFIX);

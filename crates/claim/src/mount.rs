@@ -28,7 +28,7 @@ pub enum StorageClass {
 }
 
 impl StorageClass {
-    /// Whether a lock on this storage decides who runs a VM.
+    /// Whether locks on this storage can be trusted to decide which node runs a VM.
     pub fn is_arbiter(&self) -> bool {
         !matches!(self, Self::Unproven { .. })
     }
@@ -186,7 +186,8 @@ fn check_ceph(options: &[&str]) -> Result<(), MountProblem> {
         };
         return Err(MountProblem::BadOption { option: (*option).to_owned(), why });
     }
-    // With this option, descriptors from before the eviction stay invalid, so an old writer cannot write again.
+    // With this option, the mount works again after an eviction. Descriptors from before the eviction stay invalid, so
+    // an old writer cannot write again.
     let option = "recover_session=clean";
     if !options.contains(&option) {
         let why = "so this host cannot use it again after an eviction";

@@ -44,7 +44,7 @@ fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> 
             fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::DIRECT)?;
             Ok(file)
         }
-        // A file system without direct I/O, and therefore not NFS.
+        // EINVAL means that the file system has no direct I/O. So it is not NFS, and has no delegation to decline.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => open(0),
         Err(error) => Err(error),
     }

@@ -92,8 +92,9 @@ fn is_locked_by_owner(file: &File) -> io::Result<bool> {
         && !ofd::is_locked(file, Mode::Byte(0))?)
 }
 
-/// Whether a runner can use fencing by ownership. Its claim, and each of its writable disks that is on NFS, must be on
-/// one of `storages`. No writable disk may be on CephFS, because a change of owner does not free Ceph's locks.
+/// Whether a runner can use fencing by ownership. Its claim must be on one of `storages`, and so must each of its
+/// writable disks that is on NFS. No writable disk may be on CephFS, because a change of owner does not free Ceph's
+/// locks.
 pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::Result<bool> {
     if !is_on(storages, claim.parent().unwrap_or(claim))? {
         return Ok(false);

@@ -75,7 +75,7 @@ pub struct Slot {
     pub claimed: bool,
     pub record: ClaimRecord,
     pub handover: Option<Handover>,
-    /// The pause promise: a bound on how long a guest that may still be running continues before its VMM pauses it.
+    /// The pause promise: how long the guest may keep running before its VMM pauses it.
     pub promise: Option<PausePromise>,
 }
 

@@ -51,7 +51,8 @@ const TURNS_MAX: usize = 16;
 pub struct ReservationKey(u64);
 
 impl ReservationKey {
-    /// Uses the random part of the VM's ID. Epochs stay in the thousands, so 32 bits suffice.
+    /// The key for this VM and epoch. It takes 32 bits from the random part of the VM's ID, and the low 32 bits of the
+    /// epoch. Those suffice, because epochs stay in the thousands.
     pub fn new(vm: VmId, epoch: Epoch) -> Self {
         let (_, random) = vm.uuid().as_u64_pair();
         Self(random << 32 | epoch.0 & u64::from(u32::MAX))
@@ -191,13 +192,14 @@ pub(crate) fn raise(
     if ours.key == key {
         return Ok(true);
     }
-    // The second command succeeds if an earlier, failed attempt has already changed the key.
+    // If an earlier, failed attempt has already changed the key, the first call conflicts and the second succeeds.
     if device.change_key(ours.key, Some(key))? == Answer::Conflict
         && device.change_key(key, Some(key))? == Answer::Conflict
     {
         return Ok(false);
     }
-    // A path that is down keeps the old key, and may be the one that holds the reservation.
+    // Confirm that the new key holds the reservation. A path that is down keeps the old key, and may be the one that
+    // holds the reservation.
     let is_ours = matches!(contend(device, Reservation { key, ..*ours })?, Taken::Ours(_));
     if is_ours {
         ours.key = key;

@@ -208,7 +208,7 @@ impl LockService {
     fn is_shut_out(&self, runner: &RunnerGrant) -> io::Result<bool> {
         let Some(owner) = self.claim_owner.get() else { return Ok(false) };
         match ownership::handle(&runner.claim) {
-            // The claim stays held even if its file was removed.
+            // Removing the claim file does not shut the runner out: it still holds the claim.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             claim => ownership::is_shut_out(&claim?, Some(*owner)),
         }

@@ -3,10 +3,10 @@
 //! Marker files and mount options only describe what the storage should be. Detecting a copy of the storage, or a
 //! mount whose locks are local to its host, takes a test between two hosts.
 //!
-//! ```text
-//! host A   begin: a new file, a token, flushed, locked                    end: unlocked
-//! host B                                        look: the token, locked                look: not locked; removed
-//! ```
+//! 1. Host A creates a file, writes a token to it, flushes it and locks it.
+//! 2. Host B must read that token, and find the file locked.
+//! 3. Host A unlocks the file.
+//! 4. Host B must find the file unlocked, and removes it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -262,7 +262,8 @@ impl Convergence {
         residue >= BANDWIDTH_SAMPLE_BYTES_MIN && self.writing(residue) > self.limits.downtime
     }
 
-    /// Whether the byte limit allows an ordinary round to append `bytes` more.
+    /// Whether a round may write `bytes` more without exceeding the byte limit. For the final rounds, see
+    /// [`Self::has_room_at_last`].
     pub fn has_room(&self, bytes: u64) -> bool {
         self.bytes.saturating_add(bytes) <= self.bytes_max
     }
@@ -486,7 +487,8 @@ mod tests {
             convergence.after_round_zero(&round);
             convergence
         };
-        // At 1,000 MiB/s, 4 MiB are written and durable after 6 ms.
+        // At 1,000 MiB/s, a round of 4 MiB takes 6 ms including the sync. Meanwhile the first guest dirties 0.6 MiB,
+        // and the second 3.6 MiB.
         assert!(after(100).is_worth_a_round(4 * MIB));
         assert!(!after(600).is_worth_a_round(4 * MIB));
         // Too little to be worth another sync.

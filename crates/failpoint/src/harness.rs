@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::wait::{Cancel, Until, Waited, wait_for_file};
 
-/// A directory in which processes report the points they have reached and wait to be released.
+/// A directory in which processes report the failpoints they have reached and wait to be released.
 #[derive(Clone, Debug)]
 pub struct HoldDir {
     dir: PathBuf,
@@ -22,12 +22,12 @@ impl HoldDir {
         &self.dir
     }
 
-    /// The entry for the failpoint environment variable that makes a process wait at the named point.
+    /// The entry for the failpoint environment variable that makes a process wait at the named failpoint.
     pub fn entry(&self, name: &str) -> String {
         format!("{name}=hold:{}", self.dir.display())
     }
 
-    /// Waits until a process is held at the point, and returns its PID. Blocks the thread.
+    /// Waits until a process is held at the failpoint, and returns its PID. Blocks the thread.
     pub fn wait_reached(&self, name: &str, timeout: Duration) -> io::Result<i32> {
         let file = format!("{name}.reached");
         match wait_for_file(&self.dir, &file, Until::Exists, Some(timeout), &Cancel::default())? {
@@ -42,7 +42,7 @@ impl HoldDir {
         text.trim().parse().map_err(io::Error::other)
     }
 
-    /// Releases every process that is held at the point or reaches it later.
+    /// Releases every process that is held at the failpoint or reaches it later.
     pub fn release(&self, name: &str) -> io::Result<()> {
         std::fs::write(self.dir.join(format!("{name}.go")), "")
     }

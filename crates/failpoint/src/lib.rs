@@ -1,29 +1,29 @@
-//! Named points at which a test can hold or kill a process, or make a step fail.
+//! Failpoints: named steps in the code at which a test can hold or kill a process, or make a step fail.
 //!
-//! A point costs nothing in a release build. In a debug build, a point that the environment does not name costs one
-//! memory load. The environment is read once, at the first point:
+//! A failpoint costs nothing in a release build. In a debug build, one that the environment does not name costs one
+//! memory load. The environment is read once, at the first failpoint:
 //!
 //! ```text
 //! BELLWETHER_FAILPOINTS='name=action;name2=action2'
 //! action: kill          SIGKILL to this process
 //!         hold:DIR      writes DIR/<name>.reached (this process's id), waits for DIR/<name>.go
 //!         error:TEXT    failpoint_error! returns Err(TEXT)
-//!         …@N           only at the Nth time that the process passes the point (1 is the first)
+//!         …@N           only at the Nth time that the process passes the failpoint (1 is the first)
 //! ```
 //!
-//! The other form is for tests that arm points while the process runs:
+//! The other form is for tests that arm failpoints while the process runs:
 //!
 //! ```text
-//! BELLWETHER_FAILPOINTS='dir:DIR'         at each point, in this order:
+//! BELLWETHER_FAILPOINTS='dir:DIR'         at each failpoint, in this order:
 //!   DIR/<name>.hold exists                writes DIR/<name>.reached, waits until it is gone
 //!   DIR/<name>.kill exists                removes it, and SIGKILL to this process
 //!   DIR/<name>.error exists               failpoint_error! returns Err(its text)
 //! ```
 //!
-//! A name consists of letters, digits, `.`, `_` and `-`; a text or directory must not contain `;`. A released point
-//! stays open, because `DIR/<name>.go` remains. A held process kills itself if DIR disappears, because nothing
-//! could release it. An invalid variable ends the process, so that a test never passes because its fault was
-//! misspelt.
+//! A name consists of letters, digits, `.`, `_` and `-`; a text or directory must not contain `;`. Once released, a
+//! failpoint holds no process again, because `DIR/<name>.go` remains. A held process kills itself if DIR disappears,
+//! because nothing could release it. An invalid variable ends the process, so that a test never passes because its
+//! fault was misspelt.
 //!
 //! ```
 //! # use bellwether_failpoint::{failpoint, failpoint_error, hold};
@@ -45,10 +45,10 @@ mod wait;
 
 pub use harness::HoldDir;
 
-/// The environment variable that names the points.
+/// The environment variable that configures the failpoints.
 pub const ENV: &str = "BELLWETHER_FAILPOINTS";
 
-/// A point in synchronous code. It supports `kill` and `hold`.
+/// A failpoint in synchronous code. It supports `kill` and `hold`.
 #[macro_export]
 macro_rules! failpoint {
     ($name:expr) => {
@@ -56,7 +56,7 @@ macro_rules! failpoint {
     };
 }
 
-/// A point that can also fail: an expression of type `Result<(), String>`.
+/// A failpoint that can also fail: an expression of type `Result<(), String>`.
 #[macro_export]
 macro_rules! failpoint_error {
     ($name:expr) => {
@@ -64,7 +64,7 @@ macro_rules! failpoint_error {
     };
 }
 
-/// Whether any point is configured for this process. A `main` logs a warning if so.
+/// Whether any failpoint is configured for this process. A `main` logs a warning if so.
 #[inline(always)]
 pub fn active() -> bool {
     #[cfg(debug_assertions)]
@@ -102,7 +102,7 @@ pub fn hit_error(name: &str) -> Result<(), String> {
     }
 }
 
-/// A point in asynchronous code, where a hold blocks only the task, not its thread. It supports `kill` and `hold`.
+/// A failpoint in asynchronous code, where a hold blocks only the task, not its thread. It supports `kill` and `hold`.
 #[inline(always)]
 pub async fn hold(name: &str) {
     #[cfg(debug_assertions)]
@@ -111,7 +111,7 @@ pub async fn hold(name: &str) {
     let _ = name;
 }
 
-/// A point in asynchronous code that can also fail.
+/// A failpoint in asynchronous code that can also fail.
 #[inline(always)]
 pub async fn hold_error(name: &str) -> Result<(), String> {
     #[cfg(debug_assertions)]

@@ -1,4 +1,4 @@
-//! Performs a point's action when a process reaches it. Debug builds only.
+//! Performs a failpoint's action when a process reaches it. Debug builds only.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub(crate) fn directories() -> Vec<PathBuf> {
     }
 }
 
-/// Whether this point has an action. Checked first, to avoid starting a blocking thread for nothing.
+/// Whether this failpoint has an action. Checked first, to avoid starting a blocking thread for nothing.
 fn is_armed(name: &str) -> bool {
     match spec() {
         Spec::Listed(points) => points.iter().any(|point| point.name == name),
@@ -56,7 +56,7 @@ pub(crate) async fn hold(name: &str) {
     }
 }
 
-/// Performs the point's action, if it has one.
+/// Performs the failpoint's action, if it has one.
 pub(crate) fn hit_error(name: &str, cancel: &Cancel) -> Result<(), String> {
     match spec() {
         Spec::Listed(points) => hit_listed(points, name, cancel),
@@ -120,8 +120,8 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Blocks the process at a point until the test releases it. `end` gives the suffix of the file to watch, and whether
-/// to wait for that file to appear or to disappear.
+/// Blocks the process at a failpoint until the test releases it. `end` gives the suffix of the file to watch, and
+/// whether to wait for that file to appear or to disappear.
 fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
     let (kind, until) = end;
     let waited = announce(dir, name)

@@ -1,9 +1,9 @@
-//! The syntax of the environment variable.
+//! The syntax of the environment variable `BELLWETHER_FAILPOINTS`.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The action that a point performs when it is reached.
+/// The action that a failpoint performs when it is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Kill,
@@ -11,7 +11,7 @@ pub(crate) enum Action {
     Error(String),
 }
 
-/// One entry of the variable, with the count of its hits.
+/// One `name=action` entry of `BELLWETHER_FAILPOINTS`, and how often its failpoint has been reached.
 #[derive(Debug)]
 pub(crate) struct Point {
     pub(crate) name: String,
@@ -30,23 +30,23 @@ impl Point {
         }
     }
 
-    /// Counts one hit, and returns the action if it is due.
+    /// Counts that the failpoint was reached once more. Returns the action, unless `@N` limits it to another occasion.
     pub(crate) fn fire(&self) -> Option<&Action> {
         let hit = self.hits.fetch_add(1, Ordering::Relaxed) + 1;
         self.only.is_none_or(|only| only == hit).then_some(&self.action)
     }
 }
 
-/// The parsed variable.
+/// The parsed value of `BELLWETHER_FAILPOINTS`.
 #[derive(Debug)]
 pub(crate) enum Spec {
-    /// The points that were listed when the process started.
+    /// The failpoints that were listed when the process started.
     Listed(Vec<Point>),
-    /// All points, controlled by the files in this directory at each hit.
+    /// All failpoints, controlled by the files in this directory at each hit.
     Directory(PathBuf),
 }
 
-/// Reads the whole variable.
+/// Parses the whole value of `BELLWETHER_FAILPOINTS`.
 pub(crate) fn parse(text: &str) -> Result<Spec, String> {
     match text.strip_prefix("dir:") {
         Some(dir) if dir.starts_with('/') => Ok(Spec::Directory(dir.into())),
@@ -55,7 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Spec, String> {
     }
 }
 
-/// Parses a list of points. Empty entries are allowed, so that lists can be concatenated.
+/// Parses a list of failpoints. Empty entries are allowed, so that lists can be concatenated.
 fn parse_list(text: &str) -> Result<Vec<Point>, String> {
     text.split(';').map(str::trim).filter(|entry| !entry.is_empty()).map(parse_point).collect()
 }

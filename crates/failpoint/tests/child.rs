@@ -1,4 +1,4 @@
-//! Each test starts this binary again as the process that reaches the points.
+//! Each test starts this binary again as the process that reaches the failpoints.
 #![allow(clippy::unwrap_used, reason = "a test")]
 use std::io::Read;
 use std::os::unix::process::ExitStatusExt;

@@ -27,7 +27,7 @@ const COMMANDS_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentInfo {
     pub version: String,
-    /// The names of its enabled commands; at most 256.
+    /// The names of the guest agent's enabled commands; at most 256.
     pub commands: Vec<String>,
 }
 

@@ -60,7 +60,7 @@ impl GuestAgent {
 
     async fn open_file(&self, path: &str, mode: &str) -> Result<i64, AgentError> {
         match self.close_file().await {
-            // An agent that has restarted does not know the old handle.
+            // Ignore a refusal: a guest agent that has restarted does not know the old handle.
             Ok(()) | Err(AgentError::Refused(_)) => {}
             Err(error) => return Err(error),
         }

@@ -57,7 +57,7 @@ impl Pipe {
 
     /// Waits until the port is open.
     pub(crate) async fn opened(&self) {
-        // The sender is a part of `self`, so it cannot be dropped meanwhile.
+        // This fails only if the watch channel's sender is dropped, which cannot happen while `self` is borrowed.
         let _is_open = self.port.subscribe().wait_for(|port| port.is_open).await.is_ok();
     }
 

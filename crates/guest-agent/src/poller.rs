@@ -1,4 +1,5 @@
-//! The background requests to an agent: pings, the clock, the host's values, and the guest's facts.
+//! The background requests to a guest agent: they ping it, set the guest's clock, exchange key-value pairs, and query
+//! facts about the guest.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -30,7 +31,7 @@ struct Session {
     openings: u64,
     begun: Instant,
     refresh_at: Instant,
-    /// The host's key-value pairs as they were last sent, and whether the agent has stored them.
+    /// The host's key-value pairs as they were last sent, and whether the guest agent has stored them.
     sent: Option<(String, bool)>,
 }
 
@@ -71,7 +72,7 @@ impl<'a, V: Vm> Poller<'a, V> {
             self.session = Session::new(openings);
         }
         self.services.agent.ping().await?;
-        // A frozen agent refuses all other commands.
+        // While the guest's file systems are frozen, its agent refuses the commands below.
         if self.services.state().freeze.is_known_frozen() {
             return Ok(());
         }

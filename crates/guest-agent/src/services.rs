@@ -20,15 +20,15 @@ use crate::wire::AgentError;
 const STEP: Duration = Duration::from_secs(1);
 /// When a guest resumes from a state file that is older than this, its clock is set.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(1);
-/// The guest's clock is also set after a pause longer than this. Its clock keeps running during a pause, but its time
-/// daemon does not.
+/// The guest's clock is set after a pause longer than this. Its clock keeps running during a pause, but its time daemon
+/// does not.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How many times `guest-set-time` is sent to an agent that does not reply to it.
 const CLOCK_ATTEMPTS: u8 = 3;
 
 /// The interface to the VM that the services need.
 pub trait Vm: Sync {
-    /// For how long the guest has been running at full speed; `None` while it is paused.
+    /// For how long the guest has been running without a pause or throttling; `None` while it is paused.
     fn running_for(&self) -> Option<Duration>;
     /// Terminates the VM as failed, unless it has just been paused. Returns whether it did.
     fn end(&self) -> bool;
@@ -40,7 +40,7 @@ pub trait Vm: Sync {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub values: Values,
-    /// End the VM after this much silence, but no less than 15 s.
+    /// Terminate the VM once the guest agent has been silent for this long. A value below 15 s counts as 15 s.
     pub restart_after: Option<Duration>,
 }
 
@@ -174,7 +174,7 @@ impl GuestServices {
     /// silent, if that is long enough to terminate the VM.
     fn count(&self, ran: Duration) -> Option<Duration> {
         let mut state = self.state();
-        // A guest that we have frozen may be unable to run its agent.
+        // Count no silence while we keep the guest's file systems frozen, because the guest agent may be unable to run.
         let ran = if state.freeze == Freeze::InUse { Duration::ZERO } else { ran };
         state.heartbeat.observe(self.sample(), ran);
         state.heartbeat.expired(state.restart_after)

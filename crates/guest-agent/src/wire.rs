@@ -19,7 +19,7 @@ const LINE_BYTES_MAX: usize = 64 * 1024;
 /// The most stale output that one synchronisation skips. This limits the CPU time that a guest can waste by flooding
 /// the port.
 const STALE_BYTES_MAX: usize = 256 * 1024;
-/// A shorter line counts as this many bytes against `STALE_BYTES_MAX`.
+/// Each skipped line counts as at least this many bytes against `STALE_BYTES_MAX`.
 const STALE_LINE_BYTES_MIN: usize = 128;
 const REFUSAL_BYTES_MAX: usize = 200;
 /// The byte that resets the guest agent's parser. The agent also sends this byte before its reply to a synchronisation.

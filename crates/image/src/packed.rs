@@ -12,7 +12,8 @@ use crate::header::{ImageError, Packing};
 
 /// The largest zstd window. QEMU never needs more than its largest cluster.
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
-/// The size of the cache. A guest reads a cluster in small parts, and reads several files at once.
+/// The size of the cache of decompressed clusters. A guest reads each cluster in small parts, and alternates between
+/// clusters when it reads several files at once.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 
 /// Decompresses `packed` into `cluster`. Trailing bytes, which belong to other clusters, are ignored.

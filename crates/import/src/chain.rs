@@ -59,7 +59,8 @@ impl Image {
         Self { file, name, directory: None }
     }
 
-    /// The raw disk that the image holds. Without a format, it is detected. A raw image needs no `qemu-img`.
+    /// Returns the image's contents as a raw disk. If `format` is `None`, the format is detected. A raw image needs no
+    /// `qemu-img`.
     pub fn to_raw(
         &self,
         job: &Job,

@@ -98,7 +98,7 @@ impl<L: Log> Run<L> {
             return Err(error);
         }
         // A task that does not survive a leader change needs no record of its steps. Its final step is still recorded,
-        // so that the log decides whether that step or a cancellation came first.
+        // so that the order in the Raft log decides whether that step or a cancellation came first.
         let change = if self.is_recorded() && (self.keeps_running || step.is_final) {
             let change = change.map(Box::new);
             Some(Change::WorkStep { task: self.id(), step: step.clone(), change })
@@ -156,7 +156,8 @@ impl<L: Log> Run<L> {
     /// Waits until the task is cancelled, and returns who cancelled it.
     pub async fn cancellation(&self) -> String {
         first(until(&self.log, |state| self.canceller(state)), self.stopped()).await;
-        // Without a canceller, either the cancellation came too late or the controller is stopping, so never return.
+        // The wait can end without a canceller: the cancellation came too late, or the controller is stopping. In both
+        // cases, never return.
         let Some(who) = self.canceller(&self.log.state()) else { return pending().await };
         who
     }
@@ -230,7 +231,8 @@ impl<L: Log> Run<L> {
         if let Some(result) = self.value(RESULT).and_then(decode) {
             return Ok(result);
         }
-        // Work that has not begun can just be dropped, because the leader finds and cleans up anything that it leaves.
+        // If the client disconnects before the task has begun, just drop the job. The leader finds and cleans up
+        // anything that it leaves.
         let dropped = async {
             self.stopped().await;
             if self.has_begun() { pending().await } else { Err(self.disconnected()) }
@@ -238,7 +240,8 @@ impl<L: Log> Run<L> {
         first(job, dropped).await.into_inner()
     }
 
-    /// Commits the end of the task. If that fails, the supervisor of this leader or of the next one finds the task.
+    /// Commits the end of the task. If that fails, `supervise` later finds the task orphaned, on this leader or the
+    /// next.
     pub async fn end(&self, outcome: Result<(), String>, result: Vec<u8>) {
         let (task, is_recorded) = (self.id(), self.is_recorded());
         if task.0 == 0 {

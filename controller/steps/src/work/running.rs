@@ -122,7 +122,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
             self.await_ending(&run.log, &obstacle).await;
             self.admit(run, &subject, &work).map_err(|it| refused::<L>(&it))?;
         }
-        // From now on, no request can remove the targets.
+        // The work is now registered, so no request can remove its targets any more. Check that none has already.
         run.log.state().check_targets(&work).map_err(L::rejected)?;
         work.request.take_if(|_| !run.keeps_running);
         let recorded = match run.log.state().version {
@@ -152,7 +152,8 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         Ok(())
     }
 
-    /// Waits for conflicting work to end, so that an interrupted command can be repeated at once.
+    /// Waits briefly for conflicting work that is already ending. A user who has interrupted a command can then repeat
+    /// it at once, without being refused.
     async fn await_ending(&self, log: &L, Obstacle { task, key, .. }: &Obstacle) {
         let is_over =
             |state: &State| state.any_task(*task).is_none_or(|it| it.has_ended()).then_some(());

@@ -1,4 +1,5 @@
-//! Takes over orphaned work, and finds the volumes that such work has left behind.
+//! Takes over orphaned tasks, which are active in the replicated state but which this leader is not carrying out. Also
+//! finds the volumes that such tasks have left behind.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -12,9 +13,9 @@ use futures::future::Either;
 use super::{Run, Running};
 use crate::log::{Log, commit, first};
 
-/// The pause between rounds, so that a burst of commits does not cause one round per commit.
+/// The pause between checks for orphaned tasks, so that a burst of commits does not cause one check per commit.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Recheck periodically, because work can also be dropped without a commit.
+/// How often to check for orphaned tasks without a commit, because a task's job can also be dropped without one.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; check \
                            whether its result exists, and otherwise run the command again";
@@ -54,8 +55,8 @@ fn unattended<L: Log, T: Deref<Target = Run<L>>>(
     let ids = Vec::from_iter(
         log.state().active_cluster_tasks().filter(|it| !is_attended(it)).map(|it| it.id),
     );
-    // Read the state again. Work is unregistered only after the commit that ends it, so a task that has just ended is
-    // not mistaken for an orphan.
+    // Read the state again, because a task may have ended and left `running` since the first read. It leaves only after
+    // its end is committed, so the new state shows it as ended, and it is not mistaken for an orphan.
     let state = log.state();
     let is_left = |task: &&ClusterTask| ids.contains(&task.id) && !state.is_recovering();
     state.active_cluster_tasks().filter(is_left).cloned().collect()
@@ -81,13 +82,15 @@ pub fn abandoned_volumes(
         let unready = state.catalog.volumes.iter().filter(|(_, it)| it.state != VolumeState::Ready);
         unready.map(|(path, _)| path.clone()).filter(|it| !is_held(it)).collect()
     };
-    // Read again: a request releases a volume only after the commit that completes it.
+    // Read the state again, because a request may have completed and released a volume since the first read. It
+    // releases the volume only after that commit, so the new state shows the volume as complete.
     let state = log.state();
     let with_state = |path: String| Some((path.clone(), state.catalog.volumes.get(&path)?.state));
     let is_abandoned = |(path, stage): &(String, VolumeState)| match stage {
         _ if state.is_being_moved(path) => false,
         VolumeState::Ready => false,
-        // A task protects only the volumes that it is creating.
+        // A volume that is being deleted counts as abandoned even if a task uses it. Only one that is being created is
+        // left to its task.
         VolumeState::Deleting => true,
         VolumeState::Creating => state.tasks_using(Target::Volume(path.clone())).next().is_none(),
     };

@@ -1,7 +1,8 @@
 //! Stores a repository's objects as files in a directory.
 //!
-//! `object_store`'s own back end creates missing parent directories, and so would fill the mount point of an unmounted
-//! target. This store creates a folder only next to the repository's config, and never creates the root.
+//! `object_store`'s own back end creates missing parent directories. If the repository's file system were not mounted,
+//! it would fill the bare mount point. This store creates a folder only next to the repository's config, and never
+//! creates the root.
 
 use std::fmt;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! The targets that hold a repository's objects.
+//! The storage back ends that hold a repository's objects: a directory, or an S3 bucket.
 
 mod directory;
 mod s3;
@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub use self::s3::{endpoint as s3_endpoint, port as s3_port};
 use crate::Result;
 
-/// The size limit of one read, however large the object on the target is.
+/// The size limit of one read, however large the object on the repository's storage is.
 pub const READ_BYTES_MAX: u64 = 64 << 20;
 
 const FULL_REMEDY: &str = "Free space on the target, or delete old backups";

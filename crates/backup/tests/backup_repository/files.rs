@@ -9,7 +9,8 @@ use bellwether_backup::{BackupFile, CHUNK_BYTES, ErrorKind, Manifest, Repository
 use crate::memory::Target;
 use crate::support::*;
 
-/// Backs up `parent` at a new size with some chunks replaced, and says which chunks changed.
+/// Makes an incremental backup of `parent`, resized to `bytes` and with `chunks` replaced. Returns its manifest, and
+/// the numbers of the chunks that changed.
 fn increment(
     repository: &Repository,
     parent: Option<&Manifest>,

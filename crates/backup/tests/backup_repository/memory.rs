@@ -1,4 +1,4 @@
-//! A target in memory, whose clients can be interrupted at any request.
+//! An in-memory store for a repository, whose clients can be interrupted at any request.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -57,7 +57,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Calls `hook` with the operation and the name before each request, and with `reply` after each write.
+    /// Installs a hook. It is called before each request with the operation and the object's name, and again after each
+    /// write with the operation `"reply"`.
     pub fn intercept(&self, hook: impl Fn(&str, &str) -> Result<()> + Send + Sync + 'static) {
         *self.hook.lock().unwrap() = Some(Arc::new(hook));
     }

@@ -53,7 +53,8 @@ impl Server {
         let server =
             Self { process: minio.spawn().unwrap(), address, location, _directory: directory };
 
-        // Each call retries for more than a second.
+        // Wait for MinIO to start. No pause is needed between attempts, because `is_empty` itself retries for more than
+        // a second.
         let store = Location::S3(server.location.clone()).store(Duration::from_secs(5)).unwrap();
         retry_every(Duration::ZERO, "MinIO", Duration::from_secs(60), || {
             Ok(Some(store.is_empty()?))
@@ -221,7 +222,7 @@ fn a_repository_on_s3_works_over_tls_and_explains_refusals() {
     }
     assert!(open(url("/prefix", "/pre")).unwrap().1, "a neighbour of the prefix is empty");
 
-    // A truncated pack is damage, not an outage.
+    // A truncated pack must be reported as damage, not as an unreachable server.
     let store = Location::S3(good.clone()).store(Duration::from_secs(5)).unwrap();
     for pack in store.list("packs").unwrap() {
         store.put(&format!("packs/{}", pack.name), vec![1; 100].into()).unwrap();

@@ -1,7 +1,7 @@
 //! File access that works inside and outside a jail.
 //!
-//! Without a jailer these functions do what their namesakes in `std::fs` do. With one, the jailer does it, if the
-//! grants allow it. A directory is never opened, because its descriptor would lead out of the jail.
+//! Without a jailer these functions do what their namesakes in `std::fs` do. In a jail, the jailer runs the operation,
+//! if the grants allow it. A jailed process never gets a directory's descriptor, which would lead out of the jail.
 
 mod operation;
 mod replace;

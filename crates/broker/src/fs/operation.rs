@@ -34,7 +34,8 @@ pub enum OnPath {
     FreshStat,
     RefreshName,
     Space,
-    /// Only a data mover sends this request, and its jailer is always of the same release.
+    /// Creates an unnamed file. No older jailer receives this request: only a data mover sends it, and a mover's jailer
+    /// is always of the same release.
     Temporary,
 }
 

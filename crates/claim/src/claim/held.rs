@@ -62,7 +62,7 @@ pub(crate) struct HeldClaim {
 }
 
 impl HeldClaim {
-    /// Tries once. On success the record is durable.
+    /// Tries once to take the claim, without waiting. On success the record is durable.
     pub fn take(
         take: Take,
         (path, access): (&Path, Access),
@@ -122,7 +122,7 @@ impl HeldClaim {
         self.state
     }
 
-    /// The owner uid as which the file was opened.
+    /// With fencing by ownership, the uid under which the claim file was opened.
     pub fn owner(&self) -> Option<u32> {
         self.owner
     }
@@ -144,8 +144,8 @@ impl HeldClaim {
             }
             Change::Begin => {
                 self.carried = None;
-                // With fencing by ownership, both branches fail if another runner took over while the disks were being
-                // locked.
+                // The VMM has locked its disks since it took the claim. With fencing by ownership, another runner may
+                // have taken over meanwhile; either branch below then fails.
                 if self.slot.handover.is_some() {
                     self.put(Slot { handover: None, ..self.next(ours) }, terms)
                 } else {

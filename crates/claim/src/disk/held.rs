@@ -17,7 +17,7 @@ pub(crate) struct HeldLock {
 }
 
 impl HeldLock {
-    /// Locks an open disk. `owner` is the uid as which the file was opened under [`ownership`].
+    /// Locks an open disk. With fencing by [`ownership`], `owner` is the uid under which the file was opened.
     pub fn acquire(
         (file, owner): (&File, Option<u32>),
         path: &Path,
@@ -70,8 +70,8 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if let Some(lun) = self.reserved.take() {
-            // Release the LUN before unlocking the file, because the LUN cannot tell this runner from the next one on
-            // the same host. If the release fails, the next runner preempts the reservation.
+            // Release the LUN before unlocking the file. The LUN sees only hosts, so it cannot tell this runner from a
+            // later one on the same host. If the release fails, the next runner preempts the reservation.
             let _given_back = lun.release_if_taken();
         }
         // If this fails, the lock ends with the last descriptor of the file: late, but safe.

@@ -1,9 +1,8 @@
 //! Tests between two hosts whether a storage refuses a writer whose file has been given a new owner.
 //!
-//! ```text
-//! holder  begin: a new file; opens it as its owner, locks, writes            end: writes; must be refused
-//! other                                      take_over: a new owner; opens, locks, writes
-//! ```
+//! 1. `begin`: the first host (the holder) creates a file, opens it as its owner, locks it and writes to it.
+//! 2. `take_over`: the second host gives the file a new owner, and opens, locks and writes it as that owner.
+//! 3. `end`: the holder writes again, which the storage must refuse.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -127,7 +127,8 @@ impl HeldLun {
         let Some((lun, reservation)) = held.as_mut() else { return Ok(false) };
         let registered = lun.paths.clone();
         let paths = lun.open_paths();
-        // Paths that came up since the last registration remain to be registered.
+        // `open_paths` has added any new paths to `lun.paths`, although they are not registered yet. Remove them again,
+        // so that `has_new_path` still reports them.
         lun.paths.retain(|path| registered.contains(path));
         super::raise(&paths?, reservation, key)
     }

@@ -70,7 +70,8 @@ impl Disks {
             Some(Some(ours)) => match ownership::owner_of(&handle)? {
                 now if now == ours => Some(ours),
                 now if OWNERS.contains(&now) => return Err(shut_out()),
-                // A new file has reused the inode number of a removed one.
+                // The owner is not one that a runner assigns. So this is a new file, which has reused the inode number
+                // of the file that was opened before.
                 _ => Some(ownership::ensure_owner(&handle)?),
             },
             None if kind.is_file() && ownership::is_on(storages, path)? => {

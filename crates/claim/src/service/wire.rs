@@ -5,7 +5,8 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Deserializer};
 
-/// The name of a step that failed. An alias, so that serde does not try to borrow it from the message.
+/// The name of a step that failed. Serde's derive would try to borrow a plain `&str` field from the message; this alias
+/// prevents that.
 pub type Operation = &'static str;
 
 /// Deserializes an operation's name into a `&'static str` by interning it. The jailer sends only a few constant names,

@@ -26,7 +26,7 @@ async fn a_guest_is_thawed_once_whether_its_freeze_is_ended_or_dropped() {
     let frozen = rig.services.freeze().await.unwrap();
     assert!(!frozen.has_hooks);
     frozen.thaw().await.unwrap();
-    // "fsfreeze-hook=/x"
+    // The Base64 text decodes to "fsfreeze-hook=/x".
     agent.returns("guest-file-read", json!({ "buf-b64": "ZnNmcmVlemUtaG9vaz0veA==" }));
     assert!(rig.services.freeze().await.unwrap().has_hooks);
     pass(30).await;

@@ -13,7 +13,7 @@ fn restart_after(rig: &Rig, seconds: Option<u64>) {
     rig.services.configure(&Settings { restart_after, ..Settings::default() }).unwrap();
 }
 
-/// A guest that has been answering, and is ended after 60 s of silence.
+/// A guest whose agent has been answering, and whose VM is set to be terminated after 60 s of silence.
 async fn healthy() -> (Arc<Rig>, Agent) {
     let rig = Rig::start();
     restart_after(&rig, Some(60));

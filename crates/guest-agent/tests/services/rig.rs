@@ -1,4 +1,4 @@
-//! Running services, with a VM whose state the test sets.
+//! A test fixture that runs the guest services for a fake VM, whose state the test sets.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

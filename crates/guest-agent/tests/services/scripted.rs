@@ -84,7 +84,7 @@ impl Script {
     fn usual_reply(&mut self, command: &str, arguments: &Value) -> Vec<u8> {
         let value = match command {
             SYNC => {
-                // Send leftovers of earlier requests first.
+                // Precede the reply with stale output, as interrupted requests would leave it.
                 let reply = format!("{{\"return\": {}}}\n", arguments["id"]);
                 return [b"{\"return\": 7}\nnonsense\n{\xff", reply.as_bytes()].concat();
             }

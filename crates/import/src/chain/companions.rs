@@ -9,7 +9,7 @@ use bellwether_types::text::excerpt;
 
 use crate::{Error, Image};
 
-/// The backing files, data files and extents that may be followed.
+/// The files that an image is allowed to refer to: its backing files, data files and extents.
 #[derive(Debug, Default)]
 pub struct Companions {
     files: Vec<Image>,
@@ -79,7 +79,7 @@ impl Companions {
                 let metadata = listed.file.metadata();
                 metadata.is_ok_and(|it| (it.dev(), it.ino()) == (named.dev(), named.ino()))
             }),
-            // The image was downloaded or moved, so only the last component can still match.
+            // The path leads nowhere, because the image was downloaded or moved. So match by the file name alone.
             None => name.file_name().and_then(|last| self.named(&last.to_string_lossy())),
         };
         found.ok_or_else(|| Error::Unlisted { file: image.name.clone(), role, path })
