@@ -23,8 +23,8 @@ pub struct Context {
     pub endpoints: Vec<SocketAddr>,
     /// The directory with `ca.pem`, `cert.pem` and `key.pem`, or with the `login.toml` of `bell login`.
     pub identity: PathBuf,
-    /// Whether `endpoints` is updated by commands that learn the cluster's current controllers. The key is written only
-    /// if true, so that the first release can still read contexts that do not use it.
+    /// Whether `endpoints` is updated by commands that learn the cluster's current controllers. The field is written to
+    /// the file only if it is true, because the first release of `bell` rejects unknown fields.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto_refresh: bool,
 }

@@ -145,8 +145,8 @@ impl Failure {
     }
 }
 
-/// Removes text from `cause` that the message's own prefix `cannot {what}: ` already says. That is the same prefix, and
-/// the `VM NAME: ` before each problem.
+/// Removes from `cause` what the error's prefix `cannot {what}: ` already says: a second copy of that prefix, and the
+/// `VM NAME: ` before each problem.
 fn without_repeats(what: &str, cause: &str) -> String {
     let cause = cause.strip_prefix(&format!("cannot {what}: ")).unwrap_or(cause);
     let Some((_, name)) = what.rsplit_once(" VM ") else { return cause.to_owned() };
@@ -204,7 +204,8 @@ fn remedy(code: Code, subject: &Subject) -> Option<String> {
         (Code::DataLoss, Subject::Backup) => {
             "`bell backup verify` names the backups that the damage affects".into()
         }
-        // These can come from a repository or another site as well as from the cluster. The message says which.
+        // Give no remedy: these errors can come from a repository or another site as well as from the cluster. The
+        // message says which.
         (
             Code::PermissionDenied | Code::Unauthenticated | Code::ResourceExhausted,
             Subject::Backup | Subject::Recovery,

@@ -112,12 +112,13 @@ pub enum Rpc {
     AwaitTask,
 }
 
-/// Follows one task, from controller to controller.
+/// Follows one task, and switches to another controller when a connection fails.
 pub struct Watcher {
     id: u64,
     rpc: Rpc,
     connections: Vec<Connection>,
-    /// How many of the connections have failed in this round.
+    /// How many connections have failed in the current pass over `connections`. It is also the index of the one to try
+    /// next.
     failed: usize,
     /// The error from a controller that is too old for the RPC. During an upgrade, another controller may support it.
     too_old: Option<Failure>,

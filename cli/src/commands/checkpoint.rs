@@ -51,8 +51,8 @@ async fn create(
         let call = async |mut c: Machines| {
             if_implemented(c.take_disk_checkpoint(about_disks(session, &known.id, &name)).await)
         };
-        // If the controllers are too old for this RPC, fall through to the older request below. They refuse that
-        // request with the exit code that scripts expect.
+        // If the controllers are too old for this RPC, fall through to the older `take_checkpoint` below. They refuse
+        // it for a stopped VM, which gives the exit code that scripts expect.
         if let Some(stream) = cluster.change(&what, &subject, call).await? {
             work::follow(session, cluster, &what, &subject, stream).await?;
             let text = format!("checkpoint {name} of the disks of VM {vm} was created");
@@ -65,8 +65,8 @@ async fn create(
     finish(session, cluster, reply).await
 }
 
-/// Chooses a name for a stopped VM's checkpoint. The cluster would name a checkpoint after its task, but this one has
-/// no task.
+/// Chooses a name for a stopped VM's checkpoint. The cluster names only checkpoints that are taken by a VM task, and a
+/// stopped VM's checkpoint is not.
 fn unused_name(vm: &v1::Vm) -> String {
     let mut names = (vm.checkpoints.len() + 1..).map(|number| format!("checkpoint-{number}"));
     names.find(|name| vm.checkpoints.iter().all(|it| it.name != *name)).unwrap_or_default()

@@ -87,7 +87,7 @@ async fn fail_over(
 ) -> Result<(), Failure> {
     if dry_run || !yes {
         let preview = attempt(true).await?;
-        // A plan still recovers the VMs that it can, so give up only if every VM has an error.
+        // A recovery plan recovers the other VMs even if some fail, so give up only if every VM has an error.
         let is_hopeless =
             !preview.error.is_empty() && preview.vms.iter().all(|vm| !vm.error.is_empty());
         if dry_run || is_hopeless {

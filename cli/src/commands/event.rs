@@ -20,7 +20,7 @@ use crate::watch::before;
 
 /// How long `--follow` tries to reach a controller before it fails.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The reconnect timeout without `--follow`.
+/// How long the command tries to reach a controller when `--follow` is not given.
 const LIST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(session: &Session<'_>, command: EventCommand) -> Result<(), Failure> {

@@ -104,7 +104,8 @@ impl Session<'_> {
         self.confirm(yes || !self.output.can_ask(), command, question, instead)
     }
 
-    /// Refuses `--detach` for a command that has more to do than one task. `why` follows "because" in the error.
+    /// Refuses `--detach` for a command whose work is more than one task. The error gives `why` after the word
+    /// "because".
     fn refuse_detach(&self, why: &str, remedy: &str) -> Result<(), Failure> {
         if !self.global.detach {
             return Ok(());

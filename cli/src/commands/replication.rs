@@ -132,7 +132,8 @@ async fn disable(
     let flags = [(force, " --force"), (request.site_lost, " --site-lost")];
     let flags: String = flags.iter().filter_map(|(is_set, flag)| is_set.then_some(*flag)).collect();
     let command = format!("replication disable {word}{flags}");
-    // A VM's name stands for its whole consistency group, so look the group up.
+    // If the name is that of a VM in a consistency group, the command affects the whole group. Look the group up, so
+    // that the prompt and the result can say so.
     let found = if yes || session.output.can_ask() {
         list(&session.cluster()?, &name).await.unwrap_or_default()
     } else {

@@ -66,7 +66,7 @@ pub struct Meter {
     progress: Progress,
     is_terminal: bool,
     pace: Pace,
-    /// The last line, without the rate and the time left.
+    /// The progress line that was shown last, without the rate and the time left.
     shown: String,
 }
 

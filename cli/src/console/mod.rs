@@ -92,7 +92,8 @@ fn verdict(args: &ConsoleArgs, end: End) -> Result<(), Failure> {
 
 type Frames = mpsc::Sender<v1::ConsoleInputFrame>;
 
-/// Opens the console at the first controller that serves it. Opening it changes nothing.
+/// Opens the console at the first controller that serves it. Opening a console changes nothing, so it is safe to try
+/// the controllers in turn.
 async fn open(
     cluster: &Cluster,
     args: &ConsoleArgs,

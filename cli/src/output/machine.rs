@@ -239,8 +239,8 @@ fn backups(sheet: &mut Sheet, vm: &v1::Vm) {
     }
 }
 
-/// Shortens a text from the guest, and collapses runs of white space. With such padding, the text could wrap and look
-/// like a line that `bell` printed.
+/// Shortens a text from the guest, and collapses runs of white space. Otherwise a guest could pad its text so that it
+/// wraps, and the wrapped part looks like a line that `bell` printed.
 fn guest_text(text: &str) -> String {
     let words = escape(text);
     shorten(&words.split_whitespace().collect::<Vec<_>>().join(" "), GUEST_CHARS_MAX)

@@ -107,7 +107,7 @@ pub fn copied(task: &v1::Task) -> String {
     if task.step != "pre-copy" {
         return String::new();
     }
-    // Before the end of the first round nothing else has been measured.
+    // The dirty rate and the estimated downtime are unknown until the first pre-copy round has ended.
     if outage == 0 {
         return format!(", round {rounds}: {} written", mebibytes(bytes));
     }

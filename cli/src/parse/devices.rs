@@ -15,7 +15,7 @@ const PATH_ALONE: &str = "a disk with a path cannot have a name, size, storage o
 /// Where the file of a disk comes from.
 #[derive(Clone, PartialEq, Debug)]
 pub enum DiskSource {
-    /// The path in the specification.
+    /// The file at the path that the disk's specification gives.
     Path,
     /// The managed disk of this name.
     Existing(String),

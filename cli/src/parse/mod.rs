@@ -21,7 +21,7 @@ pub use self::hardware::{
     BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, nic_model,
 };
 
-/// The longest host name. The cluster's own names are shorter.
+/// The length limit for names. It is that of a host name; the cluster's own names have lower limits.
 const NAME_BYTES_MAX: usize = 253;
 /// The largest disk size in MiB that needs no unit: 1 TiB.
 const PLAIN_DISK_MIB_MAX: u64 = 1 << 20;

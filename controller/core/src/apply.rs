@@ -7,7 +7,7 @@ use crate::members::apply::NewMember;
 use crate::state::{ENDED_TASKS_MAX, EVENTS_MAX, Event, Index, Level, State, Vm};
 use crate::storage::catalog::VolumeState;
 
-/// The result of one kind of command.
+/// What the `apply` function of a command returns: its outcome, or why it was rejected.
 pub(crate) type Applied = Result<Outcome, Rejection>;
 
 impl State {

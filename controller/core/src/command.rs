@@ -264,7 +264,7 @@ pub enum Change {
     Maintain(MaintainChange),
     /// Records the recovery key, a configuration backup, or what a recovery has found.
     Recovery(crate::recovery::RecoveryChange),
-    /// Changes the policy, the affinity groups of a VM, or which VMs return to a node.
+    /// Changes the placement policy, the affinity groups of a VM, or which VMs return to a node.
     Placement(PlacementChange),
     /// Moves a disk to another storage.
     DiskMove(DiskMoveChange),

@@ -116,7 +116,8 @@ pub async fn delete(
     };
     session.confirm(args.yes, &command, &question, &kind.see_list())?;
     let deleted = remove(&session.cluster()?, kind, &args.name, "").await;
-    // The cluster's message for a missing export advises exporting the VM again, which suits only a download.
+    // Replace the cluster's "not found" failure. For an export it advises exporting the VM again, which makes sense for
+    // a download but not for a deletion.
     deleted
         .map_err(|it| if it.exit == Exit::NotFound { kind.not_found(&args.name) } else { it })?;
     let json = json!({ "deleted": args.name });

@@ -24,8 +24,8 @@ pub async fn run(
         check_supported(cluster).await?;
     }
     let return_vms = (args.return_vms || args.no_return).then_some(args.return_vms);
-    // List the VMs that are due to return first. The cluster may give up on one of them before it replies to the
-    // resume.
+    // Before resuming the node, get the list of the VMs that are due to return to it. By the time the cluster replies,
+    // it may already have given up on one of them.
     let drained = get(cluster, &args.node).await?.returning_vms;
     let request = v1::NodeRequest { node: args.node, return_vms, ..Default::default() };
     let reply = act(cluster, "resume", &request, async |mut client, request| {

@@ -166,7 +166,8 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     } else {
         Console::default()
     };
-    // Create a new key until the setup has finished once, because an interrupted run may not have shown its key.
+    // Replace the recovery key in every run until the setup has finished, because an interrupted run may have created a
+    // key without showing it.
     let recovery_key = if is_supported && !plan.is_finished {
         Some(recovery::create_key(&cluster, true).await?)
     } else {

@@ -86,7 +86,8 @@ async fn carry_out(
         start_controller(run).await?;
     }
     if host.is_finished(roles) && host.agent.is_some() {
-        // Keep the agent running even if this run fails. After an outage it has to wait for the other hosts.
+        // Keep the agent running even if this run fails. After a cluster-wide outage, the agent may only be waiting for
+        // the other hosts to come back.
         run.start(Agent).await?;
         run.keep();
     }
@@ -139,7 +140,8 @@ async fn become_member(
 }
 
 async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Failure> {
-    // Check the storage here too. A token for one role does not name the storage, so it may not have been checked yet.
+    // Check the storage here too. The earlier check needs a host token, because a token made with `--role` does not
+    // name the storage.
     check_cluster_storage(&agent.storage, agent.cluster_id)?;
     let path = agent.storage.join("heartbeats").join(agent.id.to_string());
     let before = std::fs::read(&path).unwrap_or_default();

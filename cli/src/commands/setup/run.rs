@@ -50,7 +50,8 @@ impl<'a> Run<'a> {
         Self { session, host, services, made: Vec::new(), lock: None }
     }
 
-    /// Creates and locks the host's directory, and marks the host as unfinished if there is work to do.
+    /// Creates and locks the host's directory. Unless the host is already set up, also creates the marker file for an
+    /// unfinished setup.
     pub fn begin(&mut self, is_finished: bool) -> Result<(), Failure> {
         let layout = &self.host.layout;
         // Under systemd the controller runs as its own user, who must be able to traverse this directory.
@@ -114,7 +115,7 @@ impl<'a> Run<'a> {
         role: MemberRole,
         probe: impl AsyncFn() -> Result<T, String>,
     ) -> Result<T, Failure> {
-        // With --timeout, `Interrupt` ends the whole command.
+        // Wait at least as long as `--timeout`. That option is enforced by `Interrupt`, which ends the whole command.
         let limit = self.session.global.timeout.map_or(WAIT_TIMEOUT, |it| it.max(WAIT_TIMEOUT));
         let deadline = Instant::now() + limit;
         let mut reason = "it does not respond".to_owned();
@@ -135,7 +136,7 @@ impl<'a> Run<'a> {
             .remedy("check that the hosts reach each other on TCP ports 7400 to 7402 and 7410"))
     }
 
-    /// Marks the host as finished, or undoes this run's changes.
+    /// On success, removes the marker file for an unfinished setup. On failure, undoes this run's changes.
     pub async fn finish<T>(&mut self, outcome: Result<T, Failure>) -> Result<T, Failure> {
         if outcome.is_ok() {
             remove(&self.host.layout.unfinished_mark())?;

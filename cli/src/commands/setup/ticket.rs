@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Ticket {
     /// None for a token that was made with `--role`.
     pub host_token: Option<HostToken>,
-    /// The join token. A host token contains one for the agent, which is used here.
+    /// The join token. For a host token, this is the agent's join token that it contains.
     join_token: JoinToken,
     text: String,
 }

@@ -274,7 +274,8 @@ impl<'a> Destination<'a> {
                 done.volume.unwrap_or(v1::Volume { task, ..Default::default() }),
             )));
         }
-        // If the name is taken now, the upload may have completed. Otherwise nothing is left of it, so start it again.
+        // The upload's task is unknown. If the name is taken now, the upload may have completed, so report the original
+        // failure. If the name is free, nothing is left of the upload, so start it again.
         self.check(&header.name).await.map_err(|_| failure)?;
         Ok(Next::Resume(Box::new(client), v1::UploadStatus::default()))
     }

@@ -32,8 +32,8 @@ pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
     let reply = match edit {
         None => set_vm(&cluster, request).await?,
         Some(edit) if sets_nothing => edit_vm(&cluster, edit).await?,
-        // Send the edit first. If the cluster is too old for it, nothing has changed yet. Also, the second request may
-        // rename the VM.
+        // Send the edit before the other settings, for two reasons. If the cluster is too old for the edit, the command
+        // fails before it has changed anything. And `set_vm` may rename the VM, after which the edit would not find it.
         Some(edit) => {
             edit_vm(&cluster, edit).await?;
             let done = "the changes to its tags, description and guest services were made";

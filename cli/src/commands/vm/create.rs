@@ -80,8 +80,8 @@ pub async fn provision(
         work::follow(session, cluster, &what, &subject, stream).await
     };
     let done = provision.await.map_err(|failure| name_lists(failure, "image"))?;
-    // Skip the cluster's note that repeats the cloud-init warning. `bell` has already printed that warning itself, so
-    // that it appears before the copy, even if the controller sends no notes.
+    // Skip the cluster's copy of the cloud-init warning, because `bell` has already printed it. `bell` warns by itself
+    // so that the warning appears before the disks are copied, and also with a controller that sends no notes.
     let printed = request.cloud_init.as_ref().and_then(seed_warning);
     let notes = done.notes.iter().filter(|note| Some(*note) != printed.as_ref());
     notes.for_each(|note| session.output.warning(note));

@@ -159,7 +159,8 @@ async fn delete_vm(
     let (what, subject) = (format!("delete VM {name}"), Subject::Vm(name.to_owned()));
     let own = || doomed.into_iter().flatten().filter(|disk| uses(vm, disk));
     if own().next().is_some() || (doomed.is_some() && !vm.checkpoints.is_empty()) {
-        // An empty list would mean all disks, so add the VM's ID, which matches no disk's path.
+        // An empty `only_disks` would delete all of the VM's disks. To keep the list from being empty, add the VM's ID,
+        // which matches no disk's path.
         let only_disks = own().map(|disk| disk.path.clone()).chain([vm.id.clone()]).collect();
         let request = v1::PurgeRequest { vm: vm.id.clone(), only_disks };
         let call =
@@ -193,7 +194,7 @@ async fn settle_disks(
         if doomed.iter().any(|it| it.path == *path) && !gone.contains(path) {
             match delete_disk(cluster, disk, path).await {
                 Ok(()) => gone.push(path.clone()),
-                // A partly restored disk was deleted with its VM.
+                // A disk whose restore was unfinished is already gone: the cluster deleted it together with its VM.
                 Err(failure)
                     if failure.exit == Exit::NotFound && !vm.restoring_backup.is_empty() =>
                 {

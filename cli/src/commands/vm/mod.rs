@@ -150,7 +150,7 @@ async fn show(
     let has_owners = vm.spec.as_ref().is_some_and(|spec| !spec.possible_owners.is_empty())
         || vm.rules.as_ref().is_some_and(|rules| !rules.preferred_owners.is_empty());
     let nodes = if has_owners && !session.output.is_json() {
-        // The request itself has succeeded, so fall back to the IDs if this fails.
+        // The VM has already been fetched, so do not fail if the nodes cannot be listed. Show their IDs instead.
         node::all(cluster).await.unwrap_or_default()
     } else {
         Vec::new()

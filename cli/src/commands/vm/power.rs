@@ -91,8 +91,8 @@ impl Verb {
         act(cluster, self.word(), name, key.to_owned(), call).await
     }
 
-    /// Sends this request after the task `earlier` has ended. A reboot task starts the VM by itself, so after one this
-    /// sends nothing and returns the reboot's start task.
+    /// Sends this request as a follow-up to the task `earlier`. If `earlier` is a reboot, it starts the VM by itself.
+    /// This function then sends nothing, and returns the task that the reboot began to start the VM.
     async fn send_after(
         &self,
         cluster: &Cluster,
@@ -198,8 +198,8 @@ struct Member {
     failure: Option<Failure>,
 }
 
-/// Sends each request in `verbs` to all VMs, one request after the other. A VM is skipped once a request for it has
-/// failed.
+/// Carries out `verbs` in order: sends one request to all VMs, and waits for their tasks before it sends the next. Once
+/// a request for a VM has failed, that VM is skipped.
 async fn run_all(
     session: &Session<'_>,
     cluster: &Cluster,

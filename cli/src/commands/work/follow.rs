@@ -239,7 +239,8 @@ impl<'a> Follower<'a> {
     ) -> Result<v1::TaskProgress, Failure> {
         let (what, id) = (self.what, self.task);
         let mut stopped = cancelled(what, exit);
-        // Disaster recovery keeps the exit code of earlier releases, because part of its work may have been done.
+        // Disaster recovery exits with "outcome unknown", as in earlier releases, because part of its work may have
+        // been done.
         let is_recovery = *self.subject == Subject::Recovery;
         if is_recovery {
             stopped.exit = Exit::Unknown;
@@ -263,7 +264,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Reports the task of `--detach`, and ends the command.
+    /// For `--detach`: prints the task's number, and returns the `Failure` that ends the command early.
     fn detached(&self) -> Failure {
         let (Session { global, output, .. }, id) = (self.session, self.task);
         let shown = output.result(&json!({ "task_id": id }), || id.to_string());
@@ -278,8 +279,8 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// The exit code of a command whose task was cancelled by someone else. Copies and backups keep the code that earlier
-/// releases gave them.
+/// The exit code of a command whose task was cancelled by someone else. For compatibility with earlier releases, copies
+/// and backups exit with `Conflict` instead of `Refused`.
 fn exit_if_cancelled(task: &v1::Task) -> Option<Exit> {
     let is_released = matches!(task.kind.as_str(), "copy" | "backup");
     task.cancelled.then_some(if is_released { Exit::Conflict } else { Exit::Refused })

@@ -61,7 +61,8 @@ impl Signals {
         self.was_interrupted.set(true);
     }
 
-    /// Fails if the command was interrupted too late to cancel the previous work. Call it before beginning more work.
+    /// Fails if the user interrupted the command, but the previous work finished before it could be cancelled. Call
+    /// this before beginning more work.
     pub fn check(&self) -> Result<(), Failure> {
         if self.was_interrupted.get() { Err(interrupted()) } else { Ok(()) }
     }

@@ -78,7 +78,7 @@ impl MockAdmin {
         }
     }
 
-    /// How often a node was queried since the last drain, or 0 if there was no drain.
+    /// How many node queries the mock has received since the last drain request, or 0 if there was no drain.
     fn looks_since_drain(&self) -> usize {
         let calls = self.calls.lock().unwrap();
         let drained = calls.iter().rposition(|call| call.starts_with("drain "));

@@ -76,7 +76,7 @@ impl Machines for MockMachines {
         let CloneRequest { vm, name, storage, network, .. } = request.into_inner();
         self.work(format!("clone {vm} {name} {storage} {}", network.unwrap().address), &name)
     }
-    /// Returns two pages, in reverse order of the IDs. `web-1` stops at the third listing.
+    /// Returns two pages, in reverse order of the IDs. From the third listing on, `web-1` is reported as stopped.
     async fn find_vms(&self, request: Request<FindVmsRequest>) -> Answer<FindVmsReply> {
         let FindVmsRequest { tags, node, state, page_token, .. } = request.into_inner();
         let pages = self.calls.lock().unwrap().iter().filter(|it| it.starts_with("find")).count();

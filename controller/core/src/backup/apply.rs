@@ -117,8 +117,8 @@ impl State {
     fn add_repository(&mut self, at: u64, name: String, repository: Repository) -> Applied {
         self.check_new_repository(&name, &repository)?;
         let text = format!("backup repository {name} was added");
-        // The repository may already hold backups of this cluster's VMs, so start at a revision that makes the leader
-        // list it.
+        // The repository may already hold backups of this cluster's VMs. Start with `revision` ahead of
+        // `checked_revision`, which makes the leader list the repository's backups.
         let repository = Repository { revision: 1, checked_revision: 0, ..repository };
         self.backups.repositories.insert(name, repository);
         self.done(at, text)
@@ -214,8 +214,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Marks the VMs whose last backup is damaged. This must happen before the leader replaces that record with an
-    /// older backup. A mark lasts until the VM's next backup, or until the repository has no damage.
+    /// Adds the VMs whose last good backup has turned out to be damaged to `newest_damaged`. This must happen before
+    /// the leader falls back to an older backup for them. A VM stays in the set until its next backup, or until the
+    /// repository has no damage.
     fn note_newest_damaged(&mut self, name: &str) {
         let repository = self.backups.repositories.get_mut(name).filter(|_| self.version >= BY_ID);
         let Some(Repository { damaged, newest_damaged, .. }) = repository else { return };
@@ -369,7 +370,7 @@ impl State {
         for (repository, backup) in source {
             vm.profile.last_backups.entry(repository).or_insert(backup);
         }
-        // A new epoch invalidates any copy of the old disks that is in progress.
+        // Raise the epoch, so that any unfinished copy of the old disks is refused when it is committed.
         vm.next_epoch();
         self.with_finished(&volumes, |state| {
             state.check_disks_free(&vm.spec)?;

@@ -4,15 +4,17 @@
 //! repository's `revision` rises. The leader then lists the repository and corrects the VMs' last good backups, so
 //! that an interrupted deletion leaves no wrong record behind.
 //!
-//! A data mover deletes only the backups that [`Repository::deleting`] lists. A listed backup is never the source of an
-//! instant restore. A mover can outlive its request and its leader, so an ID stays listed until the backup is gone.
+//! A data mover deletes only the backups in [`Repository::deleting`], and these are never the source of an instant
+//! restore. A mover can outlive its request and its leader, so an ID stays in that set until the backup is gone.
 //!
-//! A policy has two jobs, each with its own [`Runs`]. The leader computes the times, and [`Runs::next_step`] decides:
+//! A policy has two jobs, backup and verification, each with its own [`Runs`]. The leader computes the scheduled times,
+//! and [`Runs::next_step`] chooses the transition. A run is *owed* if a catch-up run has to make up for it.
 //!
 //! ```text
 //!   idle -- Begin (due, or owed) --> running -- End --> idle
 //!     |                                 |\-- Miss (due again): a run is owed
-//!     |                                 \--- Interrupt (another leader) --> idle: a run is owed, unless this one was
+//!     |                                 \--- Interrupt (new leader) --> idle: a run is owed, unless the
+//!     |                                                                 interrupted run was itself a catch-up
 //!     \-- Miss (due long ago): a run is owed
 //! ```
 
@@ -40,7 +42,7 @@ pub const SELECTORS_MAX: usize = 256;
 pub const GROUP_MAX: usize = 32;
 /// The most damaged backups that are recorded for one repository.
 pub const DAMAGED_MAX: usize = 1_000;
-/// The most deleted VMs whose last names are remembered.
+/// The most deleted VMs whose names are remembered.
 pub const DELETED_VMS_MAX: usize = 4_096;
 /// A run that begins more than this long after its scheduled time counts as missed.
 pub const LATENESS_MS_MAX: u64 = 30_000;
@@ -57,7 +59,8 @@ pub struct Backups {
     pub repositories: BTreeMap<String, Repository>,
     /// The backup policies, by name.
     pub policies: BTreeMap<String, Policy>,
-    /// The last names of deleted VMs, the oldest first. A backup records only the name that its VM had at the time.
+    /// The deleted VMs with their last known names, the oldest first. A backup cannot supply that name: it records only
+    /// the name that its VM had at backup time.
     pub deleted_vms: VecDeque<DeletedVm>,
 }
 
@@ -152,10 +155,10 @@ pub enum PolicyJob {
     Verify,
 }
 
-/// The state of one job of a policy.
+/// The scheduling state of one of a backup policy's two jobs: backup or verification.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Runs {
-    /// Every scheduled time up to this one has had its run, or was reported as missed.
+    /// Every scheduled run up to this time has either begun or been reported as missed.
     pub handled_until: u64,
     pub is_running: bool,
     /// Whether a catch-up run is due for one that was missed or interrupted.
@@ -333,8 +336,8 @@ impl BackupChange {
 }
 
 impl Repository {
-    /// Refuses an instant restore from a backup that is being deleted, because the guest could lose its data while it
-    /// runs.
+    /// Refuses an instant restore from a backup that is being deleted. Otherwise the backup could disappear while the
+    /// running guest still needs its blocks.
     pub fn check_not_deleting(&self, backup: &str) -> Result<(), Rejection> {
         if self.deleting.contains(backup) {
             Err(Rejection::conflict(format!(

@@ -1,9 +1,10 @@
 //! The VMs that backup policies and notification filters select.
 //!
-//! From cluster version 3 on, policies and filters store VM IDs. They store a name only below that version, or while no
-//! VM has had that name. A stored name is replaced with the ID of the first VM to get that name. The ID of a deleted VM
-//! stays stored until the VM is restored under its own name. Meanwhile a policy reports the VM as missing, and a filter
-//! does not start to match other VMs.
+//! From cluster version 3 on, policies and filters store VM IDs. They store a name only below that version, or if no VM
+//! has had that name yet. The name is replaced with the ID of the first VM that gets it.
+//!
+//! When a VM is deleted, its ID stays in the policies and filters until the VM is restored under its old name. Until
+//! then, a policy reports the VM as missing, and a filter does not start to match other VMs.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,8 @@ use crate::version::BY_ID;
 use crate::vm::profile::Quarantine;
 
 impl State {
-    /// A VM's name. For a deleted VM that had backups or was selected by a policy or filter, its last name.
+    /// A VM's name. For a deleted VM that had backups or was selected by a backup policy or notification filter, this
+    /// is the name that it had when it was deleted.
     pub fn last_name(&self, id: VmId) -> Option<&str> {
         let deleted = || Some(&self.deleted_vm(id)?.name);
         self.vms.get(&id).map(|vm| &vm.spec.name).or_else(deleted).map(String::as_str)
@@ -33,14 +35,15 @@ impl State {
         self.backups.deleted_vms.iter().find(|it| it.id == id)
     }
 
-    /// How to show a selected VM: by its last name, or by its ID if another VM has that name.
+    /// The label for a VM in a policy or filter: its last known name, or its ID if another VM has that name now.
     pub fn vm_label(&self, id: VmId) -> String {
         let is_its_own = |name: &&str| self.index.named(name).is_none_or(|holder| holder == id);
         self.last_name(id).filter(is_its_own).map_or_else(|| id.to_string(), str::to_owned)
     }
 
     /// Resolves the VM names or IDs that an operator typed. Returns the IDs, and the words that match no VM. `selected`
-    /// holds the VMs that the previous settings selected: a word can match one of those even if it has been deleted.
+    /// holds the VMs that the policy or filter has selected so far. A word can match one of those even if that VM has
+    /// been deleted.
     pub fn resolve_vms(
         &self,
         typed: Vec<String>,

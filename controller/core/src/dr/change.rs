@@ -94,7 +94,8 @@ pub enum DrChange {
         vms: BTreeSet<VmId>,
         why: String,
     },
-    /// Raises an event that the RPO is missed, for the reason `why`, or that it is met again.
+    /// Raises an event about the RPO: either that it is being missed, with `why` as the reason, or that it is being met
+    /// again.
     NoteRpo {
         id: ReplicationId,
         is_missed: bool,
@@ -116,13 +117,14 @@ pub enum DrChange {
 
     /// Marks every replication that this site owns as unconfirmed, because the site was down.
     Doubt,
-    /// An operator confirms the ownership.
+    /// An operator confirms that this site still owns the replication.
     Confirm {
         id: ReplicationId,
         by: String,
     },
-    /// Records the other site's view of the replication. `is_fresh` means that this leader requested the view after the
-    /// last `Doubt` command. Such a view also confirms that this site is still the owner.
+    /// Records the replication's state as the other site reports it. `is_fresh` means that this leader asked for the
+    /// report after the last `Doubt` command. A fresh report without a newer generation also confirms that this site is
+    /// still the owner.
     Learn {
         id: ReplicationId,
         view: PeerView,
@@ -171,8 +173,8 @@ pub enum DrChange {
         by: String,
         /// See [`Role::Arriving`](super::Role::Arriving).
         quarantines: BTreeMap<VmId, Quarantine>,
-        /// The VMs in the recovery point `number`, or empty. The failover is refused if the group has meanwhile gained
-        /// a VM that is not listed here.
+        /// The VMs in the recovery point `number`; may be empty. If it is not empty, the failover is refused if the
+        /// group has meanwhile gained a VM that is not listed here.
         vms: BTreeSet<VmId>,
     },
     SetArrivalPlan {

@@ -16,8 +16,8 @@ use crate::vm::profile::ProfileChange;
 pub enum Duty {
     /// Do nothing until the state changes.
     Wait,
-    /// Commit this command. It stops, resumes or deletes a VM, discards a VM's memory, or ends a role whose work is
-    /// done.
+    /// Commit this command. It stops, resumes or deletes a VM, discards a VM's memory, or moves this site on to its
+    /// next role in the replication.
     Commit(Change),
     /// Call `CreateReplica`, and commit `Announced`.
     Announce,
@@ -66,8 +66,8 @@ pub fn duty(state: &State, replication: &Replication) -> Duty {
         }
         Role::Disabling => Duty::Drop,
         Role::Removing { keeps_vms: true } => {
-            // Wait while an aborted switchover is still saving or stopping a VM, because nothing would resume that VM
-            // afterwards.
+            // Wait while an aborted switchover is still saving or stopping a VM. Once the replication is removed,
+            // nothing would resume that VM.
             let is_owed =
                 |vm: &Vm| replication.to_resume.contains(&vm.id) && is_stopping(state, vm);
             if kept().any(is_owed) { Duty::Wait } else { Duty::RemoveFiles }
@@ -133,7 +133,8 @@ fn next_stop_command(state: &State, vm: &Vm) -> Option<Change> {
         (Place::Revoked(_), _) => begin(TaskKind::Stop),
         _ if task.is_waiting() => begin(TaskKind::Stop),
         (Place::Runner(_), _) if task.gives_way_to(TaskKind::Stop) => begin(TaskKind::Stop),
-        // Cut these steps short: they can take minutes, during which the guest would run at both sites.
+        // Do not wait for a pre-copy or a guest shutdown to finish. They can take minutes, during which the guest would
+        // run at both sites.
         (Place::Runner(_), Step::PreCopy(_)) => {
             advance(StepEvent::Failed { error: STOP_REASON.into(), retry: Retry::Never })
         }

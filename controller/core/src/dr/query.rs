@@ -46,7 +46,8 @@ impl State {
         if replication.is_home && replication.is_own_generation(replication.generation) {
             return 0;
         }
-        // The files of a VM that has arrived have become its volumes.
+        // Once a VM has been created at this site, its replica files are managed volumes, and are no longer listed in
+        // `files`. Count those volumes instead.
         let arrived = replication.vms.iter().filter(|(_, vm)| vm.files.is_empty());
         let paths = arrived.filter_map(|(id, _)| self.vms.get(id)).flat_map(|vm| {
             let disks = vm.spec.disks.iter().filter(|disk| !is_cd(disk)).map(|disk| &disk.path);

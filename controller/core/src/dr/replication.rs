@@ -18,7 +18,8 @@ pub struct Replication {
     /// The group's name, or that of the only VM.
     pub name: String,
     pub peer: ClusterId,
-    /// Replication was enabled at this site, which therefore owns the odd generations.
+    /// Whether replication was enabled at this site. If so, this site owns the odd generations, and the other site the
+    /// even ones.
     pub is_home: bool,
     pub generation: u64,
     pub role: Role,
@@ -51,7 +52,8 @@ pub struct Replication {
     /// At the replica: an encoded `RecoveryPlan` whose networks and addresses apply when the VMs next arrive; empty for
     /// none.
     pub arrival_plan: Encoded,
-    /// How this site got its generation; see [`PeerView`].
+    /// The number of the switchover attempt that gave this site its generation, or 0 for a failover. It is sent to the
+    /// other site in [`PeerView`].
     pub by_attempt: u64,
     pub base_tokens: BTreeMap<String, String>,
 }

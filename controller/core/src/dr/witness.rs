@@ -23,7 +23,8 @@ pub const LEASE_MS: u64 = 10_000;
 /// How long a site lease lasts for the site that granted it, allowing for clock drift.
 pub const EXPIRY_MS: u64 = with_drift(LEASE_MS);
 
-/// Extends `ms` to allow for drift: in the returned time, even a clock that is 10% slower advances by `ms`.
+/// Adds a margin for clock drift to `ms`. During the returned duration, even a clock that runs 10% slower advances by
+/// at least `ms`.
 const fn with_drift(ms: u64) -> u64 {
     ms.saturating_add(ms / 8)
 }
@@ -76,16 +77,16 @@ impl Standby {
         now >= self.promised_at.saturating_add(EXPIRY_MS)
     }
 
-    /// Records that the witness has voted for this site. From then on, this site grants the owner no more leases. After
-    /// a failed failover, the vote is recorded only while the owner is silent. Otherwise each retry would pause the
-    /// owner's VMs again.
+    /// Records that the witness has voted for this site. From then on, this site grants the owner no more leases, which
+    /// pauses the owner's VMs. So that retries of a failed failover do not pause them again and again, a retry records
+    /// the vote only while the owner is silent.
     pub fn note_vote(&mut self, now: u64) {
         if !self.has_failed || self.is_owner_silent(now) {
             self.voted_at.get_or_insert(now);
         }
     }
 
-    /// When the owner's VMs are certainly stopped; `None` without a vote.
+    /// The time by which the owner site's VMs are certain to have stopped; `None` if the witness has not voted.
     pub fn fenced_at(&self, fence_ms: u64) -> Option<u64> {
         let lease_end = self.voted_at?.max(self.promised_at.saturating_add(EXPIRY_MS));
         Some(lease_end.saturating_add(with_drift(fence_ms)))
@@ -102,7 +103,7 @@ impl Standby {
 pub enum WitnessDecision {
     Refuse,
     Grant,
-    /// Commit the claim as a vote, and ask again.
+    /// The witness must first commit the site's claim as its vote, and then decide again.
     Commit,
 }
 

@@ -11,7 +11,8 @@ use bellwether_types::audit::{Entry, Hash};
 pub const ENTRIES_MAX: u64 = 100_000;
 pub const LOG_BYTES_MAX: usize = 16 << 20;
 pub const ENTRY_BYTES_MAX: usize = 48 << 10;
-/// Entries are shared and dropped in segments of this many.
+/// The audit log is stored in segments of this many entries. Clones of the state share whole segments, and old entries
+/// are dropped a segment at a time.
 const SEGMENT_LEN: u64 = 256;
 
 pub const KEY_LIFE_MS: u64 = 24 * 60 * 60 * 1000;
@@ -29,8 +30,8 @@ pub struct Audit {
 /// The audit entries and key changes that the leader has queued since its last commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuditChange {
-    /// The number that the leader expects the log's newest entry to have. The change is rejected if that is wrong. This
-    /// way the leader knows which numbers the new entries get.
+    /// The sequence number that the leader expects the log's newest entry to have. The change is rejected if the actual
+    /// number differs, so the leader can be sure which numbers the new entries get.
     pub after: u64,
     /// The entries to append. Their numbers and hashes are assigned when the change is applied.
     pub entries: Vec<Entry>,

@@ -260,7 +260,8 @@ impl State {
     }
 }
 
-/// Each pool's usage. Unlike the rest of the index, it still counts a VM while a command changes that VM.
+/// Each pool's usage. While a command changes a VM, that VM is taken out of the rest of the state's index, but is still
+/// counted here.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Usage(BTreeMap<String, Amounts>);
 

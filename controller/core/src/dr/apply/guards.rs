@@ -100,7 +100,8 @@ impl State {
         if !it.joining.iter().all(|vm| it.vms.contains_key(vm)) {
             return Some("waits for the first copy of a VM that it does not have");
         }
-        // Only in these roles can a VM still be stopping.
+        // Only in the roles `Removing` and `Leaving` may a VM that this site does not own still be running, because the
+        // site is still stopping it.
         let is_stopping = is_removing || matches!(it.role, Role::Leaving { .. });
         it.vms.keys().find_map(|vm| {
             let place = self.vms.get(vm).map(|vm| &vm.place);

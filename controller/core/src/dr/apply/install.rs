@@ -110,7 +110,8 @@ impl State {
         if !starts {
             return Ok(Outcome::Done);
         }
-        // In a switchover the guest is paused, so begin its task now instead of waiting for the reconciler.
+        // In a switchover, the guest is paused until its task has run. So begin the task now instead of waiting for the
+        // reconciler.
         let request = TaskRequest { vm: vm_id, kind, node: None, by: Actor::Cluster.into() };
         let because = format!("it has arrived from site {site}");
         Ok(self.begin_task(at, request, Some(because)).unwrap_or(Outcome::Done))
@@ -153,10 +154,10 @@ impl State {
         let mut vm = Vm { arbiter, epoch, changes, ..Vm::new(id, spec, rules, at) };
         vm.profile = self.arriving_profile(id, profile);
         if let Some(kept) = kept {
-            // A new epoch invalidates any copy of the old disks that is in progress.
+            // Raise the epoch, so that any unfinished copy of the old disks is refused when it is committed.
             vm.epoch = vm.epoch.max(kept.epoch.next());
             (vm.task, vm.placed, vm.dirtying) = (kept.task, kept.placed.clone(), kept.dirtying);
-            // At cluster version 2, a checkpoint is dropped if the other site has replaced one of its disks.
+            // Before cluster version 3, drop a checkpoint if the VM has arrived without one of the checkpoint's disks.
             let keeps_all = self.version >= version::BY_ID;
             let stays = |it: &&Checkpoint| (keeps_all && it.taken.is_some()) || still_fits(it, &vm);
             vm.checkpoints = kept.checkpoints.iter().filter(stays).cloned().collect();
@@ -185,7 +186,8 @@ impl State {
         }
         self.check_disks_free(&vm.spec)?;
         self.check_addresses(vm)?;
-        // Skip start dependencies on unknown VMs: those may be members of the group that are created later.
+        // Do not check start dependencies on VMs that do not exist here. They may be members of the consistency group
+        // that have not been created yet.
         let mut rules = vm.rules.clone();
         rules.start_after.retain(|other| *other == vm.id || self.vms.contains_key(other));
         self.check_rules(vm.id, name, &rules)

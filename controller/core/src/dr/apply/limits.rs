@@ -59,7 +59,7 @@ pub(super) fn check_encoded(what: &str, encoded: &[u8]) -> Result<(), Rejection>
     check_count(&format!("bytes of a {what}"), encoded.len(), ENCODED_BYTES_MAX)
 }
 
-/// The ID names a directory, so it must be a UUID in its one canonical spelling.
+/// Checks a replication ID. The ID is used as a directory name, so it must be a UUID in its canonical spelling.
 pub(super) fn check_id(id: &str) -> Result<(), Rejection> {
     if id.parse::<VmId>().is_ok_and(|uuid| uuid.to_string() == id) {
         Ok(())
@@ -68,8 +68,8 @@ pub(super) fn check_id(id: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Returns the tokens of changed-block tracking, or an empty map if they are invalid. Invalid tokens must not block a
-/// change of owner. Without tokens, the disks are compared in full.
+/// Returns the changed-block tracking tokens, or an empty map if they exceed the size limits. It does not fail, because
+/// bad tokens must not block a change of the owner site. Without tokens, the disks are compared in full.
 pub(super) fn valid_tokens(tokens: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let is_valid = tokens.len() <= VMS_MAX * FILES_MAX
         && tokens.iter().all(|(file, token)| file.len().max(token.len()) <= TOKEN_BYTES_MAX);

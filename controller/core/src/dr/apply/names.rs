@@ -24,8 +24,8 @@ impl State {
         Plan { vms, ..plan }
     }
 
-    /// Upgrades the state to cluster version 3. Below that version, the owner site and its plans keep the original name
-    /// of a renamed VM.
+    /// For the upgrade to cluster version 3: resolves the VM names in recovery plans to IDs, and updates the VM names
+    /// in the replications that this site owns. Below that version, both keep a renamed VM's original name.
     pub(crate) fn bind_replicated_names(&mut self) {
         let plans = std::mem::take(&mut self.dr.plans).into_iter();
         self.dr.plans = plans.map(|(name, plan)| (name, self.bound(plan))).collect();

@@ -83,8 +83,8 @@ impl Update<'_> {
                     "site {site} refused the switchover of {name}, which stays here: {why}"
                 ))
             }
-            // The tokens of changed-block tracking can arrive late: after a failover, the other site has them only once
-            // it has reverted its replica.
+            // The other site's changed-block tracking tokens can arrive in a later report. After a failover, that site
+            // knows them only once it has reverted its replica to the recovery point.
             Role::Leaving { base_tokens, .. } if is_current && base_tokens.is_empty() => {
                 *base_tokens = valid_tokens(view.base_tokens);
                 Ok(None)
@@ -142,7 +142,8 @@ impl Update<'_> {
             return Ok(None);
         }
         self.check_generation(generation)?;
-        // A repeated failover chooses another recovery point, because the first could not be restored.
+        // A second `Failover` command while the replica has not been reverted yet only selects another recovery point.
+        // This is needed if the first one could not be restored.
         if let Role::Arriving { number: chosen, point: None, quarantines: known, .. } =
             &mut self.replication.role
         {
@@ -166,8 +167,8 @@ impl Update<'_> {
         let generation = it.next_generation();
         self.replication.enter(generation, role);
         self.replication.to_resume = to_resume;
-        // A site that had surrendered keeps its own VMs and skips `Install`, so record their disks here. The other site
-        // may have accepted the surrender, and may now have different disks.
+        // A site that fails over after it has surrendered still has its VMs. It therefore skips `Install`, so set
+        // `first_disks` here. The other site may have accepted the surrender, and may now have different disks.
         if self.replication.role == Role::Owner {
             for (id, member) in &mut self.replication.vms {
                 let disks = self.state.vms.get(id).map(|vm| vm.spec.disks.clone());

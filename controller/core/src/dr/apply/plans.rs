@@ -17,7 +17,8 @@ impl State {
     pub(super) fn set_plan(&mut self, at: u64, name: String, definition: Encoded) -> Applied {
         check_name("plan", &name)?;
         check_encoded("recovery plan", &definition)?;
-        // Start the drill schedule now, so that its earlier times do not count as missed.
+        // Count the schedule of drills (tests of the plan) from now, so that earlier scheduled times do not count as
+        // missed.
         let mut plan = Plan { definition, drilled_at: at, vms: <_>::default() };
         if self.version >= version::BY_ID {
             plan = self.bound(plan);

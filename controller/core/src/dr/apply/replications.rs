@@ -182,7 +182,8 @@ impl State {
 
 impl Update<'_> {
     pub(super) fn announced(&mut self) -> Updated {
-        // The other site seeds the replica, so this site no longer needs the repository's name.
+        // The other site makes the first copy from the backup repository, so once it has been told, this site no longer
+        // needs the repository's name.
         if !std::mem::replace(&mut self.replication.is_announced, true) {
             self.replication.seed_repository.clear();
         }
@@ -312,8 +313,8 @@ impl Update<'_> {
         replication.role = Role::Removing { keeps_vms };
         (replication.is_unconfirmed, replication.automatic, replication.prepared) =
             (false, None, None);
-        // Every file that stays in the list will be deleted. So take off the list the disks that a VM has used at this
-        // site.
+        // Removing the replication deletes every file in `files`. So drop from `files` each one that is a managed
+        // volume or is used by a VM at this site.
         let is_disk = |path: &str| {
             state.catalog.volumes.contains_key(path) || state.users_of(path).next().is_some()
         };

@@ -1,13 +1,13 @@
 //! Fencing on CephFS: whose Ceph clients are evicted, and by which node.
 //!
 //! ```text
-//!   a renewal names a client --> Mounted
-//!   its node is unreachable ---> an online node watches its heartbeat and claims
-//!                                  one changes, or Ceph stalls: tried again later, by the next node
-//!                                  none does: the client is blocklisted --> Evicted
-//!   its heartbeat advances ----> spared, so that it can hand its VMs over
-//!   its node has rebooted -----> blocklisted without a watch -------------> Evicted
-//!   Ceph has no session for it -------------------------------------------> Gone
+//!   a lease renewal reports a client --> Mounted
+//!   the client's node is unreachable --> an online node watches that node's heartbeat and claims
+//!                                          one of them changes, or Ceph stalls: the next node retries later
+//!                                          none changes: the client is blocklisted --> Evicted
+//!   the node's heartbeat advances -----> no eviction, so that the node can hand its VMs over
+//!   the node has rebooted -------------> the client is blocklisted at once ----------> Evicted
+//!   Ceph has no session for the client ----------------------------------------------> Gone
 //! ```
 //!
 //! An eviction is not a fence proof. It only frees the locks, and the takeover that follows is the proof. A node
@@ -113,7 +113,7 @@ struct Attempts {
     not_before: u64,
 }
 
-/// The leader's view of evictions. It is not replicated.
+/// The eviction state that the leader keeps in memory. It is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Evictions {
     reports: BTreeMap<NodeId, CephReport>,
@@ -227,8 +227,8 @@ fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Optio
         Place::Stopped | Place::Sealed { sealer: None, .. } => false,
     };
     let vms: Vec<&Vm> = state.vms.values().filter(holds_claim).collect();
-    // Watch for longer if all VMs are under the lease arbiter. Such VMs write nothing while their agent is down, and
-    // cannot fail over any sooner anyway.
+    // Watch for longer if all of the node's VMs are under the lease arbiter. Such VMs write nothing while their agent
+    // is down, so a short silence says little. The longer wait does not delay their failover.
     let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
     let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
     Some(Watch { quiet_ms: quiet_ms.max(QUIET_MIN_MS), vms: vms.iter().map(|vm| vm.id).collect() })

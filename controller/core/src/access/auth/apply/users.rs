@@ -86,8 +86,8 @@ impl Auth {
         Ok(Outcome::Done)
     }
 
-    /// Looks up the user of a session. A password reset ends the session, so requests that began with the old password
-    /// fail here.
+    /// Looks up the user of a session. A password reset ends the user's sessions, so a request from a session that was
+    /// opened with the old password fails here.
     fn user_of_session(&mut self, key: &str) -> Result<(String, &mut User), Rejection> {
         let ended = || Rejection::denied("the session has ended; log in again");
         let name = self.sessions.get(key).ok_or_else(ended)?.user.clone();
