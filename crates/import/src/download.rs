@@ -235,7 +235,7 @@ mod tests {
     fn a_node_refuses_local_addresses_in_any_spelling_unless_they_are_allowed() {
         let allowed = vec!["127.0.0.2/32".parse().unwrap()];
         let reach = Reach::Remote { proxy: Box::default(), allowed };
-        // Making the client connects to nothing.
+        // `agent` only creates an HTTP client, so this test connects to none of these addresses.
         let is_refused = |host: &str| {
             let agent = reach.agent(&format!("http://{host}/a").parse().unwrap());
             matches!(agent, Err(Error::LocalAddress(_)))

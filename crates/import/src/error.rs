@@ -24,7 +24,7 @@ pub enum Error {
     Checksum { file: String, expected: String, actual: String },
     #[error("`{file}` is specified as {given}, but it {found}")]
     OtherFormat { file: String, given: Format, found: bellwether_image::Foreign },
-    /// A file is invalid. `reason` completes a sentence about the file.
+    /// A file is invalid. `reason` is the rest of a sentence that begins with the file's name.
     #[error("`{}` {reason}", excerpt(file))]
     Invalid { file: String, reason: String },
     #[error("`{}` is incomplete: it ends after {bytes} bytes", excerpt(file))]

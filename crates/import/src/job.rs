@@ -34,7 +34,7 @@ impl Scratch {
 
 type Report = dyn Fn(&str, u64, u64) -> ControlFlow<()> + Send;
 
-/// The context of long work: a directory for temporary files, and a progress callback.
+/// The context of an import or export: a directory for temporary files, and a progress callback.
 pub struct Job {
     directory: PathBuf,
     report: Box<Report>,
@@ -70,8 +70,8 @@ impl Job {
         self.store_in((&file, 0), step, from, |_| Ok(())).map(|_| file)
     }
 
-    /// Like `store`, into a given file that ends at `offset`. Calls `reached` with the offset up to which the file is
-    /// written, and returns the last one.
+    /// Like `store`, but appends to `file`, which is `offset` bytes long. After each piece, calls `reached` with the
+    /// offset up to which the file is written. Returns the file's final length.
     pub(crate) fn store_in(
         &self,
         (file, mut offset): (&File, u64),

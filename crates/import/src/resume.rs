@@ -14,13 +14,14 @@ pub trait Destination {
     fn file(&self) -> &File;
     /// The length of the file, and the version that was given to `restart` before its data was written.
     fn stored(&self) -> (u64, &str);
-    /// Empties the file. `version` identifies the contents that follow, and is empty if nothing does.
+    /// Empties the file. `version` identifies the contents that will be downloaded next, and is empty if they cannot be
+    /// identified.
     fn restart(&mut self, version: &str) -> io::Result<()>;
     /// Notes that all bytes before `offset` are written.
     fn advance(&self, offset: u64) -> io::Result<()>;
 }
 
-/// An empty file, whose download is never continued.
+/// A plain file as the destination. It must be empty, and an interrupted download into it is never resumed.
 impl Destination for File {
     fn file(&self) -> &File {
         self
@@ -56,8 +57,9 @@ fn strong_validator(headers: &HeaderMap) -> Option<&str> {
     if headers.contains_key(ETAG) {
         return text(headers, ETAG).filter(|it| is_strong_tag(it));
     }
-    // A file that was modified in the second of the response can change again and keep its date. A server never sends
-    // a `Last-Modified` that is later than its `Date` (section 8.8.2.1), so any other date is at least a second older.
+    // `Last-Modified` has a resolution of one second. If it equals the response's `Date`, the file can change again
+    // within that second and keep its date, so the date cannot be used. Any other `Last-Modified` is at least a second
+    // older, because a server never sends one that is later than its `Date` (RFC 9110, section 8.8.2.1).
     let date = text(headers, DATE)?;
     text(headers, LAST_MODIFIED).filter(|modified| !modified.is_empty() && *modified != date)
 }
@@ -78,7 +80,8 @@ pub(crate) struct Partial {
 }
 
 impl Partial {
-    /// What `to` holds of the file at `url`.
+    /// The part of the file at `url` that the destination `to` already holds. `None` if there is nothing to resume
+    /// from.
     pub fn of(to: &dyn Destination, url: &Uri) -> Option<Self> {
         let (bytes, version) = to.stored();
         let validator = version.strip_prefix(prefix(url).as_str())?.to_owned();

@@ -18,7 +18,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     if file.metadata()?.is_dir() {
         return Err(io::Error::new(ErrorKind::IsADirectory, "it is a directory; give a file"));
     }
-    // Pipes and devices report a length of 0, so only the read itself can enforce the limit.
+    // Pipes and devices report a length of 0, so only the read itself can enforce the size limit.
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {

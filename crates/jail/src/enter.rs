@@ -83,7 +83,8 @@ pub fn enter(confinement: &Confinement, profile: Profile) -> Result<Protection, 
     })
 }
 
-/// Two fields of `proc_pid_stat(5)`. `getppid` is always 0 in the first process of a PID namespace.
+/// The parent's PID and the number of threads, from `proc_pid_stat(5)`. `getppid` cannot supply the parent, because it
+/// always returns 0 in the first process of a PID namespace.
 #[derive(PartialEq, Eq, Debug)]
 struct Stat {
     parent: u32,

@@ -115,7 +115,7 @@ fn abi() -> Option<u32> {
 /// the profile needs, but that no rule can allow selectively. Such a right stays unrestricted.
 fn create_ruleset(abi: u32, profile: Profile) -> io::Result<OwnedFd> {
     let (open_files, open_network) = match profile {
-        // The files that `qemu-img` reopens lie outside the root.
+        // `qemu-img` reopens files that lie outside the jail's root, so no rule for a path can allow them.
         Profile::Converter => (ACCESS_FS_READ_FILE | ACCESS_FS_WRITE_FILE | ACCESS_FS_TRUNCATE, 0),
         Profile::Downloader => (0, ACCESS_NET_CONNECT_TCP),
         Profile::Vmm | Profile::Mover { .. } | Profile::Swtpm => (0, 0),

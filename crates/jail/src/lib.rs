@@ -38,8 +38,8 @@ pub enum Profile {
     /// created before entering the jail.
     Vmm,
     Mover {
-        /// The TCP port of the mover's server, if any. With a port, the mover stays in the host's network namespace and
-        /// can resolve names.
+        /// The TCP port of the server that the mover connects to, if any. With a port, the mover stays in the host's
+        /// network namespace and can resolve names.
         network: Option<u16>,
     },
     /// A mover that downloads a file. A server may redirect it to any TCP port.

@@ -45,7 +45,7 @@ pub fn drop_to(id: u32) -> std::result::Result<(), JailError> {
 fn clear_bounding_set() -> Result<()> {
     for bit in 0..u64::BITS {
         match remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(1 << bit)) {
-            // Past the last capability of this kernel.
+            // `bit` is beyond the last capability that this kernel knows.
             Err(Errno::INVAL) if bit > 0 => break,
             removed => removed?,
         }

@@ -1,9 +1,9 @@
-//! Decides from a lease page whether the VMM that reads it may run its guest. Pure.
+//! Decides from a lease page whether the VMM that reads it may run its guest. This module does no I/O.
 //!
 //! | arbiter | the page shows | the guest |
 //! |---|---|---|
-//! | lease | our epoch, a deadline ahead | runs until then |
-//! | lease | anything else, or it is corrupt | is paused until a new grant |
+//! | lease | our epoch, and a deadline in the future | runs until the deadline |
+//! | lease | anything else, or it is corrupt | is paused until its lease is renewed |
 //! | lease, storage | a higher epoch than ours | is paused: it is superseded |
 //! | storage, none | anything else | runs: the locks decide |
 

@@ -46,7 +46,7 @@ pub use page::{PAGE_BYTES, parse};
 /// The contents of a lease page: an epoch and its lease deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeaseView {
-    /// The epoch of the VM's runner that the lease is for; 0 before the first grant.
+    /// The epoch of the VM's runner that the lease is for; 0 before the first lease.
     pub epoch: u64,
     /// The time until which the runner may run its guest, in CLOCK_BOOTTIME nanoseconds; 0 if it may not run at all.
     pub deadline_ns: u64,

@@ -21,7 +21,7 @@ const NS_PER_MS: u64 = 1_000_000;
 /// The longest time between two writes of a claim.
 const RENEWAL_PERIOD_MS_MAX: u32 = 1000;
 
-/// The lease deadline that a page gives the runner of `epoch`, or 0.
+/// The deadline in the lease page, if the page is for `epoch`; otherwise 0.
 pub fn lease_deadline_ns(epoch: u64, page: Option<LeaseView>) -> u64 {
     page.filter(|view| view.epoch == epoch).map_or(0, |view| view.deadline_ns)
 }
@@ -53,7 +53,7 @@ pub fn renewal_period_ms(pause_ms: u32, lease_deadline_ns: u64, now_ns: u64) -> 
 pub enum Holder {
     /// Not known yet; read the claim again after [`QuietWatch::interval_ms`].
     Undecided,
-    /// The holder has written the claim, and must not be shut out.
+    /// The holder has written to the claim since the first read, so it must not be shut out.
     Writing,
     /// The holder has written nothing for its `pause_ms`, although the storage answered all that time.
     Quiet,

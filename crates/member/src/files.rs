@@ -80,9 +80,9 @@ impl StagedDir {
         &self.staged
     }
 
-    /// Makes the whole directory appear under its name, durably.
+    /// Renames the staging directory to its final name, durably.
     ///
-    /// rename(2) replaces an empty directory and refuses any other, which is exactly the rule here.
+    /// The target must be absent or empty. rename(2) enforces that, because it replaces only an empty directory.
     pub(crate) fn publish(mut self) -> Result<(), MemberError> {
         sync_dir(&self.staged)?;
         std::fs::rename(&self.staged, &self.target).map_err(|source| match source.kind() {

@@ -186,7 +186,7 @@ fn make_storage_dirs(storage: &Path) -> Result<(), MemberError> {
     Ok(())
 }
 
-/// The absolute path, because a service has another working directory.
+/// Makes a path absolute, because the service that later uses it runs in another working directory.
 pub(crate) fn absolute(path: &Path) -> Result<PathBuf, MemberError> {
     std::path::absolute(path).map_err(|source| MemberError::io("find", path, source))
 }

@@ -31,8 +31,8 @@ use crate::files::{StagedDir, check_data_dir_free};
 use crate::init::absolute;
 use crate::{CallFailure, KnownController, MemberConfig, MemberError, MemberRole, Ports};
 
-/// How long one controller may take to answer. Joining commits to the replicated log, and an
-/// election may be under way, so this is several election times.
+/// How long one controller may take to answer. A join is committed to the replicated log, and an election may be under
+/// way, so this allows time for several elections.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The settings of a joining member.

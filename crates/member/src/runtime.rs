@@ -28,8 +28,8 @@ pub fn start_runtime() -> io::Result<Runtime> {
     builder.thread_stack_size(8 << 20);
     let runtime =
         builder.worker_threads(workers).enable_all().on_thread_start(make_prompt).build()?;
-    // The first threads to start are the runtime's workers, because no blocking task can be spawned before the workers
-    // run.
+    // Wait until every worker has raised its priority. `make_prompt` takes the first threads that start to be the
+    // workers. That holds because no blocking task can be spawned before this function returns.
     ready_rx.iter().take(workers).for_each(drop);
     Ok(runtime)
 }

@@ -354,7 +354,7 @@ async fn the_error_lists_every_unreachable_address() {
     assert!(text.contains("refused"), "{text}");
 }
 
-/// This happens behind a firewall that drops packets to the join port.
+/// A controller appears silent like this behind a firewall that drops packets to the join port.
 #[tokio::test]
 async fn a_controller_that_never_answers_a_connection_was_not_asked() {
     let cluster = Cluster::new();

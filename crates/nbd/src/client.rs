@@ -77,7 +77,7 @@ impl<S: Read + Write> Client<S> {
     }
 }
 
-/// Reads the replies to `GO`.
+/// Reads the server's replies to the option `GO`, and returns the size of the export.
 fn read_size(stream: &mut impl Read, export: &str) -> io::Result<u64> {
     let mut bytes = None;
     for _ in 0..REPLIES_MAX {

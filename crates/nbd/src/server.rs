@@ -103,7 +103,7 @@ fn inform(
     };
     let size = [&INFO_EXPORT.to_be_bytes()[..], &describe(export.1)].concat();
     reply(stream, option, REP_INFO, &size)?;
-    // These are the default limits, so they may be sent to a client that has not asked.
+    // These block size limits are the protocol's defaults, so they may be sent even to a client that has not asked.
     let limits = [1, PREFERRED_BLOCK_BYTES, REQUEST_BYTES_MAX].map(u32::to_be_bytes).concat();
     reply(stream, option, REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes()[..], &limits].concat())?;
     reply(stream, option, REP_ACK, &[])?;

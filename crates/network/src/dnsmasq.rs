@@ -115,7 +115,8 @@ fn lease_lines(Lease { mac, address, name }: &Lease, domain: Option<&str>) -> Ve
     lines
 }
 
-/// Whether the text is a valid DNS name that dnsmasq cannot misread: dnsmasq parses digits as a number or an address.
+/// Whether the text is a valid DNS name with at least one letter. dnsmasq would misread a name without a letter as a
+/// number or an address.
 fn is_dns_name(text: &str) -> bool {
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())

@@ -16,9 +16,9 @@ use crate::{Config, Policy};
 struct Side {
     direction: Direction,
     hook: &'static str,
-    /// The prefix of the nft keys for the NIC's bridge port.
+    /// `iif` or `oif`: the prefix of the nft keys, such as `iifname`, that match the NIC's bridge port.
     port: &'static str,
-    /// The address fields of the VM and of the other end.
+    /// The nft names of the address fields (`saddr` or `daddr`) that hold the VM's address and its peer's.
     own: &'static str,
     other: &'static str,
     /// The match for the VM's DHCP traffic. The VM may be a client, never a server.
@@ -72,8 +72,9 @@ fn overlay_chains(config: &Config) -> Vec<String> {
     });
     // Avoid priority 0, because br_netfilter may skip a chain with the same priority as its own hook.
     let forward = ["type filter hook forward priority -100;".to_owned()].into_iter().chain(clamps);
-    // A bridge delivers frames for these link-local addresses to the host with the port, not the bridge, as their input
-    // interface. The routing rules match on the bridge, so they would miss these frames.
+    // When a bridge passes a frame for one of these link-local MAC addresses to the host, the frame's input interface
+    // is the bridge port, not the bridge. The routing rules match on the bridge and would miss such frames, so drop
+    // those that carry IP.
     let link_local = "ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00";
     let drop = format!("{link_local} meta protocol {{ ip, ip6 }} drop");
     vec![

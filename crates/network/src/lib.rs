@@ -101,9 +101,10 @@ impl Networks {
         Ok(())
     }
 
-    /// Tracks whether IP forwarding is on only because of us, and returns that. The result is already true when we are
-    /// about to enable forwarding. If this node has stopped routing, this disables forwarding again. That must happen
-    /// before the rule that limits forwarding is removed.
+    /// Returns whether IP forwarding is on only because of us, or is about to be. A marker file records that.
+    ///
+    /// If this node has stopped routing and we had turned forwarding on, this turns it off again. That must happen
+    /// before the nftables rule that limits forwarding is removed.
     fn note_forwarding(&self, is_router: bool) -> Result<bool, Error> {
         let mark = self.record.join("forwarding");
         if is_router && !host::is_sysctl_on(IP_FORWARD) {
@@ -115,7 +116,8 @@ impl Networks {
         Ok(mark.exists())
     }
 
-    /// Loads the NIC filters, even without connection tracking: the rules then drop too much, never too little.
+    /// Loads the NIC filters, even if they need connection tracking and the kernel lacks it. They then drop too much,
+    /// never too little.
     fn apply_filters(&mut self, config: &Config) -> Result<(), Error> {
         let needy = config.filters.iter().find(|filter| filter.policy.needs_conntrack());
         if needy.is_some() && !self.has_bridge_conntrack {

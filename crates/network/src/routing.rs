@@ -9,8 +9,8 @@ use crate::nft::{chain, header_of, set};
 use crate::{Config, Forward, Overlay};
 
 /// The destination ports that guests cannot reach through a gateway. rpcbind, NFS, iSCSI, VXLAN and NFS's mountd trust
-/// the host's address, and masquerading makes guest traffic come from that address. DHCP is blocked because the NIC
-/// filters always let it pass, so it must not leave the network.
+/// the host's address, and masquerading makes guest traffic come from that address. DHCP (67) is blocked because the
+/// NIC filters always let it pass, so a guest could otherwise use that port to bypass its firewall.
 const BLOCKED_PORTS: [u16; 6] = [67, 111, 2049, 3260, VXLAN_PORT, 20048];
 /// The link-local subnet, which guests cannot reach. Routers never forward to it, and cloud providers serve the host's
 /// credentials there.
@@ -18,9 +18,10 @@ const LINK_LOCAL: &str = "169.254.0.0/16";
 /// The source ports for masquerading. NFS servers take a lower source port as proof that root sent the request.
 const UNPRIVILEGED_PORTS: &str = "1024-65535";
 
-/// The rule that accepts frames that are only bridged. With br_netfilter loaded, they pass the forward chain too. Such
-/// a frame enters and leaves by the same bridge, but nft cannot compare two fields of a packet. So the rule adds the
-/// pair (input, input) to a set, and then looks up the pair (input, output).
+/// The rule that accepts frames that are only bridged, not routed. With br_netfilter loaded, they pass the forward
+/// chain too. Such a frame has the same input and output interface, but nft cannot compare two fields of a packet. So
+/// the rule adds the pair (input, input) to a set, and then looks up the pair (input, output), which is found only if
+/// the two are equal.
 const ACCEPT_BRIDGED: &str =
     "meta iifkind \"bridge\" update @bridged { iif . iif } iif . oif @bridged accept";
 const BRIDGED_SET: &str = "  set bridged { type iface_index . iface_index; flags dynamic, timeout; timeout 1m; size 4096; }\n";

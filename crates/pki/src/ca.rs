@@ -272,9 +272,9 @@ impl Ca {
 
     /// Signs a new certificate for the identity and the key of one that this CA issued before.
     ///
-    /// The new certificate keeps the old start of validity, for two reasons. Administrator certificates are revoked by
-    /// that time, so a renewal does not undo a revocation. And a leader whose clock is ahead does not issue
-    /// certificates that are not valid yet.
+    /// The new certificate keeps the old one's `not_before` time, for two reasons. A revocation selects administrator
+    /// certificates by their `not_before`, so a new time could undo it. And a leader whose clock is ahead would
+    /// otherwise issue certificates that are not valid yet.
     pub fn renew(
         &self,
         certificate_pem: &str,
@@ -381,7 +381,7 @@ impl Ca {
     }
 
     /// The secret from which the keys of the cluster's state files are derived. It is itself derived from the private
-    /// key of the cluster's first CA, and each successor inherits it.
+    /// key of the cluster's first CA, and each CA that replaces another inherits it.
     pub fn state_key(&self) -> Zeroizing<[u8; 32]> {
         if let Some(inherited) = &self.inherited_state_key {
             return inherited.clone();
@@ -406,8 +406,8 @@ fn split_state_key(text: &str) -> Result<(&str, Option<StateKey>), CaError> {
     }
 }
 
-/// The certificate parameters of a CA. `successor` is the hash of the CA's own public key, or `None` for the cluster's
-/// first CA.
+/// The certificate parameters of a CA. For a CA that replaces an earlier one, `successor` is the hash of the new CA's
+/// public key. It is `None` for the cluster's first CA.
 fn ca_params(
     cluster: ClusterId,
     name: &str,
@@ -465,9 +465,11 @@ fn system_time(seconds: i64) -> SystemTime {
     UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH)
 }
 
-/// Certificate parameters with a common name and a random serial number. `mark` is embedded in the serial number, after
-/// the first byte. It is the start of the hash of the issuer's key. The cluster records only serial numbers, and uses
-/// the mark to tell which certificates are still from the old CA.
+/// Certificate parameters with a common name and a random serial number.
+///
+/// `mark` is the start of the hash of the issuer's key, and is embedded in the serial number after the first byte. The
+/// cluster records only the serial numbers of certificates. During a CA rotation, the mark tells it which ones the old
+/// CA issued.
 fn named_params(common_name: &str, mark: &[u8]) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -220,7 +220,7 @@ impl IdentityFiles {
         Self::load(dir)
     }
 
-    /// Renews the certificate in a directory, which may have expired.
+    /// Renews the certificate in `dir`, even if it has already expired.
     pub fn renew_with(ca: &Ca, dir: &Path, validity: Validity) -> Result<Self, FilesError> {
         let renewed = ca.renew(&disk::read_text(dir, CERT)?, validity);
         let new = renewed.map_err(|source| FilesError::Ca { path: dir.join(CERT), source })?;

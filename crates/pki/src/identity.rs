@@ -14,7 +14,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 const SCHEME: &str = "bellwether://";
 /// The longest name. A name is also used as a DNS label and as a common name.
 const NAME_LEN_MAX: usize = 63;
-/// The name in the certificates of all controllers.
+/// The DNS name that the certificates of all controllers share.
 const ANY_CONTROLLER: &str = "controller.bellwether.internal";
 
 /// The role of a certificate's holder, which decides what it may do.

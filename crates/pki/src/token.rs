@@ -226,7 +226,7 @@ impl FromStr for JoinToken {
     }
 }
 
-/// The error for a checksum mismatch. Without a token's prefix, the text is probably not a token at all.
+/// The error for a checksum mismatch. If the text also lacks the prefix of a token, it is probably not a token at all.
 fn misread(prefix: &str) -> TokenError {
     if prefix == PREFIX { TokenError::Checksum } else { TokenError::Form }
 }

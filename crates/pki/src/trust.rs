@@ -22,7 +22,8 @@ use crate::identity::{PeerError, Role};
 
 const BEGIN_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 const END_CERTIFICATE: &str = "-----END CERTIFICATE-----";
-/// The most trusted CAs: two during a rotation, and one more while that set is being replaced.
+/// The most trusted CAs. A rotation needs two. While `rotation.pem` is being updated, it may also hold the issuer of
+/// the member's old certificate.
 const CAS_MAX: usize = 3;
 
 #[derive(Clone)]
@@ -76,7 +77,7 @@ impl TrustedCas {
         cas.collect::<Result<_, _>>().map(Self)
     }
 
-    /// The CAs of a directory, whether or not its own certificate is valid.
+    /// Loads the trusted CAs from a member's directory, even if the member's own certificate there is invalid.
     pub fn load(dir: &Path) -> Result<Self, FilesError> {
         if let Some(trusted) = Self::of_rotation(dir)? {
             return Ok(trusted);

@@ -42,7 +42,8 @@ async fn each_port_serves_its_roles_and_refuses_the_others() {
 
 #[tokio::test]
 async fn every_port_refuses_clients_without_a_valid_certificate() {
-    // The CA was already valid ten days ago, so that only the leaf is outside its validity.
+    // Backdate the CA, so that it was already valid ten days ago. Then only the expired client certificate is outside
+    // its validity, not its CA.
     let before = validity_at(-30).0;
     let cluster = bellwether_types::ClusterId::from_uuid(uuid::Uuid::now_v7());
     let ca = Ca::create_at(cluster, "lab", before).unwrap();

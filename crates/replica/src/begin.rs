@@ -215,7 +215,7 @@ impl Store {
 }
 
 /// Changes the path of an incoming file if it collides with one of `originals`, this site's own read-only files, which
-/// must never be written. Such a collision happens when this site received the file earlier.
+/// must never be written. Paths collide if this site once received its own file at that same path, by replication.
 fn avoid(originals: &BTreeSet<String>, file: &mut v1::ReplicaFile) {
     let Some(file) = &mut file.file else { return };
     while originals.contains(&file.path) {

@@ -19,8 +19,8 @@ use crate::points::{Points, restored};
 use crate::record::{Point, Record, files_of, is_original, key_of, path_of};
 use crate::store::{Directory, LOCK_WAIT, READERS, STAGING};
 
-/// Before a copy starts, it waits for the receiver to apply the wanted point: up to `APPLY_CHECKS_MAX` times, for
-/// `APPLY_WAIT` each. Otherwise the copy might have to be repeated.
+/// A copy of a recovery point must start again if the receiver applies that point meanwhile. So the copy first waits
+/// for the point to be applied: up to `APPLY_CHECKS_MAX` times, for `APPLY_WAIT` each.
 const APPLY_CHECKS_MAX: usize = 100;
 const APPLY_WAIT: Duration = Duration::from_millis(20);
 
@@ -69,8 +69,8 @@ fn copy_from_journal(
             break;
         }
     }
-    // The copy is repeated only if the point is applied meanwhile. That happens once, so there are at most two
-    // attempts.
+    // The copy is repeated only if the receiver applies the point while it is being copied. A point is applied only
+    // once, so there are at most two attempts.
     loop {
         let before = require_intact(directory, number)?;
         let (drafts, outputs) = copy_files(point, targets, report)?;

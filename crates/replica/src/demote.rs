@@ -47,8 +47,8 @@ pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
         store.record.generation = generation;
         store.save()?;
     }
-    // Remove the changed-block tracking files. Keep them if a switchover's final point has arrived, because the
-    // tracking files then belong to the next generation.
+    // Remove the changed-block tracking files, unless the last recovery point of a switchover to this site has arrived.
+    // In that case they already belong to the next generation.
     if !store.record.is_final {
         let storage = &store.directory.storage;
         for vm in vms {
@@ -69,8 +69,8 @@ impl Store {
         report: Report,
     ) -> Result<Vec<String>> {
         let (mut vms, missing) = self.survey(vms)?;
-        // If a switchover's final point arrived here, all its files count as disks of this site's VMs. That includes
-        // disks that were detached since.
+        // If this site took the VMs over in a switchover, every file of that switchover's last recovery point counts as
+        // a disk of its VMs. That includes disks that were detached since.
         let arrived = self.record.newest.as_ref().filter(|_| self.record.is_final);
         let arrived = arrived.map_or(&[][..], |it| it.vms.as_slice());
         let own = [arrived, vms.as_slice()].concat();

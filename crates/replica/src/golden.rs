@@ -157,7 +157,7 @@ fn the_replica_of_a_real_group_gives_all_its_points() {
     assert!(disks[45] == ["db-root-30c9e6d3.raw", "web-0-23d54388.raw"].map(at_owner));
     let backed_up = fs::read(here("db-root.backed-up.raw")).unwrap();
     assert!(disks[0][0] != backed_up && disks.iter().any(|[db, _]| *db == backed_up));
-    // The guest only appends sectors, so each point continues the one before.
+    // The guest only appends sectors, so a sector that was written at one point is unchanged at the next.
     for pair in disks.windows(2) {
         let mut sectors = pair[0][0].chunks(512).zip(pair[1][0].chunks(512));
         assert!(sectors.all(|(before, after)| before == after || before == [0; 512]));

@@ -106,9 +106,11 @@ impl Undo {
     }
 }
 
-/// Rewinds `outputs` to the point `number`, by applying the journal's undo data. The outputs must already have their
-/// final sizes. Each of their pages must be a version that the replica's file had between that point and the time when
-/// `record` was read. This can be repeated after a crash. With no outputs, it only verifies the journal's checksums.
+/// Rewinds `outputs` to the point `number`, by applying the journal's undo data. This can be repeated after a crash.
+/// With no outputs, it only verifies the journal's checksums.
+///
+/// The outputs must already have their final sizes. Their pages may be of different ages, but each must hold what the
+/// replica's file held at some time between the point `number` and the reading of `record`.
 pub fn rewind(
     directory: &Directory,
     record: &Record,

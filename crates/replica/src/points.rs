@@ -12,8 +12,7 @@ use crate::{frame, kept};
 /// The points of a replica at one moment.
 pub struct Points {
     pub(crate) directory: Directory,
-    /// The replica's record. Its points are removed if they are not valid for the generation that the caller asked
-    /// about.
+    /// The replica's record. Points that are not valid in the caller's generation are left out of this copy.
     pub(crate) record: Record,
     /// Whether the record shows this site as the owner in a later generation than the one that the caller asked about.
     pub(crate) is_taken_over: bool,
@@ -23,8 +22,9 @@ impl Points {
     pub fn read(replica: Option<&v1::ReplicaRef>) -> Result<Self> {
         let (directory, generation) = Directory::of(replica)?;
         let mut record = directory.read()?;
-        // Ownership alternates between the two sites with each generation. So a record is from a generation in which
-        // this site was the replica only if that generation has the same parity as the current one.
+        // Ownership alternates between the two sites with each generation, so this site is the replica in every second
+        // one. The record's points are valid only if it was written as a replica, an even number of generations from
+        // the caller's.
         let is_replica =
             |record: &Record| !record.is_owner && record.generation % 2 == generation % 2;
         if is_replica(&record) {

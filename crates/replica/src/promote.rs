@@ -54,8 +54,8 @@ impl Store {
         let (directory, record) = (self.directory.clone(), self.record.clone());
         let points = Points { directory, record, is_taken_over: false };
         let mut point = points.find(&v1::PointChoice { number, ..<_>::default() })?;
-        // Leave out VMs that are not members of the consistency group yet. When a VM is added, its first point becomes
-        // durable before the cluster counts the VM as a member.
+        // Leave out VMs that are not members of the consistency group yet. A point can contain such a VM, because a new
+        // VM's first point becomes durable before the cluster counts the VM as a member.
         point.vms.retain(|vm| members.is_empty() || members.contains(&vm.vm_id));
         if point.copies.is_empty() {
             // Verify the whole journal before changing any file. If damage were found halfway through the revert, the

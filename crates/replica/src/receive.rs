@@ -95,7 +95,8 @@ impl Receiver {
         }
     }
 
-    /// Begins a point, replacing any point that was not committed. The last point's hasher must have ended.
+    /// Begins to receive a recovery point, replacing any point that was not committed. The [`Hasher`] of the previous
+    /// point must have finished.
     pub fn begin(&mut self, mut point: v1::ReplicaPoint) -> Result<Hasher> {
         self.incoming = None;
         if self.store.record.pending.is_some() {
@@ -176,7 +177,8 @@ impl Receiver {
         Ok(v1::ReplicaPoint { number, summary: None, ..point })
     }
 
-    /// Begins changed-block tracking for the next generation, after the final point of a switchover has been applied.
+    /// Begins changed-block tracking for the next generation, in which this site will be the owner. Call it after the
+    /// last recovery point of a switchover has been applied.
     pub fn begin_tracking(&mut self, point: &v1::ReplicaPoint) -> Result<()> {
         let token = base_token(self.store.record.generation.saturating_add(1));
         self.store.begin_tracking(&point.vms, &token)
@@ -230,7 +232,7 @@ impl Receiver {
     }
 }
 
-/// Whether two points differ only in their tokens and consistency.
+/// Whether two points differ at most in their changed-block tracking tokens and their consistency levels.
 fn is_same(before: &[v1::ReplicaVm], now: &[v1::ReplicaVm]) -> bool {
     let bare = |vm: &v1::ReplicaVm| {
         let mut vm = v1::ReplicaVm { consistency: String::new(), ..vm.clone() };

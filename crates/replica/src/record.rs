@@ -24,13 +24,15 @@ pub struct Record {
     /// Whether this site is the owner in `generation`, so that the files belong to its VMs.
     #[prost(bool, tag = "3")]
     pub is_owner: bool,
-    /// Whether `newest` is the final point of a switchover, so that this site may have become the owner since.
+    /// Whether `newest` is the last point of a switchover, taken after the other site stopped or sealed the VMs. If so,
+    /// this site may have become the owner since the record was written.
     #[prost(bool, tag = "4")]
     pub is_final: bool,
     /// Whether a file of `newest` was modified externally.
     #[prost(bool, tag = "5")]
     pub is_in_doubt: bool,
-    /// The highest number that a point of any kind has had.
+    /// The highest number that any point of this replica has had, including the standalone points of the kind
+    /// `unreplicated`.
     #[prost(uint64, tag = "6")]
     pub last_number: u64,
     /// The journal has all points from this one to `newest`.
@@ -45,7 +47,7 @@ pub struct Record {
     #[prost(btree_map = "string, message", tag = "10")]
     pub files: BTreeMap<String, FileState>,
     /// The paths that VMs have used while running at this site. The value is true for a read-only file. These files are
-    /// never deleted unless a job lists them.
+    /// deleted only by a removal job that lists them explicitly.
     #[prost(btree_map = "string, bool", tag = "11")]
     pub own: BTreeMap<String, bool>,
     /// The recovery point from which the VMs were started, if `generation` began with a failover to this site.
@@ -58,7 +60,7 @@ pub struct Record {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Pending {
-    /// The previous point, whose journal file may not exist yet.
+    /// The point before the pending one. Its journal file may not exist yet.
     #[prost(message, optional, tag = "1")]
     pub previous: Option<Point>,
     /// The length of the staging log.
@@ -96,20 +98,21 @@ pub struct FileState {
     /// The content hash of a read-only file; empty if it is unknown.
     #[prost(bytes = "vec", tag = "5")]
     pub content_hash: Vec<u8>,
-    /// The file's last known version; unset if the file does not exist.
+    /// The file's last known inode, size and modification time; unset if the file does not exist.
     #[prost(message, optional, tag = "6")]
     pub version: Option<Version>,
     /// The last point that contains the file, or 0.
     #[prost(uint64, tag = "7")]
     pub last_point: u64,
-    /// The file is being written in place, so only the inode of `version` is valid.
+    /// Whether the file is being written in place. Its size and modification time then change, so only the inode in
+    /// `version` is valid.
     #[prost(bool, tag = "8")]
     pub is_open: bool,
     /// Whether the file is an `original`: this site's own copy of a read-only file, which is neither written nor
     /// locked.
     #[prost(bool, tag = "9")]
     pub is_original: bool,
-    /// Whether the owner site knows the file's contents, and so need not compare all of it.
+    /// Whether the owner site knows what this file contains, so that it need not compare every block by hash.
     #[prost(bool, tag = "10")]
     pub has_base: bool,
 }
@@ -179,7 +182,7 @@ impl FileState {
 }
 
 impl Record {
-    /// Whether a point of the journal contains the file.
+    /// Whether a recovery point that is still in the journal contains the file.
     pub fn protects(&self, state: &FileState) -> bool {
         self.newest.is_some() && state.last_point >= self.oldest.max(1)
     }
@@ -198,8 +201,8 @@ impl Record {
         self.pending.as_ref()?.previous.as_ref().filter(|it| it.number >= self.oldest)
     }
 
-    /// Whether the points are out of date in `generation`. They are if this site ran the VMs after `newest`, and
-    /// ownership has since moved back to the other site.
+    /// Whether the recovery points are out of date in `generation`. They are if `newest` ended a switchover to this
+    /// site, this site then ran the VMs, and ownership has since moved back to the other site.
     pub fn is_stale(&self, generation: u64) -> bool {
         self.is_final && self.is_in_doubt && generation.saturating_sub(self.generation) > 1
     }

@@ -27,7 +27,8 @@ pub fn drop_stale_journal(storage: &Path, id: &str, generation: u64) -> Result<(
     }
     if store.record.generation < generation {
         let vms = store.record.newest.as_ref().map(|it| it.vms.clone()).unwrap_or_default();
-        // Without a newest point, it is not known which files the VMs have.
+        // Without a newest point, it is not known which files the VMs use. Forget all files, so that `hand_over`
+        // deletes none of them.
         if vms.is_empty() {
             store.record.files.clear();
         }
@@ -70,7 +71,7 @@ pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
     }
     let targets: Vec<_> = job.files.iter().map(|it| target(Some(it))).collect::<Result<_>>()?;
     targets.iter().try_for_each(bellwether_volume::remove)?;
-    // The directory may also hold disks that VMs keep, so only known names are deleted.
+    // The replica's directory may also hold disks that this site's VMs still use, so delete only the known names.
     for path in [JOURNAL, KEPT].map(|name| directory.path.join(name)) {
         if_found(fs::remove_dir_all(&path).context("remove", &path))?;
     }
@@ -85,8 +86,8 @@ pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
     Ok(())
 }
 
-/// Drops all points, and deletes the files that only older points use. The job may not list those files, because the
-/// leader may not know their paths.
+/// Drops all points, and deletes the files that only older points use. The removal job's list of files may lack those,
+/// because the leader may not know their paths.
 fn remove_unlisted(mut store: Store) -> Result<Store> {
     let record = &mut store.record;
     let may_run = record.is_final || record.is_owner;

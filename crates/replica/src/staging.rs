@@ -1,7 +1,7 @@
-//! The log of the pages that the next point changes, and its index.
+//! The staging log, which holds the pages that the next recovery point changes, and its index.
 //!
-//! Only a committed log has to be exact. Before the commit a wrong staged page is harmless, because it is either
-//! compared by hash or dropped.
+//! Only a committed log has to be exact. A wrong page that an interrupted attempt left in the log is harmless: the next
+//! attempt either drops the page, or compares its hash with the sender's and replaces it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,7 +26,7 @@ pub type Run = (Range<u64>, Option<u64>);
 struct Runs(BTreeMap<u64, (u64, Option<u64>)>);
 
 impl Runs {
-    /// The first run in `within`, clipped to that range.
+    /// The first staged range that overlaps `within`, clipped to `within`.
     fn first(&self, within: &Range<u64>) -> Option<Run> {
         let before = self.0.range(..within.start).next_back();
         let covering = before.filter(|(_, (end, _))| *end > within.start);
@@ -63,7 +63,7 @@ struct Index {
 }
 
 impl Index {
-    /// Adds a frame that ends at `end`.
+    /// Indexes a frame that ends at the offset `end` of the log.
     fn add(&mut self, chunk: &Chunk, data_bytes: usize, end: u64) {
         let runs = self.files.entry(chunk.path.clone()).or_default();
         let mut at = end - data_bytes as u64;
@@ -111,7 +111,7 @@ impl Staging {
         self.append(&Chunk::of(path, changes), &changes.data)
     }
 
-    /// Drops the runs that are not `wanted`.
+    /// Drops the staged ranges for which `wanted` returns false.
     pub fn retain(&self, wanted: impl Fn(&str, &Range<u64>) -> bool) -> Result<()> {
         let paths: Vec<String> = self.index().files.keys().cloned().collect();
         for path in &paths {
@@ -152,7 +152,7 @@ impl Staging {
         data.map(|(range, _)| range.end - range.start).sum()
     }
 
-    /// The runs of a file in `within`, in order. The index is not locked between two of them.
+    /// The staged ranges of a file that lie in `within`, in order. The index is unlocked between two items.
     pub fn runs(&self, path: &str, mut within: Range<u64>) -> impl Iterator<Item = Run> {
         std::iter::from_fn(move || {
             let run = self.index().files.get(path)?.first(&within)?;

@@ -112,9 +112,9 @@ impl Directory {
     pub fn read_checked(&self) -> Result<Record> {
         let mut record = self.read()?;
         if !record.is_owner && record.note_foreign_changes()? {
-            // A modified file may be the work of a running receiver, which saves the record before it changes a file.
-            // So if the record has changed meanwhile, return the new record unchecked. The receiver checks the files
-            // itself.
+            // The modification may come from a running receiver rather than from another program. A receiver saves the
+            // record before it changes a file, so read the record again. If it has changed, return it unchecked: the
+            // receiver checks the files itself.
             let now = self.read()?;
             if now.serial != record.serial {
                 return Ok(now);
@@ -130,7 +130,8 @@ pub struct Store {
     pub record: Record,
     /// The locked files, by path.
     pub disks: BTreeMap<String, Arc<Disk>>,
-    /// Declared last, so that it is unlocked last and the next job finds the disks unlocked.
+    /// The two record files, locked. This field is declared last, so that it is dropped last: a job that gets these
+    /// locks then finds the disks unlocked too.
     slots: [Disk; 2],
 }
 
@@ -192,8 +193,9 @@ impl Store {
         Ok(())
     }
 
-    /// Removes the files that `wanted` rejects from the record. Also deletes them, unless a VM at this site has ever
-    /// used them.
+    /// Removes from the record every file for which `wanted` returns false. Also deletes such a file if it is in the
+    /// replica's directory, unless it is this site's own copy of a read-only file or a VM at this site has ever used
+    /// it.
     pub fn forget_files(&mut self, wanted: impl Fn(&Record, &str) -> bool) -> Result<()> {
         let unwanted = self.record.files.iter().filter(|(path, _)| !wanted(&self.record, path));
         let unwanted: Vec<_> = unwanted.map(|(path, it)| (path.clone(), it.is_original)).collect();

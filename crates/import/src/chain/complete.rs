@@ -47,7 +47,8 @@ pub(super) fn check(
         },
         Format::Vdi => vdi(&file),
         Format::Vhd => vhd(&file),
-        // `qemu-img` compares the blocks of a VHDX with the length of its file, rounded up to a sector.
+        // `qemu-img` checks the blocks of a VHDX itself, but against the file's length rounded up to a sector. So only
+        // a partial last sector needs to be caught here.
         Format::Vhdx => file.require(0, file.bytes.next_multiple_of(SECTOR_BYTES)),
     }
 }
@@ -155,7 +156,7 @@ fn qcow2_compressed(
 fn vmdk_hosted(file: &Bounded<'_>) -> Result<(), Error> {
     let mut header = file.read(0, SECTOR_BYTES)?;
     if little_endian(&header[56..64]) == VMDK_DIRECTORY_AT_END {
-        // A stream ends with a second header and an end marker.
+        // A streamOptimized image ends with a second header and an end marker, one sector each.
         header = file.read(file.bytes.saturating_sub(sectors(2)), SECTOR_BYTES)?;
         if !header.starts_with(b"KDMV") {
             return Err(file.incomplete());
@@ -173,7 +174,7 @@ fn vmdk_hosted(file: &Bounded<'_>) -> Result<(), Error> {
         return Ok(());
     };
     let bytes = if flags & VMDK_FLAG_MARKERS != 0 {
-        // The marker has the grain's address and its compressed size.
+        // A marker of 12 bytes precedes the grain (data block). It holds the grain's address and its compressed size.
         12 + little_endian(&file.read(sectors(sector), 12)?[8..])
     } else if flags & VMDK_FLAG_COMPRESSED != 0 {
         1
@@ -191,7 +192,8 @@ fn vmdk_vmfs(file: &Bounded<'_>) -> Result<(), Error> {
     last.map_or(Ok(()), |(sector, _)| file.require(sectors(sector), sectors(field(16))))
 }
 
-/// The sector of the grain that is last in the file, and its index in the disk.
+/// Finds the grain (data block) that is stored last in the file. Returns its sector in the file and its index in the
+/// virtual disk.
 fn last_grain(
     file: &Bounded<'_>,
     directory_sector: u64,
@@ -200,7 +202,7 @@ fn last_grain(
 ) -> Result<Option<(u64, u64)>, Error> {
     let directory = file.read(sectors(directory_sector), tables.saturating_mul(4))?;
     let mut last = None;
-    // Sector 0 stands for no data, and sector 1 for zeros.
+    // An entry holds a sector number, except that 0 means unallocated and 1 means all zeros.
     for (table, number) in directory.chunks(4).map(little_endian).zip(0..).filter(|it| it.0 > 1) {
         let grains = file.read(sectors(table), entries * 4)?;
         let grains = grains.chunks(4).map(little_endian).zip(number * entries..);

@@ -1,6 +1,7 @@
 //! Recognises VHD, VHDX and VDI images that hold only the changes to a parent.
 //!
-//! `qemu-img` converts such a VHD without its parent, and refuses the others without saying why.
+//! `qemu-img` would convert such a VHD without its parent's data. It refuses such VHDX and VDI images, but without
+//! saying why.
 
 use super::complete::Bounded;
 use super::{Image, little_endian};

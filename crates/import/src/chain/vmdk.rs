@@ -45,7 +45,8 @@ impl Layout {
             field.map_or(0, |bytes| u64::from_le_bytes(*bytes))
         };
         Ok(match header.get(..4) {
-            // With a capacity of 0, `qemu-img` opens the extents that the embedded descriptor names.
+            // A sparse file with a capacity of 0 holds no data. `qemu-img` then opens the extents that the file's
+            // embedded descriptor names.
             Some(b"KDMV") => Self {
                 offset: number(28).saturating_mul(SECTOR_BYTES),
                 holds_data: number(12) != 0,

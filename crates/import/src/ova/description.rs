@@ -50,7 +50,7 @@ fn description(machine: &Machine, configurations: &Configurations, disks: usize)
     }
 }
 
-/// An unknown keyword is read as the default.
+/// An unknown value for the hardware, the disk bus or the NIC model becomes the default.
 impl From<&v1::Appliance> for Machine {
     fn from(appliance: &v1::Appliance) -> Self {
         let v1::Appliance { name, vcpus, memory_mib, networks, hardware, cloud_init, .. } =

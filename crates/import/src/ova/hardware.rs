@@ -34,7 +34,8 @@ const HOST_ONLY_LINUX_NAMES: [&str; 16] = [
     "oracle_",
     "archlinux",
 ];
-/// Parts of the names that VMware and VirtualBox give to other Linux systems.
+/// Substrings of the guest OS names, in VMware and VirtualBox, of Linux systems that are not in
+/// `HOST_ONLY_LINUX_NAMES`.
 const LINUX_NAMES: [&str; 4] = ["linux", "ubuntu", "debian", "coreos"];
 
 /// The hardware of a VM besides its vCPUs and memory.
@@ -46,7 +47,7 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Selects the machine type `pc-1` if any setting needs it.
+    /// Selects the machine type `pc-1` if any setting differs from its default.
     pub fn with_machine_type(mut self) -> Self {
         if self != Self::default() {
             self.hardware.machine = MachineType::Pc1;
@@ -62,7 +63,9 @@ impl Devices {
         let os = operating_system(system);
         let is_host_only = HOST_ONLY_LINUX_NAMES.iter().any(|name| os.contains(name));
         let is_linux = is_host_only || LINUX_NAMES.iter().any(|name| os.contains(name));
-        // A host-only initramfs has no virtio driver. It usually has AHCI, from the CD drive or the kernel itself.
+        // Whether a disk on this controller can be attached by virtio instead of SATA. That is unsafe for a guest whose
+        // initramfs has only the drivers of its original machine (`is_host_only`). Such a guest lacks virtio, but
+        // usually has AHCI, for its CD drive or built into the kernel.
         let fits_virtio = |it: &Item<'_>| {
             let is_scsi = it.resource_type() == Some(SCSI_CONTROLLER);
             has_subtype(it, "virtio") || (is_scsi && is_linux && !is_host_only)
@@ -110,8 +113,8 @@ impl Devices {
         Some(Self { hardware, disk_bus, nic_model: NicModel::from_word(word("nicModel"))? })
     }
 
-    /// The XML elements that end the hardware section of an export. They give the firmware in VMware's notation, and
-    /// all of these settings for a later import into Bellwether.
+    /// The XML elements that end the hardware section of an export. One gives the firmware in VMware's notation.
+    /// Another records all device settings, for a later import into Bellwether.
     pub(super) fn elements(&self) -> String {
         let Self { hardware, disk_bus, nic_model } = self;
         let Hardware { machine, firmware, display, tpm, hyperv, boot_order } = hardware;

@@ -65,7 +65,7 @@ pub(super) struct Descriptor {
     pub hrefs: Vec<String>,
 }
 
-/// Parses a descriptor. The error text completes a sentence about the descriptor.
+/// Parses a descriptor. An error is a sentence without its subject, such as "is not valid XML".
 pub(super) fn parse(xml: &str, configuration: Option<&str>) -> Result<Descriptor, String> {
     let document =
         Document::parse(xml.trim_start()).map_err(|error| format!("is not valid XML: {error}"))?;

@@ -168,7 +168,8 @@ fn a_conversion_can_be_cancelled() {
     let bench = Bench::new();
     bench.sh("qemu-img convert -f raw -O vdi disk.raw x");
     let reports = std::cell::Cell::new(0);
-    // The first report of the conversion comes before `qemu-img` starts.
+    // The conversion reports its progress once before `qemu-img` starts. Cancel at the second report, so that
+    // `qemu-img` has been started.
     let job = bench.scratch.job(move |step, _, _| {
         reports.set(reports.get() + u32::from(step.starts_with("converting")));
         if reports.get() > 1 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -2,7 +2,7 @@
 
 use crate::{Bench, assert_refused};
 
-/// Truncates a file at many offsets. The import must refuse each, unless only padding was lost.
+/// Truncates the file `cut` to several lengths. The import must refuse each result, unless only padding was lost.
 #[track_caller]
 fn assert_no_cut_is_misread(bench: &Bench, image: &str, cut: &str, with: &[&str], what: &str) {
     let expected = bench.import(image, with).unwrap_or_else(|error| panic!("{what}: {error}"));

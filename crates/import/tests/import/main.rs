@@ -15,7 +15,7 @@ use bellwether_import::{
     Companions, Error, Job, Location, Scratch, Source, fetch, for_each_extent,
 };
 
-/// A directory with `disk.raw`: 3 MiB of text, zeros and text.
+/// A temporary directory with the file `disk.raw`, which holds 1 MiB of text, 1 MiB of zeros and another 1 MiB of text.
 struct Bench {
     directory: tempfile::TempDir,
     disk: Vec<u8>,

@@ -27,9 +27,9 @@ impl Default for Cpu {
 /// Applies the CPU weight and limit. Returns the lock on the `cpu` cgroup, if that is a separate directory.
 ///
 /// On a kernel with CONFIG_RT_GROUP_SCHED, a v1 group admits real-time threads only if it is given a fixed part of the
-/// host's real-time budget. The threads stall when that part is used up. On such a kernel, only a process with
-/// non-default settings gets a cpu group. Its existing real-time threads stay outside the group, and its other threads
-/// fall back to short time slices (`be_prompt`).
+/// host's real-time budget, and those threads stall when that part is used up. On such a kernel, a process therefore
+/// gets a cpu group only if it has non-default settings. The real-time threads that it already has stay outside the
+/// group. Its other threads cannot become real-time, so `be_prompt` gives them short time slices instead.
 pub fn set(group: &Directories, cpu: Cpu) -> io::Result<Option<File>> {
     if !(1..=10_000).contains(&cpu.weight) || cpu.limit_percent == Some(0) {
         let text = "the CPU weight must be from 1 to 10000, and the limit at least 1 percent";

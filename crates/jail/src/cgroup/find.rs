@@ -34,8 +34,8 @@ pub fn parent(guests_group: Option<&Path>) -> Result<Directories, String> {
         }
         return Ok(directories);
     }
-    // Only the root, which has no `cgroup.type`, is exempt from the rule against having both processes and children
-    // with limits.
+    // Under v2, a cgroup cannot have both processes and children with limits. Only the root cgroup is exempt, so this
+    // process's own cgroup is usable only if it is the root. The root is recognised by its lack of `cgroup.type`.
     match own("").filter(|own| has_controllers(own) && !own.join("cgroup.type").exists()) {
         Some(root) => enable_controllers(&root).map_err(unusable),
         None => Err("the agent has no cgroup with the memory and pids controllers; start \

@@ -153,7 +153,7 @@ impl Group {
 
     fn used(&self) -> impl Iterator<Item = &Path> {
         let Directories { memory, pids, .. } = &self.directories;
-        // A separate cpu group may be absent: see `cpu::set`.
+        // Under cgroup v1, the group's directory for the `cpu` controller may not exist: see `cpu::set`.
         let is_used = move |path: &&Path| *path == memory || *path == pids || path.exists();
         self.directories.all().into_iter().filter(is_used)
     }
@@ -258,7 +258,8 @@ mod tests {
         assert_eq!(read(cpu, "cpu.cfs_quota_us"), "-1");
 
         child.wait().unwrap();
-        // The kernel takes a process out of its cgroup shortly after its exit.
+        // Retry, because a process leaves its cgroup only shortly after its exit, and until then the group cannot be
+        // removed.
         eventually("the group was not swept", || {
             groups.sweep();
             !group.directories.all().iter().any(|path| path.exists())

@@ -33,7 +33,7 @@ fn a_gateway_does_not_become_a_router_between_the_hosts_networks() {
         node.sh(&format!("echo 0 > {FORWARDING}"));
         let [bridged, neighbour] = add_bridge(&world);
         world.add_network(1, true);
-        // A restarted agent still knows who turned forwarding on.
+        // Apply the configuration again, as a restarted agent would. It must still know that it turned forwarding on.
         world.change(|_| {});
         assert!(world.guest(0, 1, 2).pings("192.0.2.100"));
         assert!(
@@ -57,7 +57,8 @@ fn a_router_keeps_routing_but_takes_overlay_addresses_only_from_their_bridge() {
         world.add_network(1, true);
         bridged.connect("192.0.2.100:80", &world.outside.listen(80)).assert_works();
 
-        // Send from an overlay address, as a VM with one NIC on the overlay and one on the bridge can do.
+        // Send from an address in the `nat` network's subnet. A VM can do that if it has one NIC on that network and
+        // one on the host's bridge.
         bridged.sh("ip address add 10.88.1.2/32 dev eth0");
         let sender = bridged.enter(|| std::net::UdpSocket::bind("10.88.1.2:0").unwrap());
         for (host, address) in [(&world.outside, "192.0.2.100:2049"), (&node, "192.0.2.1:2049")] {

@@ -189,7 +189,8 @@ fn a_switchover_can_be_aborted_or_accepted_and_reversed() {
     let point = finish(&mut site, receiver, 2);
     assert_eq!((site.numbers(), tracked(&site, "base-2")), (vec![1, 2, 3], Some(0)));
 
-    // The VM runs here. Its journal is stale even before it is dropped.
+    // Simulate that the VM now runs at this site and writes to its disk. The journal is then out of date, so no point
+    // may be listed, even before `drop_stale_journal` has run.
     tamper(&site);
     site.write("disk-0", 0, PAGE, 0xee);
     for generation in [2, 3] {
