@@ -95,7 +95,7 @@ fn declared_task_kinds_and_operations_match_the_code() {
     assert_eq!(declared("Placement.kind"), set(of_vms));
     assert_eq!(declared("Task.operation"), operations);
 
-    // Work that copies disks has the kind `copy`.
+    // These operations copy disks, so their tasks all have the kind `copy`.
     let copies = set([
         "create",
         "create-disk",

@@ -21,8 +21,8 @@ pub struct Page {
     size: usize,
     /// The number of the next entry to list.
     next: u64,
-    /// The sequence number from which the log is read backwards. It is newer than `next` if a request that is still to
-    /// be listed has its outcome in a newer entry.
+    /// The sequence number at which reading the log backwards begins. It can be higher than `next`: a request that has
+    /// not been listed yet may have its outcome in a later entry, which must be read first.
     pub from: u64,
     /// Outcomes whose requests have not been read yet, by the request's sequence number.
     outcomes: BTreeMap<u64, Entry>,

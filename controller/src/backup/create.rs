@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   wait for tasks --> PREPARED --> FROZEN --> CUT --> UPLOADED --> commit the manifests --> record
-//!        ^                 |           |        |         |              | a group, in part: delete that part
+//!        ^                 |           |        |         |              | one fails: delete the group's backups
 //!        \-----------------+-- a VM has migrated, stopped or started, or a node is lost ----/
 //! ```
 //!

@@ -43,8 +43,8 @@ struct Findings {
     error: Option<String>,
     /// The IDs of the VMs' last good backups that are missing from the repository.
     missing: BTreeSet<String>,
-    /// The errors that specific nodes got when they opened the repository. Only nodes that would restore a VM with a
-    /// list of possible owners are probed this way.
+    /// The error of each node that failed to open the repository. A node is probed individually only if it would
+    /// restore a VM that is limited to a list of possible owners.
     errors_on: BTreeMap<NodeId, String>,
     /// Serialises the probes of this repository, so that concurrent requests do not use up the nodes' data movers.
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -427,7 +427,8 @@ mod tests {
             state.backups.policies.insert("nightly".into(), policy.clone());
             assert_eq!(found(&state), expected);
         }
-        // A new leader has probed the repository, but has not seen its verification fail.
+        // A failed verification is in the replicated state, so it also counts on a new leader whose own probe
+        // succeeded.
         let failed = Repository { verification_error: Some("bad index".into()), ..nas.clone() };
         state.backups.repositories.insert(repository(), failed);
         assert!(matches!(found(&state), Err(Unrestorable::VerificationFailed { .. })));

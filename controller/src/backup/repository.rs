@@ -80,7 +80,7 @@ pub async fn verify(
         result.notes.extend(note);
         Ok(result)
     };
-    // A cancellation says nothing about the repository.
+    // If the task is cancelled, return without recording a failed verification: the repository is not at fault.
     let result: Result<_, Status> = task.unless_cancelled(async { Ok(verified.await) }).await?;
     health::note_verification(controller, access, result.as_ref().err()).await;
     let result = result?;
@@ -198,8 +198,8 @@ fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
 pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Status> {
     let access = Access::to(controller, name)?;
     let revision = access.repository.revision;
-    // Each deletion raises the repository's revision. Check the lock after reading the revision, to be sure that the
-    // deletion which raised it has finished.
+    // Each deletion raises the repository's revision, and holds the repository's prune lock while it runs. So if the
+    // lock is free after the revision was read, the deletion that raised the revision has finished.
     let is_deleting = controller.part::<Activity>().turn(name).try_lock().is_err();
     if is_deleting || revision == access.repository.checked_revision {
         return Ok(());
@@ -239,7 +239,8 @@ impl Corrections {
         Self { by_vm, holders }
     }
 
-    /// Records a good backup.
+    /// Makes this undamaged backup the last good backup of each VM that it belongs to, unless a newer one was already
+    /// found.
     fn note(&mut self, backup: &v1::Backup) {
         let holders = self.holders.get(&backup.id).into_iter().flatten().copied();
         for vm in holders.chain(backup.vm_id.parse::<VmId>().ok()) {

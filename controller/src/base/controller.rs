@@ -147,8 +147,8 @@ impl Controller {
         self.identity.files()
     }
 
-    /// The CA pin to give to join tokens and paired sites. It identifies the newest CA through which every controller
-    /// can be verified.
+    /// The CA pin to put into join tokens and to send to paired sites. It identifies the newest CA with which every
+    /// controller's certificate can be verified.
     pub fn ca_pin(&self) -> CaPin {
         let files = self.files();
         let (pins, rotated) = (files.trusted().pins(), self.state().authorities.pin.parse().ok());

@@ -28,8 +28,8 @@ impl<K: Copy + Ord + Send + 'static> BackgroundJobs<K> {
                 Ok(key) => drop(self.keys.remove(&key)),
                 Err(error) => {
                     tracing::error!(%error, "a background job panicked");
-                    // The error does not identify the job, so forget all keys. Repeating the other jobs' commands is
-                    // harmless.
+                    // The error does not say which job panicked, so forget all keys. Jobs that are still running may
+                    // then be started a second time, which is harmless.
                     self.keys.clear();
                 }
             }

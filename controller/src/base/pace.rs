@@ -15,10 +15,10 @@ use super::controller::Controller;
 
 /// The pause per node or task. It is far longer than the time needed to examine one of them.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(50);
-/// The resolution of the timers.
+/// A pause shorter than this is skipped, because the timers cannot resolve it.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// The longest pause. It is half the interval between two idle rounds, so that pacing does not delay noticing a silent
-/// node.
+/// The longest pause. It is half the interval between the planning rounds of an idle leader, so that the pauses do not
+/// delay the detection of a silent node.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// The least time from the start of one planning round to the start of the next.
@@ -26,7 +26,7 @@ pub fn between_rounds(state: &State) -> Duration {
     pause(state.nodes.len() + state.active_task_count())
 }
 
-/// The minimum interval between two checks by a waiting executor.
+/// How long a task's executor, while it waits for a state change or a report, pauses between two checks of its task.
 pub fn between_checks(state: &State) -> Duration {
     pause(state.active_task_count())
 }

@@ -27,7 +27,8 @@ pub fn member(member: &Member) -> v1::Member {
     }
 }
 
-/// The API view of a node, including the fence proofs that it can yield with this timing.
+/// The API view of a node. It includes the fence proofs that the node's failure could produce, which depend on
+/// `timing`.
 pub fn node(
     state: &State,
     observed: &Observed,

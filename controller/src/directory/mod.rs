@@ -1,7 +1,7 @@
 //! Logins through LDAP and OpenID Connect, and the service that configures them.
 //!
-//! The caller is not authenticated yet, so it learns only that the directory is unavailable. The reason goes to the
-//! log, and `bell directory test` shows it.
+//! A user who is logging in is not authenticated yet. So if the directory cannot be queried, that user is told only
+//! that it is unavailable. The reason goes to the log, and `bell directory test` shows it.
 
 mod api;
 mod convert;

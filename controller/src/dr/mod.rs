@@ -8,7 +8,7 @@
 //! | [`incoming`] | receives points, and takes over or gives up the VMs |
 //! | [`plans`] | tests, recovery plans and drills |
 //! | `readiness` | whether the VMs would start at the other site |
-//! | `site` | gives those steps their I/O |
+//! | `site` | implements the I/O that `bellwether_controller_steps::dr` calls |
 
 mod duties;
 pub mod incoming;

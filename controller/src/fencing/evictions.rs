@@ -16,8 +16,8 @@ use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 
-/// The timeout of an eviction. The time for which the agent watches the client is added to it. The agent's own timeouts
-/// are shorter.
+/// The timeout of an `Evict` call. The agent may first watch that the lost node's heartbeat and claims stay unchanged,
+/// and that time (`quiet_ms`) is added. The agent's own timeouts are shorter than this.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs the leader's Ceph evictions. Dropping it cancels the evictions that are still being watched.

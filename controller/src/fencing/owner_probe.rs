@@ -1,11 +1,12 @@
-//! Tests between two nodes whether a storage fences by ownership
-//! ([ADR 0046](../../../docs/dev/adr/0046-fencing-by-ownership.md)).
+//! Tests between two nodes whether a storage supports fencing by ownership
+//! ([ADR 0046](../../../docs/dev/adr/0046-fencing-by-ownership.md)). The *holder* is the node whose mount is tested.
 //!
 //! ```text
 //! holder: BeginOwnerProbe --> another node: ChangeProbeOwner --> holder: EndOwnerProbe
 //! ```
 //!
-//! The holder's agent keeps the result. Nothing is replicated, so each leader probes each boot of a node once.
+//! The holder's agent keeps the result. Nothing is replicated, so each new leader repeats the probe, once for each boot
+//! of a node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -99,7 +100,8 @@ fn due(
         let last = tried.get(&(node.id, node.boot_id, name.clone()));
         let is_due = match last {
             None => repeats || !is_tested,
-            // Probe again if there is no result. The agent discards its result when the mount's options change.
+            // Probe again if the last probe gave no result, or if the agent no longer reports one. The agent discards
+            // its result when the mount's options change.
             Some(last) => {
                 !(last.has_result && is_tested)
                     && now >= last.at_ms.saturating_add(RETRY_INTERVAL_MS)

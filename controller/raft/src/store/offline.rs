@@ -121,7 +121,8 @@ fn write_scratch(path: &Path, state: &State, voter: &SoleVoter) -> Result<PathBu
     Ok(scratch)
 }
 
-/// Writes a snapshot and an empty log, so that a controller that joins later is sent the snapshot.
+/// Stores `state` as a snapshot, with an empty log. Because the log is empty, a controller that joins later is sent the
+/// snapshot.
 fn fill(tables: &mut Tables<'_>, state: &State, voter: &SoleVoter) -> Result<(), StoreError> {
     let SoleVoter { id, term, index, .. } = *voter;
     let last = LogId::new(LeaderId { term, voted_for: id }.to_committed(), index);

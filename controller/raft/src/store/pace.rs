@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// The load counts as steady after this many transactions without a long pause.
 const STEADY_TRANSACTIONS: u32 = 32;
-/// A pause of this many times the commit gap ends a steady load.
+/// The load no longer counts as steady once no transaction has begun for this many times `Pace::gap`.
 const BREAK_GAPS: u32 = 4;
 /// The writer leaves a gap only after a transaction whose number of entries is in this range. A single entry may mean a
 /// single proposer, and a large transaction already amortises its cost.

@@ -53,7 +53,7 @@ fn refused(dir: &Path) -> String {
     }
 }
 
-/// If such a controller started empty under its old ID, it could vote twice.
+/// If a controller that lost its database started empty under its old ID, it could vote twice in one term.
 #[tokio::test]
 async fn a_controller_that_lost_its_database_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
@@ -292,7 +292,8 @@ async fn a_failed_flush_is_fatal_reported_once_and_never_retried() {
     disk.fail(true);
     let error = store.blocking_append([blank(1, 1)]).await.unwrap_err();
     assert!(error.to_string().contains("commit to the raft database"), "{error}");
-    // The disk works again, but its contents are unknown.
+    // The disk works again, but the store must keep refusing writes, because the failed flush left the disk's contents
+    // unknown.
     disk.fail(false);
     let syncs = disk.syncs();
     assert!(store.save_vote(&Vote::new(9, 1)).await.is_err());

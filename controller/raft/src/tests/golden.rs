@@ -97,7 +97,8 @@ async fn stored_protobuf_data_decodes_to_the_released_state() {
     assert!(encoding == Encoding::Protobuf && request.entries == entries);
 }
 
-/// Reads a released message, and checks that we send the same bytes and lose nothing in Protocol Buffers.
+/// Checks `expected` against the message `name` as the released version encoded it. Our postcard encoding must give the
+/// same bytes, and both postcard and Protocol Buffers must decode to `expected`.
 fn assert_message<T: Message + Debug>(name: &str, expected: &T) {
     let bytes = released(&format!("messages/{name}"));
     assert_eq!(encode_envelope(expected, Encoding::Postcard), bytes, "{name}");

@@ -127,7 +127,7 @@ async fn a_bad_snapshot_is_refused_and_changes_nothing() {
     assert_eq!(cluster[1].view().last_applied, None);
 }
 
-/// Only some of the entries are sent, and the reply identifies them.
+/// If the entries do not fit into one message, only some are sent, and the reply says how far the follower got.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_that_exceed_a_message_are_sent_in_part() {
     let (cluster, _) = lonely(plain).await;
@@ -160,7 +160,7 @@ async fn entries_that_exceed_a_message_are_sent_in_part() {
     soon("the part", reached).await.unwrap();
 }
 
-/// Entries that do not fit into one message together arrive in several.
+/// Entries that are too large to share one message are split over several messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_entries_are_split_over_messages() {
     let small = |config: &mut crate::RaftConfig| {

@@ -83,7 +83,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight, cpu_limit_percent, networks,
         disks, cluster_id, quarantined, pending, forwards, start_after_ids,
-        // See `quarantine`.
+        // `quarantine(record)` reads this field below.
         quarantine_allow: _,
         // The caller handles the remaining fields.
         cdrom: _, is_complete: _, other_pending: _, peer_name: _,

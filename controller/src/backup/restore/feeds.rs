@@ -19,7 +19,8 @@ use crate::backup::{self, Activity};
 use crate::base::controller::Controller;
 use crate::tasks::Progress;
 
-/// The minimum interval between rounds, so that a burst of commits does not cause one round per commit.
+/// The minimum interval between two scans for VMs in an instant restore, so that a burst of commits causes only one
+/// scan.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// The delay before a failed feed (the job that supplies a VM's missing disk blocks) is retried. It is short, because
 /// the first attempt may come before the VMM has started, and the guest is waiting for its blocks.
@@ -94,7 +95,7 @@ async fn feed(controller: Arc<Controller>, vm: VmId) {
             let stalled = BackupChange::NoteFeed { vm, error: Some(error.into()) };
             let _repeated_after_the_next_failure = backup::change(&controller, stalled).await;
         }
-        // Retry as soon as that task ends.
+        // Retry after the backoff delay. If the VM had a task, such as a start, retry as soon as that task ends.
         let mut states = controller.raft.watch_state();
         let is_free = |vm: &Vm| target.has_task && vm.task.is_none();
         let freed = states.wait_for(|view| view.state.vms.get(&vm).is_none_or(is_free));

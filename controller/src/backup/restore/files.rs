@@ -218,7 +218,9 @@ impl AdminApi {
             );
             if task.recall::<()>(&written).is_none() {
                 let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
-                // The mover knows only the name that the VM had in the backup, and counts only the stored bytes.
+                // Do not forward the mover's progress reports as they are: they use the name that the VM had in the
+                // backup, and count only the bytes that the repository stores. Scale them to the size of the files
+                // instead.
                 let relay = |output| {
                     if let Output::Progress(report) = output {
                         let part = (u128::from(bytes) * u128::from(report.bytes))

@@ -128,7 +128,7 @@ fn check_source(
 
 pub const RESTORE: tasks::Job = job!(RestoreBackup, AdminApi::restore);
 
-/// The step that creates the VM or swaps its disks. Its value is the result so far.
+/// The name of the task step that creates the VM or swaps its disks. The step stores the restore's result so far.
 const RESTORED_STEP: &str = "restored";
 
 impl AdminApi {
@@ -169,8 +169,9 @@ impl AdminApi {
         task: &Arc<Task>,
     ) -> Result<v1::BackupProgress, Status> {
         let progress = &task.progress;
-        // A prune that is already running does not see that this restore pins the backup, and could delete it. A full
-        // restore would just fail, but an instant restore would lose a running guest's disks.
+        // For an instant restore, first wait for any running prune to end. Such a prune does not know that this restore
+        // uses the backup, and could delete it. A full restore would then just fail, but an instant restore would lose
+        // a running guest's disks.
         let turn = if is_instant(&request) {
             Some(
                 task.unless_cancelled(async {
@@ -182,8 +183,9 @@ impl AdminApi {
             None
         };
         progress.step("opening the backup");
-        // Read the repository's record before opening the backup, because the state forgets a deletion once the backup
-        // is gone. Confirming leadership ensures that the state includes the deletions of earlier leaders.
+        // `check_source` needs the list of backups that are being deleted. Read it before opening the backup, because a
+        // backup leaves that list once it is gone. Confirm the leadership first, so that the list includes the
+        // deletions of earlier leaders.
         confirm(&self.controller).await?;
         let access = Access::of_task(task, &access.name)?;
         let choice = request.choice.clone().unwrap_or_default();

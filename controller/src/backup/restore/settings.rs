@@ -54,8 +54,8 @@ impl Settings {
         new: &mut NewVolumes,
     ) -> Result<Option<String>, Status> {
         let first_mac = all_nics(vm).first().map(|(mac, _)| mac.to_string());
-        // Exclude the original VM: its new seed would have the instance ID that its guest already knows, so cloud-init
-        // would change nothing.
+        // A changed MAC address calls for a new cloud-init seed, except when restoring into the original VM. There, the
+        // new seed would have the instance ID that the guest already knows, so cloud-init would change nothing.
         let has_other_nic =
             self.original != Some(vm.id) && first_mac.is_some() && first_mac != self.first_mac;
         let is_seed = |path: &&String| {

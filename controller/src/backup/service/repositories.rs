@@ -193,7 +193,8 @@ impl AdminApi {
         schedule::time_zone(&request.time_zone)?;
         task.progress.step("opening the repository");
         let note = match self.resolve_once(&access, &mut request.vm, task).await {
-            // Having nothing to delete is not an error, and unused space is still freed.
+            // The named VM has no backups, which is not an error. Prune with the nil ID, so that no backup is deleted
+            // but unused space is still freed.
             Err(status) if status.code() == Code::NotFound => {
                 request.vm = VmId::from_uuid(Uuid::nil()).to_string();
                 None

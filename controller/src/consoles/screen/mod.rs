@@ -28,7 +28,7 @@ pub use self::keystrokes::send_keys;
 pub use self::slots::Slots;
 pub use self::vnc::attach;
 
-/// The longest request of the `Screens` service. It bounds the input that waits for a guest.
+/// The size limit of a request to the `Screens` service. It also bounds how much input can be queued for a guest.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The pause between two attempts to connect.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -67,8 +67,9 @@ impl Screen {
         Ok(Self { controller, scope, id, name, needs, _slot: slot })
     }
 
-    /// Decides which VMM to connect to. If `last` names the previous runner, only the same running guest is accepted,
-    /// not one that has booted since. Without `last`, the result is to wait if the cluster is about to start the VM.
+    /// Decides which VMM to connect to. `last` is the runner of the previous connection, if there was one. With `last`,
+    /// the guest must have kept running since then, without a new boot. Without `last`, this returns `Next::Wait` if
+    /// the cluster is about to start the VM.
     fn next(&self, last: Option<&Runner>) -> Next {
         let (state, name) = (self.controller.state(), &self.name);
         let Some(vm) = state.vms.get(&self.id) else {

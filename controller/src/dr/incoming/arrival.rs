@@ -175,7 +175,7 @@ pub fn objection(state: &State, replication: &Replication, prepared: &Prepared) 
     checked.err().map(|status| status.message().to_owned())
 }
 
-/// Deletes the state files that came with a final point.
+/// Deletes the state files that were sent with the final point of a switchover.
 pub async fn discard_memory(controller: &Controller, prepared: &Prepared) -> Result<(), Status> {
     let memory = points::decode(&prepared.point)?.vms.into_iter().filter_map(|vm| vm.memory);
     let file = |it: v1::StateFile| ReplicaFile {
@@ -292,9 +292,10 @@ pub(super) async fn until_left(
     find(controller, id)
 }
 
-/// Asks the owner to switch over to this site.
+/// Asks the owner site to switch over to this site.
 ///
-/// The owner may still be serving the previous leader's request, so a resumed task keeps asking for a while.
+/// After a change of leader here, the owner may still be serving the previous leader's request. So a resumed task
+/// retries a failed request for a while.
 pub async fn switchover_here(
     task: &Task,
     replication: &Replication,
@@ -321,7 +322,8 @@ pub async fn switchover_here(
     }
 }
 
-/// Waits for the VMs that this site has taken over, when the owner's report is not available.
+/// Waits for the VMs that this site has taken over in a switchover. It is used when the previous owner's report is not
+/// available, and returns a report without measurements.
 async fn follow_unmeasured(task: &Task, now: &Replication) -> Result<v1::RecoveryReport, Status> {
     if now.by_attempt == 0 {
         return Err(steps::overtaken::<Leading>(&now.name));
@@ -330,7 +332,8 @@ async fn follow_unmeasured(task: &Task, now: &Replication) -> Result<v1::Recover
     Ok(unmeasured_switchover(task, now))
 }
 
-/// Finds out whether a cancellation was in time. The task counts as cancelled only if the VMs can no longer arrive.
+/// Finds out whether a switchover was cancelled in time. The task counts as cancelled only if the VMs can no longer
+/// arrive at this site.
 async fn settle_cancellation(
     task: &Task,
     replication: &Replication,
@@ -347,7 +350,8 @@ async fn settle_cancellation(
             answer.unwrap_or(false)
         }
     };
-    // This site commits a takeover before the owner learns of it, so its own state decides.
+    // This site commits its ownership of the VMs before the old owner learns of it. So this site's state, not the old
+    // owner's answer, shows whether the VMs have moved.
     let now = find(controller, id)?;
     if now.owns() {
         let note = format!("{who} cancelled the switchover too late, so the VMs have moved");

@@ -23,8 +23,8 @@ use crate::tasks::{Step, Task};
 /// The step that takes the ownership. The step stores the report so far, whose `number` field holds the new generation.
 const TAKEN_STEP: &str = "take the ownership";
 
-/// Fails over, or with `dry_run` reports what a failover would lose. `task` is given if the failover is that task's
-/// only work.
+/// Fails over, or with `dry_run` reports what a failover would lose. `task` is `Some` only if this failover is all that
+/// the task does. The failover is then committed as a step of that task.
 pub async fn failover(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -119,8 +119,8 @@ async fn prepare(
     Ok((report, failover.change))
 }
 
-/// Returns notes on quarantines that began after the chosen point. Cluster version 2 cannot keep such a quarantine, so
-/// at that version the VM must not be started.
+/// Returns a note for each VM that was quarantined after the chosen point was taken. At cluster version 2 (`can_keep`
+/// is false) the failover loses such a quarantine, so it is refused unless the request has `no_start`.
 pub(super) fn quarantine_notes(
     replication: &Replication,
     later: &Quarantines,
@@ -140,7 +140,7 @@ pub(super) fn quarantine_notes(
     later.keys().filter_map(|id| Some(&replication.vms.get(id)?.name)).map(note).collect()
 }
 
-/// One entry for each VM, in the order of their IDs.
+/// Returns an initial report entry for each VM of the replication, in the order of their IDs.
 fn own_vms(state: &State, replication: &Replication) -> Vec<v1::RecoveredVm> {
     let all = replication.vms.iter().map(|(id, vm)| v1::RecoveredVm {
         vm: vm.name.clone(),

@@ -94,7 +94,8 @@ pub(super) fn build(
     ))
 }
 
-/// The replica's files that become volumes, and the volumes that have grown.
+/// Returns the catalog entries to write, by path: a new volume for each file that was created for the replica, and an
+/// updated one for each writable disk whose size has changed.
 fn volumes(
     layout: &Layout<'_>,
     sent: &v1::ReplicaVm,

@@ -224,7 +224,8 @@ impl<'a> Arrival<'a> {
             let (place, network) = match (self.state.network(name), had) {
                 (_, Some(had)) if is_barred && self.is_home => had,
                 _ if is_barred => return Err(self.barred(sent, &theirs)),
-                // A VM that returns needs no mapping for the NICs that it had here.
+                // A VM that returns to this site needs no network mapping: each NIC that it had here can go back to its
+                // previous network.
                 (found, Some(had)) if mapped.is_none() && (is_own || found.is_err()) => had,
                 (Ok(network), _) => {
                     let mut place = NicSpec::on(&network.bridge);
@@ -298,7 +299,8 @@ impl<'a> Arrival<'a> {
             }
             vm.profile.attachments.push(Attachment { mac, network: old.network.clone(), address });
         }
-        // Ignore the guest value for the address that came with the VM, because it was meant for the other site.
+        // Replace the guest value `dr.address` that came with the VM, because that address was meant for the other
+        // site. Use the plan's address, or else the value that the VM last had here.
         let value = planned.map(str::to_owned).or_else(|| kept?.values.get(ADDRESS_VALUE).cloned());
         let edit = Edit {
             remove_values: vec![ADDRESS_VALUE.into()],

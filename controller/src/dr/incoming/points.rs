@@ -48,7 +48,7 @@ pub async fn delete_point(
     replication: &Replication,
     number: u64,
 ) -> Result<(), Status> {
-    // Without a number, the job would delete the whole journal.
+    // Refuse the number 0, because the removal job takes it to mean the whole journal.
     if number == 0 {
         return Err(Status::invalid_argument("give the number of the recovery point to delete"));
     }

@@ -177,7 +177,8 @@ impl<'a> Inbound<'a> {
             self.memory.sizes_mib.insert(vm.id, vm.spec.memory_mib);
             placed.insert(vm.id, record);
         }
-        // Skip this for a final point, which is sent while the guests are paused.
+        // `attempt` is non-zero for a switchover's final point. The guests are paused while that point is sent, so do
+        // not spend time on deleting old files.
         if attempt == 0 {
             self.expire(&mut placed).await;
         }
@@ -221,8 +222,8 @@ fn fingerprint(vms: &[v1::ReplicaVm]) -> u64 {
     hasher.finish()
 }
 
-/// Reads the owner's file paths from the newest point. The paths are needed only if the VMs ran at this site before, so
-/// that the replica overwrites their old disks.
+/// Reads the owner site's file paths from the newest point. They are needed only if the VMs ran at this site before:
+/// they show which of the VMs' old disks here the replica may overwrite.
 async fn stored_origins(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -245,7 +246,7 @@ fn member(replication: &Replication, vm_id: &str) -> Result<VmId, Status> {
     id.ok_or_else(|| Status::invalid_argument("a state file belongs to no VM of the replication"))
 }
 
-/// Limits the state files of one stream.
+/// Enforces the size limits on the state files that arrive in one stream.
 #[derive(Default)]
 pub struct Memory {
     /// The memory size of each VM that a point has described so far.

@@ -24,11 +24,12 @@ pub struct Incoming {
     pub(super) install_turn: Arc<tokio::sync::Mutex<()>>,
     /// The result of each replica's last readiness test, and the version of the replica that was tested.
     readiness: Mutex<BTreeMap<ReplicationId, (Version, Readiness)>>,
-    /// Signals a new [`Version`].
+    /// Notified when the fingerprint of a replica's VMs changes, so that its readiness is tested again.
     pub(super) changed: Notify,
 }
 
-/// A replica's generation, and the fingerprint of the VMs in the last point that this leader has received.
+/// Identifies what a readiness test has tested: the replica's generation, and a hash (the *fingerprint*) of the VM
+/// descriptions in the last point that this leader has received.
 pub(super) type Version = (u64, Option<u64>);
 
 #[derive(Default)]
@@ -144,8 +145,8 @@ impl Incoming {
         self.with(id, |entry| entry.stream = None);
     }
 
-    /// Returns a number for choosing a node. The number differs between replications, and between consecutive jobs of
-    /// the same replication.
+    /// Returns a number that selects the node on which a data mover job is tried first. The number differs between
+    /// replications, and between consecutive jobs of the same replication.
     pub(super) fn next_turn(&self, id: &str) -> usize {
         self.with(id, |entry| {
             entry.jobs += 1;

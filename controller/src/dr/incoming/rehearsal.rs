@@ -1,8 +1,9 @@
 //! Tests whether the replicated VMs would start at this site. It runs only those steps of a failover that change
 //! nothing.
 //!
-//! Each round turns the newest points into VMs of this site, places all VMs of one owner site together, and has the
-//! chosen nodes test their starts. Points and the nodes' results are kept from round to round.
+//! Each round builds the VMs that a failover to the newest points would create. It chooses nodes for all VMs of one
+//! owner site at once, and asks each chosen node whether it could start its VMs. The points and the nodes' answers are
+//! cached between rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,12 +33,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The sleep after planning lasts the planning time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 10;
 const JOBS_AT_ONCE: usize = 4;
-/// After this time a round begins no more reads or tests. The next round continues.
+/// How long one round may spend on reading points, and again on start tests. Whatever is left waits for the next round.
 const JOBS_TIME_MAX: Duration = Duration::from_secs(1);
-/// The interval at which a point is read again even if no stream has changed its VMs.
+/// How often a replica's newest point is read again, even if the descriptions of its VMs have not changed.
 const REREAD_MS: u64 = 300_000;
 const RETEST_MS_MIN: u64 = 20_000;
-/// With many replicas each is tested less often, so that there are about ten tests a second.
+/// The interval at which a start test is repeated is at least this long per cached test. That limits the rate to about
+/// ten tests a second, however many replicas there are.
 const RETEST_MS_PER_TEST: u64 = 100;
 /// The retry interval after a failure is the normal retest interval divided by this number.
 const RETRIES_PER_RETEST: u64 = 10;
@@ -174,7 +176,7 @@ impl Rehearsal {
         for (number, it) in (1..).zip(&mut vms) {
             it.vm.id = stand_in(number);
         }
-        // A stopped VM must fit, but reserves no capacity.
+        // Place the stopped VMs first. Each must fit on some node, but takes no capacity away from the VMs after it.
         vms.sort_by_key(|it| (it.runs, urgency(&it.vm)));
         let mut planner = Planner::new(state);
         for Arriving { replication, id, vm, runs } in &vms {

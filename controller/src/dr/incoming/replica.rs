@@ -183,7 +183,7 @@ async fn restore(
     Mover::anywhere(controller, access, job).await?.drain(drop).await.map(drop)
 }
 
-/// Turns the disks of the stopped VMs into a replica for the generation that the other site now owns. Returns the
+/// After the other site has become the owner, turns the disks of this site's stopped VMs into the replica. Returns the
 /// replica's files.
 pub async fn demote(
     controller: &Arc<Controller>,

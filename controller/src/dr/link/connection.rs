@@ -24,10 +24,10 @@ use crate::base::commit::until;
 use crate::base::controller::Controller;
 use crate::dr::link::Links;
 
-/// A frame of 16 MiB, and its envelope.
+/// The size limit of a message between sites: a replication frame of 16 MiB, plus its envelope.
 pub const MESSAGE_LEN_MAX: usize = (16 << 20) + 1_024;
-/// How long a short call may take. A `Sync` call is made each second, so a broken link is noticed within
-/// [`SILENCE_MAX`].
+/// The timeout of a short call to another site. A `Sync` call is made each second, so with this timeout a broken link
+/// is noticed within [`SILENCE_MAX`].
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
@@ -89,9 +89,9 @@ impl Peer {
         (known.contact, known.is_suspect) = (Contact::default(), true);
     }
 
-    /// The cached connection to the other site's leader. `None` if a call on it has failed, or if it does not trust the
-    /// CA `pin`. The CA must be checked because each of the two channels connects at its first use. With an outdated
-    /// CA, one channel could fail while the other still works.
+    /// The cached connection to the other site's leader. `None` if a call on it has failed, or if it trusts a CA other
+    /// than `pin`. A connection with an outdated CA is not reused even if it works: each of its two channels (short
+    /// calls and bulk data) connects only at its first use, so the other channel could still fail.
     fn trusted_leader(&self, pin: Option<CaPin>) -> Option<Arc<Connection>> {
         let known = lock(&self.known);
         known.leader.clone().filter(|leader| !known.is_suspect && Some(leader.pin) == pin)

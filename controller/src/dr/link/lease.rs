@@ -197,8 +197,8 @@ pub async fn accept_witness(
     commit_mode(controller, own, automatic).await
 }
 
-/// Validates the automatic failover mode that the owner requests. A switchover reverses the roles, so the owner's
-/// `fence_ms` must also be long enough for this site's nodes.
+/// Validates the automatic failover mode that the owner site requests. `given_ms` is how long the owner needs to fence
+/// a node. A switchover makes this site the owner, so that time must also be long enough for this site's nodes.
 fn checked_mode(
     controller: &Controller,
     own: &Replication,

@@ -2,13 +2,13 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `pairing` | invitations, and both ends of `Pair` |
-//! | `connection` | finds the leader of a site, and ends connections to a silent one |
-//! | `sync` | exchanges views with each site, every second |
+//! | `pairing` | invitations, and both ends of the `Pair` call |
+//! | `connection` | finds the leader of a site, and closes the connections to a silent site |
+//! | `sync` | exchanges the state of the replications with each site, every second |
 //! | `doubt` | notices that this site was down |
 //! | `lease` | the owner's part in automatic failover |
-//! | `standby` | the replica's part |
-//! | `witness` | the witness's part |
+//! | `standby` | the replica's part in automatic failover |
+//! | `witness` | the witness's part in automatic failover |
 
 mod connection;
 mod doubt;

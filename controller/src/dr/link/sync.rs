@@ -125,7 +125,8 @@ fn announced(state: &State, site: ClusterId) -> BTreeSet<ReplicationId> {
     shared(state, site).filter(|it| it.owns() && it.is_announced).map(|it| it.id.clone()).collect()
 }
 
-/// Records the readiness that the other site reports, for the replications that were announced before the request.
+/// Records the failover readiness that the other site reports in a `Sync` reply. It covers only the replications in
+/// `announced`, which that site had been told about before the request was sent.
 fn note_readiness(
     controller: &Controller,
     site: ClusterId,

@@ -14,7 +14,8 @@ use crate::base::controller::Controller;
 
 const UUID_LEN: usize = 36;
 
-/// Answers `Witness`, after a quorum has confirmed the leadership of `term`.
+/// Serves the `Witness` call, in which another site asks for leases or failover votes. A quorum must already have
+/// confirmed this controller's leadership in `term`.
 pub async fn answer_claims(
     controller: &Arc<Controller>,
     term: u64,

@@ -196,7 +196,7 @@ pub async fn announce(
     controller: &Arc<Controller>,
     replication: &Replication,
 ) -> Result<(), Status> {
-    // No movers are started for a site that does not answer.
+    // Connect to the other site first, so that `describe_files` starts no data movers if that site does not answer.
     link::client(controller, replication.peer).await?;
     let vms =
         describe_files(controller, replication, &replication.vms.keys().copied().collect()).await?;
@@ -222,7 +222,7 @@ pub fn is_refusal(status: &Status) -> bool {
         || matches!(status.code(), Code::PermissionDenied | Code::ResourceExhausted)
 }
 
-/// Asks the other site to create the replica. The inner error is a refusal by that site. After the outer error, it is
+/// Asks the other site to create the replica. `Ok(Err(_))` means that the site refused. `Err(_)` means that it is
 /// unknown whether the replica was created.
 async fn create_replica(
     controller: &Arc<Controller>,

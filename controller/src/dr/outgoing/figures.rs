@@ -10,7 +10,7 @@ use bellwether_types::rate::Bucket;
 
 /// The time over which rates are averaged.
 const WINDOW_S: u64 = 10;
-/// The most idle time for which a rate-limited sender may catch up in a burst.
+/// A rate-limited sender may save up its unused bandwidth for at most this long, and then send that much in a burst.
 const BURST_US: u64 = 100_000;
 /// Shorter waits are scheduling noise, not backpressure from the link.
 const WAIT_US_MIN: u64 = 2_000;
@@ -27,8 +27,8 @@ pub struct Figures {
     pub has_point: Option<bool>,
     /// When the replica's newest point was requested.
     pub point_ms: Option<u64>,
-    /// When the last point that this leader sent was requested, and the point's VMs without their lists of possibly
-    /// changed blocks.
+    /// The last point that this leader sent: the time at which it was requested, and its VMs. The VMs' lists of
+    /// possibly changed blocks are left out.
     pub last_sent: Option<(u64, Vec<v1::ReplicaVm>)>,
     /// The total size of the current point's possibly changed blocks, and how many of those bytes have been processed.
     pub backlog_bytes: u64,
@@ -101,7 +101,8 @@ impl Meter {
     }
 }
 
-/// A bandwidth limit. A frame waits until the token bucket has covered the earlier frames.
+/// A bandwidth limit, implemented as a token bucket. A frame waits until the bucket has refilled enough to pay for all
+/// earlier frames.
 #[derive(Default)]
 pub struct Pace {
     bytes_per_s: u64,
@@ -145,7 +146,8 @@ impl Line {
             self.measured_bytes_per_s = per_s(self.sample_bytes, self.sample_us / 1_000);
             (self.sample_bytes, self.sample_us) = (0, 0);
         } else if self.measured_bytes_per_s > 0 {
-            // The link may have become faster, so that nothing waits any more.
+            // If the link has become faster, frames no longer wait and no new sample is taken. So raise the estimate to
+            // the rate at which data is being sent.
             let sent_bytes_per_s = self.sent.per_s(to_us / 1_000);
             self.measured_bytes_per_s = self.measured_bytes_per_s.max(sent_bytes_per_s);
         }

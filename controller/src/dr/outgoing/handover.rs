@@ -34,8 +34,8 @@ pub async fn run(stream: &Stream) -> Result<(), Status> {
     let disks_bytes_per_s = stream.flow.figures().demand.link_bytes_per_s;
     let running = subjects.iter().filter(|subject| subject.is_running());
     let all_mib: u64 = running.map(|subject| subject.vm.spec.memory_mib).sum();
-    // The VMs wait for each other, so a failure must be seen at once. For a large group, `try_join_all` reports
-    // failures only in order.
+    // The VMs of a switchover wait for each other, so one VM's failure must be noticed at once. `try_join_all` would
+    // not do: with many futures, it reports a failure only after all earlier futures have finished.
     let members = FuturesUnordered::new();
     for subject in &subjects {
         let share = (subject.vm.spec.memory_mib, all_mib);
@@ -46,8 +46,8 @@ pub async fn run(stream: &Stream) -> Result<(), Status> {
     members.try_collect().await
 }
 
-/// A VM's share of the bandwidth that the disks leave free, in proportion to its memory. It is used to predict the
-/// downtime.
+/// The expected rate of a VM's pre-copy over the link, which is used to predict the downtime. The VMs share the
+/// bandwidth that disk replication leaves free, in proportion to their memory sizes.
 fn pre_copy_rate(capacity: u64, disks_bytes_per_s: u64, (own_mib, all_mib): (u64, u64)) -> u64 {
     let free = capacity.saturating_sub(disks_bytes_per_s).max(capacity / 2);
     match capacity {

@@ -32,7 +32,8 @@ const SWITCHING_INTERVAL_MS: u64 = 50;
 /// while it is being read. The second applies to a switchover's final point, for which the guests are stopped.
 const STALL_S_MAX: u64 = 120;
 const FINAL_STALL_S_MAX: u64 = 30;
-/// The most bytes of possibly changed blocks that the final point of a warm switchover may have.
+/// The size limit for the possibly changed disk blocks in the last point of a warm switchover, which is sent while the
+/// guests are paused.
 const FINAL_BYTES_MAX: u64 = 2 << 30;
 
 struct Points<'a> {
@@ -45,7 +46,8 @@ struct Points<'a> {
     committed_ms: Option<u64>,
 }
 
-/// Takes points until a switchover has sent its final one, and returns the surrender to commit.
+/// Takes and sends recovery points until a switchover has sent its final point. Returns the change that surrenders the
+/// VMs to the other site, for the caller to commit.
 pub async fn run(stream: &Stream, base: Vec<v1::FileBase>) -> Result<DrChange, Status> {
     let points = Points { stream, senders: Vec::new(), base, asked_ms: 0, committed_ms: None };
     steps::send_points(&Leading::of(&stream.controller), &stream.replication, points).await
@@ -101,8 +103,8 @@ impl steps::Points<Leading> for Points<'_> {
 }
 
 impl Points<'_> {
-    /// Sends one point. If `ending` is given, it is the final point of a switchover. If a VM has changed in the
-    /// meantime, this sends nothing and returns false.
+    /// Captures and sends one point. If `ending` is given, this is the final point of that switchover. If a VM no
+    /// longer matches its description in `subjects` after the capture, this sends nothing and returns false.
     async fn take(
         &mut self,
         subjects: &[Subject],
@@ -116,7 +118,8 @@ impl Points<'_> {
         };
         let mut vms = self.cut(subjects, ending.is_some()).await?;
         if !subjects.iter().all(|subject| subject.is_current(&stream.controller.state())) {
-            // End the send jobs. They are waiting for hashes, and ending them is the only way to release the point.
+            // Abandon the captured point. The send jobs are waiting for the replica's block hashes, and ending the jobs
+            // is the only way to make them release the point.
             self.senders.clear();
             lock(&stream.routes).clear();
             return Ok(false);

@@ -212,7 +212,8 @@ impl Sender {
             match next_frame(&mut self.mover, &self.name).await? {
                 Kind::Sent(sent) => written_bytes = sent.changed_bytes,
                 Kind::Files(v1::ReplicaVm { files, consistency, .. }) => {
-                    // A saved guest has data in its memory that its disks lack.
+                    // A saved guest may have unwritten data in its saved memory, so its disks alone are only
+                    // crash-consistent.
                     let is_saved =
                         matches!(subject.vm.place, bellwether_core::Place::Sealed { .. });
                     let consistency = if is_saved { "crash".into() } else { consistency };

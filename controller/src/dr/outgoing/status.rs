@@ -189,8 +189,8 @@ struct Watch {
 }
 
 impl Watch {
-    /// Whether the RPO is missed; `None` keeps the previous result. After a pause, a first copy or an election, the
-    /// replication has one RPO to catch up.
+    /// Whether the RPO is missed; `None` keeps the previous result. After a pause of the replication, its first copy or
+    /// a leader election, no miss is reported for one RPO period, so that the replication can catch up.
     fn verdict(&mut self, now_ms: u64, age_ms: Option<u64>, rpo_ms: u64) -> Option<bool> {
         if age_ms.is_none_or(|age_ms| age_ms > rpo_ms) {
             self.kept_since_ms = None;

@@ -25,7 +25,7 @@ use crate::dr::outgoing::Outgoing;
 /// The most frames queued for the link. It is small, because queued frames delay the final point of a switchover.
 const QUEUED_FRAMES_MAX: usize = 2;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// If the site does not answer other calls either, the stream is abandoned after stalling for this long.
+/// How long a stream may stall before it is abandoned, if the other site is not answering other calls either.
 const SILENCE_MS_MAX: u64 = 3_000;
 /// How long the reason for a closed stream may take to arrive.
 const REASON_WAIT: Duration = Duration::from_secs(1);
@@ -43,11 +43,13 @@ pub struct Stream {
     /// The channel to notify when the `committed` frame arrives, and whether that frame is for a switchover's final
     /// point.
     awaited: Mutex<Option<(oneshot::Sender<()>, bool)>>,
-    /// When a frame last passed, or when the current wait for a bandwidth limit ends.
+    /// The time from which a stall is measured: when the stream last made progress. While a frame waits for a bandwidth
+    /// limit, it is the end of that wait.
     moved_ms: AtomicU64,
 }
 
-/// Sends points until a switchover has sent its final one, and returns the surrender to commit.
+/// Sends recovery points until a switchover has sent its final point. Returns the change that surrenders the VMs to the
+/// other site, for the caller to commit.
 pub async fn run(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -181,7 +183,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Ends a point, and waits until the replica has committed it.
+    /// Sends the `end` frame of a point, and waits until the replica has committed the point.
     pub async fn commit(&self, age_ms: u64, is_final: bool) -> Result<(), Status> {
         let (waiter, committed) = oneshot::channel();
         *lock(&self.awaited) = Some((waiter, is_final));

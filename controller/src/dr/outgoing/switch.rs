@@ -12,16 +12,16 @@ use bellwether_types::VmId;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
 
-/// The receiver flushes and acknowledges once per batch of about this size.
+/// A VM's memory is sent in batches of about this size. The receiver flushes and acknowledges once per batch.
 const BATCH_BYTES: u64 = 4 << 20;
 
 pub type Switch = steps::Switch<Pieces>;
 pub type Shared = steps::Shared<Pieces>;
 
-/// The memory of one VM.
+/// The progress of sending one VM's memory to the other site during a switchover.
 #[derive(Default)]
 pub struct Pieces {
-    /// The VM's share of the link; 0 if it is unknown.
+    /// The VM's share of the link's bandwidth; 0 if it is unknown.
     pub bytes_per_s: u64,
     /// The path of the state file that is being written, and the pieces that the mover has not been given yet.
     path: String,
@@ -33,7 +33,7 @@ pub struct Pieces {
     pub sent_bytes: u64,
 }
 
-/// Records that the receiver has the first `count` pieces of a VM.
+/// Records that the other site has acknowledged the first `count` pieces of a VM's pre-copy.
 pub fn mark(switch: &Switch, vm: VmId, count: u64) {
     switch.update(vm, |it| it.memory.marked = count.clamp(it.memory.marked, it.memory.completed));
 }
@@ -69,24 +69,24 @@ fn pages(piece: &v1::MemoryPiece) -> u64 {
     }
 }
 
-/// The switchover of one VM, as the executor of its `Save` task sees it.
+/// The handle through which the executor of a VM's `Save` task passes the VM's pre-copy to a switchover.
 pub struct Mirror {
     switch: Arc<Switch>,
     vm: VmId,
-    /// The VM's share of the link; 0 if it is unknown.
+    /// The VM's share of the link's bandwidth; 0 if it is unknown.
     pub bytes_per_s: u64,
 }
 
 impl Mirror {
-    /// Joins a VM's pre-copy to its switchover. It succeeds only once, because pieces of two pre-copies must never be
-    /// mixed.
+    /// Connects a VM's pre-copy to the switchover that is moving the VM. This succeeds only once per VM and switchover,
+    /// because pieces of two pre-copies must never be mixed.
     pub fn join(controller: &Arc<Controller>, vm: VmId) -> Option<Self> {
         let switch = steps::join_pre_copy(&Leading::of(controller), vm)?;
         let bytes_per_s = switch.read(|it| Some(it.members.get(&vm)?.memory.bytes_per_s))?;
         Some(Self { switch, vm, bytes_per_s })
     }
 
-    /// Passes on the pieces that came with a message of the VMM.
+    /// Queues the pieces from one of the VMM's pre-copy progress messages for the data mover.
     pub fn tell(&self, about: &v1::PreCopyProgress, pieces: Vec<v1::MemoryPiece>) {
         self.switch.update(self.vm, |member| {
             member.memory.path.clone_from(&about.path);
@@ -96,7 +96,7 @@ impl Mirror {
         });
     }
 
-    /// Waits until the receiver has more than `count` pieces, and returns how many.
+    /// Waits until the other site has acknowledged more than `count` pieces of the pre-copy, and returns how many.
     pub async fn marked_beyond(&self, count: u64) -> u64 {
         let marked = |shared: &Shared| Some(shared.members.get(&self.vm)?.memory.marked);
         self.switch.until(|shared| marked(shared).filter(|marked| *marked > count)).await
@@ -116,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    /// A switchover that copies two VMs.
+    /// Returns a switchover of two VMs in its pre-copy phase, and each VM's handle to it.
     fn copying() -> (Arc<Switch>, [Mirror; 2]) {
         let ids = [1, 2].map(|number| VmId::from_uuid(Uuid::from_u128(number)));
         let switch = Arc::new(Switch::new(1, false, "admin", ids.into_iter()));

@@ -82,11 +82,13 @@ pub async fn await_switchover(controller: &Controller, id: &str) -> Result<(), S
     if let Some(task) = running {
         let _whatever_its_outcome = task.ended().await;
     }
-    // A switchover that is stopping the VMs continues without its task.
+    // Also wait for the replicated state to settle: once a switchover is stopping the VMs, it continues even after its
+    // task has ended.
     until(controller, |state| steps::is_settled(state, id).then_some(())).await
 }
 
-/// Waits for the outcome of the previous leader's attempt. Returns a report if the VMs have switched over.
+/// Waits for the outcome of the switchover attempt that the previous leader began. Returns a report if the VMs have
+/// switched over.
 async fn finish_for_last_leader(
     task: &Task,
     id: &str,
@@ -191,7 +193,8 @@ async fn check_arrival(
     reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status))
 }
 
-/// Reports the progress of a switchover that has begun. It returns only if the surrender stays unanswered.
+/// Reports the progress of a switchover that has begun. It returns, with an error, only if this site has surrendered
+/// the VMs and the other site's answer stays blocked for too long.
 async fn watch(
     controller: &Arc<Controller>,
     replication: &Replication,

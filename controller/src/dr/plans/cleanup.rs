@@ -1,5 +1,5 @@
-//! Removes what a test has created, and nothing else: VMs by their recorded IDs, networks by their recorded names, and
-//! the volumes that name the test as their source.
+//! Removes what a test failover has created, and nothing else: VMs by their recorded IDs, networks by their recorded
+//! names, and the volumes that name the test as their source.
 
 use std::sync::Arc;
 use std::time::Duration;

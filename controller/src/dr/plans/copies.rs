@@ -25,13 +25,13 @@ use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
 use crate::tasks::Step;
 
-/// How many points are copied at once.
+/// How many recovery points a test failover copies at once.
 const COPY_JOBS_MAX: usize = 4;
 
 const RECORDED_STEP: &str = "record the test";
 const PASSED_STEP: &str = "pass the test";
 
-/// The networks and VM copies that a test is going to create.
+/// The networks and VM copies that a test failover is going to create.
 #[derive(Default)]
 struct Draft {
     networks: Networks,

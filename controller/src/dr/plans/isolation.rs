@@ -26,7 +26,7 @@ pub struct Port {
     pub address: Option<Ipv4Addr>,
 }
 
-/// The isolated networks of one test. Each is keyed by the site and the name of the production network that it
+/// The isolated networks of one test failover. Each is keyed by the site and the name of the production network that it
 /// replaces.
 #[derive(Default)]
 pub struct Networks(BTreeMap<(ClusterId, String), TestNetwork>);

@@ -36,13 +36,13 @@ pub use reports::view as report_view;
 pub use run::{Mode, run, test_one};
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// The delay after a failure to remove a test or to begin a drill.
+/// The delay before retrying after the removal of a test failover, or the start of a drill, has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// For each test that a task is working on, a channel that tells the task why it should stop.
+/// For each test failover that a task is working on, a channel that tells the task why it should stop.
 type Claims = BTreeMap<String, watch::Sender<Option<String>>>;
 
-/// The tests that this leader is working on.
+/// The test failovers that this leader is working on.
 #[derive(Default)]
 pub struct Runs {
     claims: Mutex<Claims>,
@@ -52,7 +52,7 @@ pub struct Runs {
     naming: tokio::sync::Mutex<()>,
 }
 
-/// Exclusive access to a test. Dropping this value gives up the access.
+/// Exclusive access to a test failover. Dropping this value gives up the access.
 struct Claim<'a> {
     runs: &'a Runs,
     subject: String,

@@ -48,8 +48,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Adds general warnings about a failover to the report. Each VM's data loss comes from [`Self::check`] instead,
-    /// because a dry run of a single failover would ignore the plan's networks.
+    /// Adds general warnings about a failover to the report of a plan's dry run. Each VM's data loss is added by
+    /// [`Self::check`]. A dry run of each replication's own failover is not used for either, because it would ignore
+    /// the plan's networks.
     fn warn_of_losses(&mut self, away: &[Replication]) {
         let mut notes = Vec::new();
         for replication in away {
@@ -140,7 +141,8 @@ impl Run<'_> {
                 away.push(replication.clone());
             }
         }
-        // A site that has surrendered still has its own disks, and needs no point.
+        // Check the points of replicas only. If this site has surrendered the VMs in an unfinished switchover, it still
+        // has their disks and needs no recovery point.
         let replicas = Vec::from_iter(away.iter().filter(|it| it.role == Role::Replica).cloned());
         for (replica, point) in replicas.iter().zip(self.points(&replicas).await) {
             if let Err(status) = point.and_then(|(point, vms)| self.check_point(&point, vms)) {
@@ -188,7 +190,8 @@ impl Run<'_> {
         let is_running = |plan: &String| is_running(self.controller, plan);
         let other = reports::arrival_plan(replication).filter(|it| *it != self.report.plan);
         let contact = link::contact(self.controller, replication.peer);
-        // A new leader has not contacted the site yet, which does not mean that the link is down.
+        // A new leader that has not contacted the site yet has `reachable` false and no `problem`. That does not mean
+        // that the link is down.
         let is_cut_off = !contact.reachable && !contact.problem.is_empty();
         let problem = match (&replication.role, other.filter(is_running)) {
             (_, Some(other)) => format!("recovery plan {other} is moving it; wait for its end"),

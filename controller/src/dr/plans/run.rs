@@ -1,4 +1,4 @@
-//! The logic that all modes of a plan run or a test share.
+//! The logic that recovery plan runs, in every mode, share with test failovers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,7 +129,7 @@ pub struct Recovered {
     pub notes: Vec<String>,
 }
 
-/// Tests one VM or group. It leaves no report in the cluster.
+/// Runs a test failover of one VM or group, without a recovery plan. It leaves no report in the cluster.
 pub async fn test_one(
     task: &Arc<Task>,
     mut request: v1::RecoveryTestRequest,
@@ -323,7 +323,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The chosen point of each replication, and its VMs with placeholders for their paths.
+    /// Reads the chosen recovery point of each replication. Returns each point with its VMs, whose file paths are
+    /// placeholders.
     pub async fn points(
         &self,
         replications: &[Replication],

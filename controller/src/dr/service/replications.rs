@@ -96,7 +96,8 @@ impl AdminApi {
     /// failed over to the other site and come back.
     async fn check_nothing_to_rescue(&self, replication: &Replication) -> Result<(), Status> {
         let Replication { name, generation, .. } = replication;
-        // The VMs cannot have left and come back before generation 3.
+        // Each change of the owner site raises the generation, so VMs that have left this site and come back are at
+        // generation 3 or later.
         if *generation < 3 || replication.role != Role::Owner {
             return Ok(());
         }

@@ -181,7 +181,8 @@ impl SiteLink for SiteLinkApi {
         request: Request<v1::TakeOwnershipRequest>,
     ) -> Reply<v1::ReplicationView> {
         let Call { site, message, .. } = self.accept(request).await?;
-        // Use `shared` instead of `current`, because a retried call names a past generation.
+        // Accept any generation (`shared`, not `current`). Taking ownership raises the generation, so a retried call
+        // names an old one.
         let (replication, generation) = self.shared(site, message.of.as_ref())?;
         let site = Leading::of(&self.controller);
         let now = steps::take_ownership(&site, &replication, generation, message.attempt).await?;
@@ -203,8 +204,8 @@ impl SiteLink for SiteLinkApi {
         let name = self.current(site, message.of.as_ref())?.id;
         let by = format!("site {}", self.controller.state().site_name(site));
         let api = AdminApi::on_behalf_of(&self.controller, by, Permission::DrRun);
-        // The calling site runs the task that keeps running when a client disconnects. This site's task ends when the
-        // calling site cancels its request or disconnects.
+        // This site's task is tied to the call: it ends when the calling site cancels its request or disconnects. The
+        // calling site has its own task, which survives a disconnect of the operator's client.
         let request = v1::SwitchoverRequest { name, cold: message.cold, ..Default::default() };
         api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
     }

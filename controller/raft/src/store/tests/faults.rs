@@ -207,7 +207,7 @@ async fn a_fault_at_any_operation_loses_nothing_acknowledged() {
     assert!(refused > 100, "{refused} faults were noticed");
 }
 
-/// A fault while a database with contents is opened.
+/// Injects each kind of fault at each device operation while an existing database is being opened.
 #[tokio::test]
 async fn a_fault_while_opening_is_an_error_and_loses_nothing() {
     let script = short_script();

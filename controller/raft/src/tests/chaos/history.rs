@@ -1,8 +1,8 @@
-//! Checks the results that callers received against the final log.
+//! Compares the results that callers received with the final log.
 //!
-//! Each command carries its number as its timestamp, and the state keeps the timestamps of its latest commands as
-//! events in log order. Every observed state therefore shows the same order, and a write or read that contradicts
-//! it in real time is detected.
+//! Each test command carries its number in its timestamp field. The state keeps an event for each of its latest
+//! commands, with that timestamp, in log order. So any observed state reveals the order in which the writes were
+//! applied, and a write or read whose real-time order contradicts it is detected.
 
 use std::collections::BTreeMap;
 

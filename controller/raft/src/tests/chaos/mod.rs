@@ -160,7 +160,8 @@ impl Group {
         self.world().over
     }
 
-    /// Advances the virtual time by `time`, as the module's documentation describes.
+    /// Advances the virtual time by `time`, one `STEP` at a time. Before each step it waits until all tasks and writers
+    /// are idle.
     async fn pass(&self, time: Duration) {
         let end = tokio::time::Instant::now() + time;
         while tokio::time::Instant::now() < end {
