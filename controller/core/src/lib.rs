@@ -4,7 +4,7 @@
 //! and ids into every [`Command`]. Pure functions of the state and the agents' reports decide what to do next:
 //! [`reconcile::plan`] begins tasks and assigns nodes to those that are waiting, [`saga::next_action`] advances one
 //! task by one step, and [`placement::planner::choose`] selects a node and explains why it rejected the others.
-//! [`placement::forecast::forecast`] runs all of them on a copy of the state in virtual time. The shell around this
+//! [`placement::forecast::forecast`] runs all of them on a copy of the state in virtual time. The code around this
 //! crate does the I/O and feeds the results back.
 //!
 //! ```text

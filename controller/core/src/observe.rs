@@ -128,9 +128,9 @@ impl Observed {
 
     /// Whether the watchdog promise in a renewal must be committed before a lease is granted.
     ///
-    /// The answer is no if a newer renewal has arrived. While a different promise is being committed, the answer is
-    /// yes, even if this promise equals the one in the state. The promise with the higher nonce then wins, in whichever
-    /// order the two are committed.
+    /// False if a newer renewal has arrived. True while a different promise is being committed, even if the reported
+    /// promise equals the one in the state. Whichever of the two commits first, the state then ends up with the promise
+    /// that has the higher nonce.
     pub(crate) fn begins_to_commit(&mut self, node: &Node, reported: &NodeWatchdog) -> bool {
         let same_boot = |boot_id| reported.boot_id == boot_id;
         let report = self.nodes.get(&node.id).filter(|report| same_boot(report.boot_id));
@@ -162,8 +162,8 @@ impl Observed {
         self.doubts.values().flat_map(|doubts| doubts.missing.iter().copied())
     }
 
-    /// The VMs that their VMM has paused or resumed, where the state does not record that yet. Each comes with the
-    /// reason for the pause, or `None` if it was resumed.
+    /// The VMs whose guest the VMM has paused or resumed, but for which the state does not record that yet. Each comes
+    /// with the reason for the pause, or `None` if the guest was resumed.
     pub(crate) fn held(&self) -> impl Iterator<Item = (NodeId, VmId, Option<&str>)> {
         self.doubts.iter().flat_map(|(node, doubts)| {
             doubts.held.iter().map(|(vm, why)| (*node, *vm, why.as_deref()))

@@ -83,7 +83,8 @@ impl FenceDeviceStatus {
         self.denied_at.is_some() && !had_denied
     }
 
-    /// Like [`Self::record_report`], for the result of a test. A failed test does not postpone a fencing attempt.
+    /// Like [`Self::record_report`], for the result of a test of the device. Unlike a failed fencing attempt, a failed
+    /// test causes no retry delay.
     pub fn record_test(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
         let begins_to_deny = self.record_report(now, word, is_online);
         self.is_from_test = true;

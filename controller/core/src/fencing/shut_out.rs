@@ -5,7 +5,8 @@
 //! has promised to pause the guest by a certain time. The leader waits until then before it commits the fence proof:
 //!
 //! ```text
-//!   Prepare: the claim stays quiet, shut out --> TakeOver: held, with the promise --> wait --> commit Held
+//!   Prepare: sees no write to the claim, and shuts the old runner out
+//!     --> TakeOver: takes the locks, and reads the pause promise --> wait --> commit Held
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,8 +92,8 @@ pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: 
         Place::Revoked(old) if state.holds_failover(vm.id, old) => false,
         // Do not shut out a node that is only cut off from the controllers: it hands its VMs over with their memory.
         Place::Revoked(old) => !has_heartbeat(state, observed, old, now),
-        // Do not try to shut out the runner that sealed the VM while its node still reports that VMM. Watching its
-        // claim first would only add downtime.
+        // Do not try to shut out the runner that sealed the VM while its node still reports that VMM. A shut-out first
+        // watches the claim for writes, and that wait would only add downtime.
         Place::Sealed { sealer: Some(sealer), .. } if vm.coming_back().is_none() => {
             !is_reported(state, observed, vm.id, sealer)
         }
@@ -123,7 +124,7 @@ fn is_reported(state: &State, observed: &Observed, vm: VmId, runner: &Runner) ->
 }
 
 /// The nodes that can fence only through locks: they have not reported that they can shut a runner out of the default
-/// storage. Empty if that is true of every node.
+/// storage. The set is empty if no node has reported that ability.
 pub(crate) fn limited_to_locks(state: &State, observed: &Observed) -> BTreeSet<NodeId> {
     let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
     let shuts_out = |node: &NodeId| {
@@ -142,7 +143,8 @@ pub fn stopped_at(promise: PausePromise, lease_ms: u64, granted_at: u64, held_at
     // The runner's clock may be a tenth slower than the leader's.
     let after = |at: u64, ms: u64| at.saturating_add(ms).saturating_add(ms.div_ceil(10));
     let pause_ms = u64::from(promise.pause_ms);
-    // The controller that started the runner may have granted longer leases than this one does.
+    // The controller that started the runner may have granted longer leases than this one does. `pause_ms` is two
+    // thirds of that controller's lease, so use the longer of the two leases.
     let lease_end = after(granted_at, lease_ms.max(pause_ms * 3 / 2));
     let by_lease = after(lease_end, promise.beyond_lease_ms.into());
     let by_last_write = lease_end.max(after(held_at, pause_ms));

@@ -3,12 +3,13 @@
 //! | renewals | storage heartbeat | node is | consequence |
 //! |---|---|---|---|
 //! | arrive | written | healthy | none |
-//! | arrive | failing for [`LOST_MS`], while at least half of the nodes wrote theirs throughout | without storage | its VMs are released and fail over |
+//! | arrive | failing for [`LOST_MS`], while at least half of the nodes wrote theirs throughout | without storage | its
+//! VMs are released and fail over |
 //! | arrive | failing, as on most other nodes | | none: the storage is at fault, and no other node would do better |
 //! | missing | advances | cut off | elapsed time does not prove that its VMs are paused, unless the heartbeat says so |
 //! | missing | stopped | unreachable | the usual failover |
 //!
-//! The leader asks other nodes to read the heartbeats of unreachable nodes ([`to_watch`]). The findings are
+//! The leader asks other nodes to read the heartbeats of unreachable nodes ([`to_watch`]). The results are
 //! committed, so that the planner can use them and operators see them as events.
 
 use std::collections::BTreeMap;
@@ -44,7 +45,7 @@ pub struct StorageAccess {
     pub lost: Option<String>,
     /// The node is unreachable, but its storage heartbeat advances.
     pub beats: bool,
-    /// The result of the last shared-storage check against another node.
+    /// The result of the last probe of whether this node and another one share the storage and its locks.
     pub trial: Option<Result<String, String>>,
 }
 
@@ -55,7 +56,7 @@ pub enum AccessUpdate {
     Back,
     Beats,
     BeatsNoMore,
-    /// A shared-storage check against another node has finished.
+    /// The result of a probe of whether this node and another one share the storage and its locks.
     Tried(Result<String, String>),
 }
 
@@ -74,7 +75,8 @@ pub struct Beat {
     pub node: NodeId,
     pub boot_id: BootId,
     pub count: u64,
-    /// The number of the node's VMs under the lease arbiter that the node has not seen paused or stopped.
+    /// How many of the unreachable node's VMs under the lease arbiter may still be running: that node has not seen them
+    /// pause or stop.
     pub leased_running: u32,
 }
 
@@ -144,8 +146,8 @@ impl Witness {
         self.own.get(&node.id).is_some_and(|own| own.report.silent_ms >= for_ms)
     }
 
-    /// Whether a node has had storage access without a break for `for_ms`. The duration matters after an outage of all
-    /// nodes: the last node to recover must not be mistaken for the only faulty one.
+    /// Whether a node has had storage access without a break for `for_ms`. The duration matters after all nodes have
+    /// lost the storage: the nodes that recover first must not make the last one look like the only faulty node.
     fn has_had_it(&self, node: &Node, for_ms: u64, now: u64) -> bool {
         let since = self.own.get(&node.id).and_then(|own| own.well_since);
         since.is_some_and(|since| now.saturating_sub(since) >= for_ms)
@@ -199,7 +201,8 @@ pub(crate) fn access_updates(
         let beat = node.boot_id.and_then(|boot| witness.beat_of(node.id, boot, now));
         match (is_silent(node), beats, beat) {
             (true, false, Some(_)) => Some(AccessUpdate::Beats),
-            // A new leader first waits for reports from the nodes that watch this heartbeat.
+            // Report that the heartbeat has stopped only after leading for `STOPPED_MS`: a new leader has no readings
+            // yet from the nodes that watch this heartbeat.
             (true, true, None) if now.saturating_sub(leading_since) > STOPPED_MS => {
                 Some(AccessUpdate::BeatsNoMore)
             }

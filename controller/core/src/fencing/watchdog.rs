@@ -1,15 +1,17 @@
 //! The `watchdog` fence proof: when it exists, or why it does not.
 //!
 //! ```text
-//! renewal from the node ---> watchdog promise differs from the committed one? commit it ---> grants
-//!                            (so no grant is older than the watchdog promise in the state)
+//! renewal from the node ---> watchdog promise differs from the committed one? commit it ---> lease granted
+//!                            (so no lease is older than the watchdog promise in the state)
 //! last renewal, or this leader's election, whichever is later
 //!   |<---------------------------- W -------------------------->|  the proof exists
 //! ```
 //!
-//! A grant by an earlier leader was confirmed by a quorum before this leader was elected, so its timestamp is older
-//! than the election. W, the waiting time, is validated against the node's watchdog settings, as its fencer has read
-//! them back, and against this controller's lease duration ([`WatchdogTiming`]).
+//! A *watchdog promise* is the set of time limits that a node's fencer and watchdog enforce.
+//!
+//! A lease that an earlier leader granted was confirmed by a quorum before this leader was elected, so it began before
+//! the election. W, the waiting time, is validated against the watchdog settings that the node's fencer has read back,
+//! and against this controller's lease duration ([`WatchdogTiming`]).
 //!
 //! The proof applies only to VMs under the lease arbiter: their VMMs stop at their deadline or are killed, or the
 //! host is reset. A VM under the storage arbiter keeps running without a lease, and its node keeps petting the
@@ -82,7 +84,8 @@ pub fn watchdog(state: &State, observed: &Observed, old: &Runner, now: u64) -> P
 }
 
 impl LeaderTiming {
-    /// The time until the watchdog proof exists (W) for a node with this bound, or why there is no proof.
+    /// How long a node with these watchdog limits must be silent before the watchdog proof exists, or why there is no
+    /// proof. This is W in the module's diagram.
     fn wait_ms(&self, bound: WatchdogBound) -> Result<u64, String> {
         let Some(timing) = self.timing else {
             return Err("the controllers' timing settings do not allow watchdog fencing: add a \
@@ -135,7 +138,7 @@ pub struct ProofAvailability {
     pub text: String,
 }
 
-/// The [`ProofAvailability::proof`] of a fence device.
+/// The value of [`ProofAvailability::proof`] for the proof that a fence device gives.
 pub const BY_POWER: &str = "power";
 
 /// The fence proofs that are available for a node without an operator, and how long each takes.

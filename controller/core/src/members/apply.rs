@@ -74,7 +74,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Creates a join token. Without a role, it is a host token.
+    /// Creates a join token. Without a role, the token admits one host both as a node and as a controller.
     pub(crate) fn create_token(
         &mut self,
         at: u64,
@@ -217,8 +217,9 @@ impl State {
         }
     }
 
-    /// Chooses the ID of a new member. A controller and an agent with the same name normally share an ID. But an ID is
-    /// not reused in a role in which a removed member had it, because the removed member's certificate is still valid.
+    /// Chooses the ID of a new member. A controller and an agent with the same name normally share an ID. But the new
+    /// member gets a fresh ID if a removed member of the same role had the shared one, because the removed member's
+    /// certificate is still valid.
     fn member_id(&mut self, role: MemberRole, name: &str) -> u64 {
         let twin = match role {
             MemberRole::Agent => self.controllers.values().find(|m| m.name == name).map(|m| m.id),

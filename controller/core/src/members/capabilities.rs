@@ -23,7 +23,8 @@ impl Vm {
         let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
         // An older VMM would read the blocks that are not restored yet as zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
-        // Check for a pause here, because `needs` gets the capability `PAUSED_START` only once the migration has begun.
+        // A paused VM needs the capability `PAUSED_START`. Check it separately, because it is added to `needs` only
+        // once the migration has begun.
         let is_paused = self.paused && self.place.runner().is_some();
         let for_pause =
             (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);

@@ -7,13 +7,13 @@
 //!                                                    \--> the node has to register first
 //! ```
 //!
-//! A quorum must confirm the receiver's leadership *after the message arrived*. Only then is a grant valid
-//! under the lease protocol, and only then does a report count. The report is recorded before the node is committed as
-//! online, so that the planner never sees an online node without a report.
+//! A quorum must confirm the receiver's leadership *after the message arrived*. Only then may a lease be granted, and
+//! only then does a report count. The report is recorded before the node is committed as online, so that the planner
+//! never sees an online node without a report.
 //!
-//! This module does no I/O: the caller (the *shell*) calls [`Contact::next`], does what it returns, and calls it again.
-//! The shell keeps the [`Contact`] until it has answered the message. If the leader dies midway, the agent retries with
-//! the next leader.
+//! This module does no I/O: the caller calls [`Contact::next`], does what it returns, and calls it again. The caller
+//! keeps the [`Contact`] until it has answered the message. If the leader dies midway, the agent retries with the next
+//! leader.
 
 use bellwether_types::{BootId, Epoch, NodeId, VmId};
 
@@ -36,8 +36,9 @@ pub enum Next {
         report: NodeReport,
     },
     Commit(Change),
-    /// Reply with the boot ID on record for the node. A registration must name that ID in order to replace it. A live
-    /// agent then registers again with the ID, whereas a delayed message from an ended boot has no effect.
+    /// Reply with the boot ID on record for the node. To replace that boot, a registration must name its ID. A live
+    /// agent gets this reply and registers again with the ID. A delayed message from an ended boot is never repeated,
+    /// and so has no effect.
     Known {
         boot_id: BootId,
     },
@@ -189,8 +190,9 @@ impl Contact {
         }
     }
 
-    /// The command that commits a changed watchdog promise. The promise must be committed before a lease that relies on
-    /// it is granted, so that every later leader knows it.
+    /// The command that commits a node's changed watchdog promise (the time limits that its fencer and watchdog
+    /// enforce). The promise must be committed before a lease that relies on it is granted, so that every later leader
+    /// knows it.
     fn watchdog_update(&self, state: &State, observed: &mut Observed) -> Option<Change> {
         let Message::Renew { node, boot_id } = self.message else { return None };
         let said = NodeWatchdog { boot_id, nonce: self.nonce, promise: self.promise.clone()? };
@@ -246,7 +248,8 @@ mod tests {
         assert!(matches!(contact.next(&model.state, &mut model.observed, 5), Next::Done { .. }));
     }
 
-    /// The second host keeps registering, about once a second. Each time it names the boot that has replaced its own.
+    /// Two hosts use one node's identity. The host whose boot was replaced keeps registering, about once a second, and
+    /// each time names the boot that replaced its own.
     #[test]
     fn a_second_host_with_the_identity_of_a_dead_one_does_not_keep_it_online() {
         let mut model = Model::new(1);

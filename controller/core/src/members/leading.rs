@@ -1,5 +1,5 @@
-//! The leader's own timers: whether it has stalled, and how long it has waited for a reply. Pure: the shell passes in
-//! its clock, in milliseconds.
+//! The leader's own timers: whether it has stalled, and how long it has waited for a reply. This module reads no clock:
+//! the caller passes in the time, in milliseconds.
 
 use bellwether_types::VmState;
 
@@ -17,8 +17,8 @@ const STALL_MS: u64 = 500;
 /// on another node. Any other step is handled as if the node were lost, and the VM's locks decide which node may run
 /// it.
 const REPLY_TIMEOUT_MS: u64 = 30_000;
-/// The time that a command to load a state file is allowed per MiB, which assumes 100 MiB/s. Half of that speed is
-/// enough, because the command is sent a second time before the task times out.
+/// The time allowed per MiB for loading a state file, which assumes 100 MiB/s. A storage with half that speed still
+/// succeeds, because the command is sent a second time before the task times out.
 const READ_MS_PER_MIB: u64 = 10;
 /// In a migration over the network, the final transfer of memory may take this many times as long as predicted.
 const TRANSFER_MARGIN: u64 = 4;
@@ -96,10 +96,10 @@ impl StepTimer {
 }
 
 /// The extra time allowed for loading a state file, because a host without userfaultfd reads all memory before it
-/// replies. No time is added for this if the paused guest could resume on its source node instead.
+/// replies. This allowance is omitted if the paused guest could resume on its source node instead.
 ///
-/// Over the network, the load also waits for the final transfer of memory. The VMM itself aborts a transfer that
-/// stalls.
+/// Over the network, the load also waits for the final transfer of memory, so time is allowed for that too. The VMM
+/// itself aborts a transfer that stalls.
 pub fn reading_ms(state: &State, task: &Task) -> u64 {
     let forecast_us = task.measures.get("predicted_outage_us").filter(|_| task.via == Via::Network);
     let transfer_ms = forecast_us.map_or(0, |us| (us / 1000).saturating_mul(TRANSFER_MARGIN));

@@ -24,7 +24,7 @@ use crate::vm::profile::Quarantine;
 #[derive(Default)]
 pub(crate) struct Containment {
     quarantine: Option<Quarantine>,
-    /// The paths of the VM's managed disks. The next field holds those that the VM writes to.
+    /// The paths of the VM's managed disks. `written` is the subset that the VM may write to.
     disks: BTreeSet<String>,
     written: BTreeSet<String>,
 }

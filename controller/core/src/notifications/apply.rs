@@ -64,8 +64,8 @@ impl State {
         self.notifications.check(&name, &settings)?;
         let old = self.notifications.targets.get(&name);
         let verb = if old.is_some() { "changed" } else { "added" };
-        // Events that were already queued are still sent, but a wider filter does not apply to events before them. If
-        // no event is queued, delivery continues after the event that this change raises.
+        // Continue the delivery at the first event that is still queued, so that a wider filter does not select older
+        // events. If no event is queued, continue after the event that reports this change of the target.
         let first = old.and_then(|old| old.waiting(self).next());
         let cursor = first.map_or(self.next_event, |event| event.seq - 1);
         let kept = old.map(|old| old.delivery.clone()).unwrap_or_default();

@@ -1,10 +1,10 @@
 //! Notification targets, and the progress of delivering events to each.
 //!
 //! ```text
-//!   event log:   oldest ......... cursor | events that wait, and others ......... newest
+//!   event log:   oldest ......... cursor | undelivered or not selected ......... newest
 //!                  |                ^
 //!                  |                 \-- Delivered: the leader has sent a batch
-//!                  \-- leaves the log: if it still waited, it counts as dropped
+//!                  \-- leaves the log: if it was undelivered, it counts as dropped
 //! ```
 //!
 //! The cursor moves after a batch has been accepted, so a new leader may repeat a batch but skips none. The fields of
@@ -81,7 +81,7 @@ pub struct EventFilter {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Delivery {
-    /// No event up to this number remains to be delivered.
+    /// The delivery position: every event up to this sequence number has been delivered or skipped.
     pub cursor: u64,
     /// The number of events that left the log undelivered. `dropped_reported` is how many of them the target was told
     /// about.

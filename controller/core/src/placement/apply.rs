@@ -12,8 +12,8 @@ use crate::tasks::task::{Task, TaskKind};
 use crate::version;
 use crate::vm::profile::apply::no_vm;
 
-/// A migration back to a drained node, or to the node of the VM's affinity group, is abandoned after this many
-/// failures.
+/// After this many failures, the cluster stops trying to migrate a VM back to the node that it was drained from, or to
+/// the node of its affinity group.
 const FAILURES_MAX: u32 = 3;
 
 impl State {

@@ -14,7 +14,8 @@ impl State {
     /// After a command about a VM, updates which VMs must follow their hard affinity group. If the command ended a
     /// migration of the VM, `migration` is that task.
     pub(crate) fn settle_followers(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
-        // If a VM that should follow its group is sent to a different node, the group follows that VM instead.
+        // If this VM should follow its group but is sent to a different node, it stops being a follower. The group then
+        // follows this VM instead.
         if let Some(node) = self.vms.get(&id).and_then(|vm| destination(self, vm))
             && self.placement.followers.get(&id).is_some_and(|follower| follower.node != node)
         {
@@ -35,8 +36,8 @@ impl State {
             return;
         };
         let Some(node) = destination(self, vm) else { return };
-        // Only a migration pulls running members along. After a takeover or a start, members that run elsewhere stay
-        // there.
+        // Running members of the group follow this VM only if it migrates. After a takeover or a start, members that
+        // run elsewhere stay there.
         let task = vm.task.and_then(|task| self.tasks.get(&task));
         let migrates = task.is_some_and(|task| task.kind == TaskKind::Migrate);
         let companions = Planner::new(self).companions(vm, node, migrates);

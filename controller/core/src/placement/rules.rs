@@ -128,8 +128,8 @@ impl State {
         } else {
             Vm { changes, ..vm.clone() }
         };
-        // Another VM may now write to a detached disk. So raise the epoch, which invalidates any copy of the disks that
-        // is in progress.
+        // If a disk was detached, another VM may now write to it. So raise the epoch, which invalidates any copy of
+        // this VM's disks that is in progress.
         let is_kept = |old: &DiskSpec| changed.spec.disks.iter().any(|new| new.path == old.path);
         if self.version >= version::CATALOG && !vm.spec.disks.iter().all(is_kept) {
             changed.next_epoch();

@@ -109,7 +109,8 @@ impl Readiness {
     }
 }
 
-/// Why a VM could not start on a node; `None` removes the finding.
+/// The result of a VM's readiness test on a node. `problem` is why the VM could not start there; `None` removes the
+/// recorded finding.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
     pub vm: VmId,

@@ -45,7 +45,7 @@ struct Plan {
     fingerprint: u64,
     /// The node that would take the VM, with that node's current boot, or why no node would.
     to: Result<(NodeId, Option<BootId>), String>,
-    /// When all the nodes that matter for the VM were last tested.
+    /// When the VM was last tested both on the node that would take it and on the online nodes where it had failed.
     tested_at: u64,
 }
 
@@ -122,7 +122,8 @@ fn choose(
                 .into(),
         );
     }
-    // The planner must see a VM that boots, not one that migrates.
+    // Plan with a copy of the VM whose runner is revoked, so that the planner treats it as a VM that boots rather than
+    // one that migrates.
     let place = vm.place.runner().cloned().map_or(Place::Stopped, Place::Revoked);
     let vm = &Vm { place, ..vm.clone() };
     match planner.choose(&PlacementRequest { vm, wanted: None, tried, leaving: None, task: None }) {

@@ -1,5 +1,5 @@
-//! The reconciler: compares the desired state with the agents' reports, and returns the commands that the leader
-//! should propose. Pure; the shell calls it on every change and on a timer.
+//! The reconciler: compares the desired state with the agents' reports, and returns the commands that the leader should
+//! propose. It does no I/O; the leader calls it on every change and on a timer.
 
 mod moves;
 mod placing;
@@ -209,7 +209,8 @@ fn is_lost_boot(state: &State, node: NodeId, boot_id: BootId) -> bool {
 
 /// Whether the agent reports that the runner's VMM has exited, or no longer reports it as running.
 fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now: u64) -> bool {
-    // `changed_at` may come from another leader's clock, whereas `leading_since` always comes from this leader's.
+    // If `changed_at` lies too far in the future, another leader's clock wrote it. Use `leading_since` then, which
+    // always comes from this leader's clock.
     let changed_at = match is_from_another_clock(vm.changed_at, now) {
         true => leading_since,
         false => vm.changed_at.max(leading_since),
@@ -217,7 +218,8 @@ fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now:
     let settled_at = changed_at + REPORT_LAG_MS;
     match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
         Seen::Ended => true,
-        // The report may date from before this runner was committed.
+        // An older report may have been made before this runner was committed, so count only a report that arrived
+        // after `settled_at`.
         Seen::Absent | Seen::Waiting => {
             observed.nodes.get(&runner.node).is_some_and(|report| report.heard_at > settled_at)
         }

@@ -97,7 +97,8 @@ fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
 /// guest's memory, so the next attempt is delayed.
 fn is_too_busy(vm: &Vm, now: u64) -> bool {
     let known = vm.dirtying.as_ref().filter(|_| vm.rules.pre_copy == PreCopy::GiveUp);
-    // Use `abs_diff`, because another leader's clock may have written the time of the measurement.
+    // Use `abs_diff`, because the measurement's timestamp may come from another leader's clock, and so lie in the
+    // future.
     known.is_some_and(|known| {
         known.permyriad() >= ALL && now.abs_diff(known.at) < BUSY_GUEST_BACKOFF_MS
     })

@@ -35,7 +35,8 @@ impl State {
         self.next_member = self.restored_member_id() + 1;
         self.next_task += TASK_MARGIN;
         self.catalog.last_network += NETWORK_MARGIN;
-        // Any of these numbers may belong to a controller that joined in the lost part of the log.
+        // Mark every other controller ID below `next_member` as removed: any of them may belong to a controller that
+        // joined in the lost part of the log.
         let lost = (1..self.next_member).filter(|id| *id != sole.id);
         self.removed.extend(lost.map(|id| (MemberRole::Controller, id)));
         self.removed.remove(&(MemberRole::Controller, sole.id));
@@ -56,7 +57,8 @@ impl State {
         // These tokens may have been used in the lost part of the log.
         self.tokens.clear();
         self.dr.invitations.clear();
-        // An unfinished volume may have been completed since, or its path used again.
+        // Forget the unfinished volumes. In the lost part of the log, they may have been completed, or their paths
+        // reused.
         self.catalog.volumes.retain(|_, volume| volume.state == VolumeState::Ready);
         self.nodes.values_mut().for_each(|node| doubt(node, at));
         for it in self.dr.replications.values_mut() {
@@ -239,8 +241,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&runner.node).filter(|it| !it.is_online()) else {
             return;
         };
-        // The node's recorded boot may be older than the runner's, and the mismatch would be mistaken for proof of a
-        // reboot.
+        // The node's recorded boot ID may be older than the runner's. Clear it, because two different boot IDs would be
+        // mistaken for proof that the node has rebooted since the runner started.
         if node.boot_id != Some(runner.boot_id) && !node.past_boots.contains(&runner.boot_id) {
             node.boot_id = None;
         }

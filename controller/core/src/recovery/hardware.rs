@@ -9,15 +9,15 @@ use crate::state::{Runner, Vm};
 use crate::storage::disk_move::{DiskMove, MoveVerb};
 
 /// The VM's unfinished disk move, if any. The runner may be waiting to be told whether to switch to the copy. The
-/// returned move keeps its source file.
+/// returned move has `keep_source` set, so the original disk file is not deleted.
 pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option<DiskMove> {
     let recorded = vm.profile.disk_move.as_ref();
     let Some((runner, it)) = vmm.filter(|(_, it)| it.spec.is_some()) else {
         return recorded.map(|it| DiskMove { keep_source: true, ..it.clone() });
     };
     let (disk, verb) = it.moving.as_ref()?;
-    // Until the VMM is told to switch to the copy, the source disk has every write, whatever the lost controllers have
-    // committed.
+    // Until the VMM is told to switch to the copy, the source disk receives every write. That holds even if the lost
+    // controllers had committed the switch.
     let is_switched = match verb {
         MoveVerb::Copy { .. } => {
             recorded.is_some_and(|it| it.is_switched && it.disks.first() == Some(disk))
@@ -35,8 +35,8 @@ pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option
     })
 }
 
-/// The specification according to the agent, if it differs from the state's. Within one epoch only disks and NICs can
-/// change.
+/// The VM's specification according to the agent, if it differs from the one in the state. If the state already knows
+/// this runner, only disks and NICs can differ, because nothing else changes within one epoch.
 pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
     let built = it.spec.as_ref()?;
     let mut spec = if vm.place.runner() == Some(runner) {
@@ -55,7 +55,8 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
 /// Applies the disk moves that the state does not know to the VM's specification. Returns the result and a note that
 /// names the moves, or `None` if there are none.
 pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
-    // If both the source and the target of a disk move are attached, the source was attached again after the move.
+    // Skip a disk move whose target the specification already has. If the specification also has the move's source,
+    // that disk was attached again after the move.
     let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));
     let is_new = |it: &&Moved| it.epoch >= vm.epoch && !is_attached(&it.disk.to);
     let next = |path: &Path| {

@@ -56,7 +56,8 @@ pub struct Recovery {
     pub term: u64,
     pub began_at: u64,
     pub is_under_way: bool,
-    /// A node with a lower number may have joined in the lost part of the log.
+    /// The upper bound of the member IDs that the lost controllers may have issued. An unknown node with a lower ID may
+    /// have joined in the lost part of the log.
     pub members_below: u64,
     /// The controllers that the recovery gave up as lost: each one's ID, and the `ADDRESS:PORT` of its Raft service.
     pub lost: BTreeSet<(u64, String)>,
@@ -108,12 +109,12 @@ pub struct ReconstructedVm {
     /// Whether only an operator may restart the VM. It is recorded as running, but may have been stopped or given other
     /// disks since.
     pub halts: bool,
-    /// Whether a guest may have run since the old state was written. True if the VM's claim has an epoch whose outcome
-    /// the old state does not record.
+    /// Whether a guest may have run since the old state was written. True if the VM's claim records an attempt (an
+    /// epoch) whose outcome the old state does not know.
     pub has_run: bool,
     /// The VM's checkpoints on the storage, by the task that took each.
     pub checkpoints: BTreeSet<TaskId>,
-    /// The text of an event; empty if the state was right.
+    /// For the event log: how the VM differs from the old state. Empty if the old state was right.
     pub note: String,
 }
 
@@ -147,7 +148,8 @@ impl State {
             || self.recovery.spared.contains(&vm)
     }
 
-    /// Whether a failover must leave a VM to an operator; see [`ReconstructedVm::halts`].
+    /// Whether a failover must not restart this VM, because after a recovery only an operator may; see
+    /// [`ReconstructedVm::halts`].
     pub(crate) fn is_halted_by_recovery(&self, vm: &Vm) -> bool {
         self.recovery.term > 0 && vm.halted.is_some()
     }

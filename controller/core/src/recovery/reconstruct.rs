@@ -13,8 +13,8 @@
 //!   otherwise ---------------------------------------------------> Stopped
 //! ```
 //!
-//! A stop and a change of hardware leave no trace in the claim. So a VM whose VMM was not found is halted instead of
-//! restarted.
+//! A stop and a change of hardware leave no trace in the claim. So a VM whose VMM was not found is not restarted until
+//! an operator starts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +66,7 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
 }
 
 /// The replicated VMs that may have run at this site. A site has a claim for a replicated VM only if the site has owned
-/// that VM at some time. A damaged claim does not show when, so it counts too.
+/// that VM at some time. A damaged claim does not show when the VM last ran here, so such a VM is included too.
 fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
     let may_have_run = |(id, seen): &(&VmId, &ClaimSeen)| {
         let Some(replication) = state.replication_of(**id) else { return false };
@@ -104,7 +104,7 @@ fn traces(survey: &Survey) -> BTreeMap<VmId, Traces<'_>> {
     all
 }
 
-/// A place, the desired state, and the end of an event's text (empty if the state was right).
+/// A VM's reconstructed place and desired state, and a note for the event log (empty if the old state was right).
 type Finding = (Place, Desired, &'static str);
 
 struct Evidence<'a> {
@@ -167,7 +167,8 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// The specification and a note, if the state's is out of date.
+    /// The VM's actual specification and a note for the event log, if the specification in the old state is out of
+    /// date.
     fn hardware(&self, vm: &Vm) -> Option<(VmSpec, String)> {
         match self.last_vmm().filter(|(_, it)| it.spec.is_some()) {
             Some((runner, it)) => actual_spec(vm, runner, it)
@@ -176,8 +177,8 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Reconstructs a VM whose runner's node was surveyed only after the recovery had ended. The VM's failover then
-    /// reinstates the runner.
+    /// Reconstructs a VM whose runner is revoked, and whose node was surveyed only after the recovery had ended. The
+    /// place stays `Revoked`: the VM's failover reinstates the runner afterwards.
     fn judge_late(&self, vm: &Vm) -> Option<ReconstructedVm> {
         let (runner, _) = self.last_vmm()?;
         let place = Place::Revoked(runner.clone());
@@ -201,7 +202,8 @@ impl<'a> Evidence<'a> {
                     runner.epoch >= claim.by.epoch
                         && claim.handover.is_none_or(|file| file.epoch < runner.epoch)
                 }
-                // A leftover VMM of a deleted VM has no claim and is paused, so it does not count.
+                // Without a claim, a VMM counts only if its guest runs or the state knows the VM. That excludes the
+                // leftover VMM of a deleted VM, which has no claim and is paused.
                 None => it.state == VmState::Running || self.state.vms.contains_key(&self.id),
             };
             let has_ended =
@@ -217,15 +219,16 @@ impl<'a> Evidence<'a> {
 
     fn by_vmm(&self, vm: &Vm, runner: &Runner, it: &Incarnation) -> Finding {
         let is_known = vm.place.runner() == Some(runner);
-        // The old state already records that the other site owns the VM, and that this site is stopping it.
+        // True if the old state already records that the other site owns the VM. This site is then stopping the VM, so
+        // its desired state must not be reset to `Running`.
         let is_leaving = !self.state.is_owned(vm.id) && runner.epoch < self.horizon(vm);
         let desired = if is_leaving { vm.desired } else { Desired::Running };
         let is_valid = |file: &StateFileRef| {
             let cluster = self.state.cluster.as_ref();
             cluster.is_some_and(|it| state_file::check(&it.storage, vm.id, runner, file).is_ok())
         };
-        // Memory that was sent over the network is in no state file. In that case the failover tells the VMM that
-        // sealed the guest to resume it.
+        // Memory that was sent over the network is in no state file, so such a VM becomes `Revoked` rather than
+        // `Sealed`. Its failover then tells the VMM that sealed the guest to resume it.
         match (it.state, it.sealed.clone().filter(|file| is_valid(file) && !file.is_direct())) {
             (VmState::Running | VmState::Paused, _) => {
                 let note = if is_known { "" } else { "was found running on NODE" };
@@ -263,15 +266,15 @@ impl<'a> Evidence<'a> {
             }
         }
         let file = recorded.filter(|_| matches!(vm.place, Place::Sealed { .. }))?;
-        // Accept a missing file during a revert to a checkpoint: the checkpoint's state file gets this name only once
-        // the disks are reverted.
+        // Accept a missing file during a revert to a checkpoint: the checkpoint's state file appears at the recorded
+        // path only once the disks are reverted.
         let is_there = exists(file) || vm.coming_back().is_some();
         (is_there && self.claim.is_some() && !self.was_claimed_since(vm))
             .then(|| (sealed(file), saved_unless_running(vm), ""))
     }
 
-    /// The handed-over state file that the claim names. `None` if a later VMM holds the claim and its node was not
-    /// surveyed, because that VMM may resume the guest.
+    /// The state file that the claim records from a handover. `None` if a VMM with a later epoch holds the claim and
+    /// its node was not surveyed, because that VMM may resume the guest.
     fn handed_over(&self) -> Option<StateFileRef> {
         let (claim, cluster) = (self.claim?, self.state.cluster.as_ref()?);
         let handover = claim.handover?;
@@ -327,7 +330,7 @@ impl<'a> Evidence<'a> {
         self.state.tasks.get(&vm.task?)
     }
 
-    /// The lowest epoch for which the old state does not know whether a guest ran under it.
+    /// The lowest epoch under which a guest may have run without the old state knowing it.
     fn horizon(&self, vm: &Vm) -> Epoch {
         let attempt = self.task(vm).and_then(|task| task.step.attempt());
         attempt.map_or(vm.epoch.next(), |attempt| attempt.epoch)

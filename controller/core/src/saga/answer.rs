@@ -1,5 +1,5 @@
-//! Interprets an agent's error for the task that sent the command. Pure: the shell derives the [`Kind`] from the
-//! status of the reply.
+//! Interprets an agent's error for the task that sent the command. This module does no I/O: the caller derives the
+//! [`Kind`] from the status of the reply.
 
 use crate::tasks::task::{Retry, StepEvent};
 

@@ -18,7 +18,7 @@ impl Transition<'_> {
             return next;
         }
         match event {
-            // This choice was planned just before failover was suspended.
+            // Ignore a node that was chosen just before failover was suspended.
             StepEvent::Chosen { .. } if matches!(&self.vm.place, Place::Revoked(old) if self.state.holds_failover(self.vm.id, old)) => {
                 Next::Ignore
             }

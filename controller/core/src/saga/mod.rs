@@ -30,23 +30,23 @@
 //! ```text
 //!   node rebooted, or operator confirms ----> Proven: place Stopped -----------> Choose
 //!   node back, guest runs ------------------> Reinstated: place Runner --------> done
-//!   node back, it seals, or cannot tell ----> wait for its next report
+//!   node back, sealing or state unknown ----> wait for its next report
 //!   node back, sealed ----------------------> Seal again: its answer is the file
 //!        answered: place Sealed(file) --> ClaimBack --> done, with its memory
 //!                                            \-- fails --> Choose: Prepare, Load elsewhere
 //!        refused: as the next line
-//!   node back, a file is loaded, not resumed > Prepare, TakeOver elsewhere, once
+//!   node back, guest not yet resumed -------> Prepare, TakeOver elsewhere, once
 //!   node back, VMM ended or absent ---------> Release: place Stopped ----------> Choose
 //!   node unreachable, lease arbiter ---------> wait for `watchdog` or `power`, or for an operator
 //!   node unreachable -----------------------> Prepare, TakeOver elsewhere
 //!   any of these commands unanswered for 30 s -> Prepare, TakeOver elsewhere
 //! ```
 //!
-//! A sealed runner stays sealed: only a claim back resumes it, and none is sent under its epoch before `Sealed` is
-//! committed. So the reply to a second Seal is as valid as the first, however late it comes, as long as the place is
-//! `Revoked` with that same epoch. Before any later runner starts, `Held` or `Proven` changes the place, which
-//! invalidates the file. A crash at any point leaves the place Revoked (the Seal is sent again) or Sealed (the claim
-//! back, or another node's Load, is sent again).
+//! A VMM that has sealed its guest stays sealed: only a claim back resumes it, and the leader sends none for its epoch
+//! before `Sealed` is committed. So the reply to a second Seal is as valid as the first, however late it comes, as long
+//! as the place is `Revoked` with that same epoch. Before any later runner starts, `Held` or `Proven` changes the
+//! place, which invalidates the file. A crash at any point leaves the place Revoked (the Seal is sent again) or Sealed
+//! (the claim back, or another node's Load, is sent again).
 //!
 //! `SealedFor` commits the seal and makes the destination the runner in one step, while the destination loads the file
 //! ([ADR 0032](../../../docs/dev/adr/0032-seal-and-runner-in-one-commit.md)). The next step is `Resume`. Only the
@@ -54,7 +54,8 @@
 //! the seal.
 //!
 //! A takeover whose claim names a sealed file sets the place to `Sealed`, if the lost runner sealed that file
-//! (`HeldWithState`) or was about to resume from it (`HeldUnresumed`). The name is erased before any guest runs.
+//! (`HeldWithState`) or was about to resume from it (`HeldUnresumed`). A VMM erases that record from the claim before
+//! it runs the guest.
 //!
 //! A takeover that finds a pause promise in the claim is committed only when the old guest has stopped
 //! ([`crate::fencing::shut_out`]).
@@ -206,8 +207,8 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         Step::Activate { attempt, from, file } => {
             Action::Activate { attempt: *attempt, release: from.clone(), file: file.clone() }
         }
-        // The executor that committed this step carries it out without calling this function. So the caller must be a
-        // different executor, which has to take the step over.
+        // The executor that commits `Resume` carries the step out without calling this function. So this call comes
+        // from a different executor, such as a new leader's, which has to take the step over.
         Step::Resume { .. } => Action::Advance(StepEvent::Adopted),
         Step::Reap { attempt, .. } => Action::Release(*attempt),
         Step::ClaimBack { source, sealed, file, .. } => {
@@ -302,8 +303,8 @@ pub(crate) fn needs_node(state: &State, observed: &Observed, task: &Task, vm: &V
 /// Whether the task must deal with the old runner first, so that choosing a node would be premature.
 fn is_about_proof(state: &State, observed: &Observed, task: &Task, vm: &Vm) -> bool {
     match (&vm.place, &task.proof) {
-        // Any time will do as the last argument: `prove` returns `Some` whether the proof exists already or must be
-        // waited for.
+        // The time passed to `prove` does not matter, so pass 0: `prove` returns `Some` both if the proof exists
+        // already and if it must be waited for.
         (Place::Revoked(old), None) => prove(state, observed, task, vm, old, 0).is_some(),
         _ => false,
     }
@@ -429,7 +430,8 @@ fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Ru
     // If the node has refused a seal, it is in `task.tried`, and there is no memory left to preserve.
     let may_be_sealed = vm.desired == Desired::Running && !task.tried.contains(&old.node);
     match reported(observed, vm, old) {
-        // The save either completes or the guest resumes. Wait for the report that shows which.
+        // A save is in progress. It will either complete, or fail and let the guest resume. Wait for the report that
+        // shows which.
         Some(VmState::Saving) => return Action::Wait { until: u64::MAX },
         Some(VmState::Saved) if may_be_sealed => {
             return Action::Seal { source: old.clone(), load_at: None };
@@ -507,9 +509,9 @@ fn load(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     }
 }
 
-/// Abandons an attempt. If the guest still runs at the source, the command also cancels the migration there, so it is
-/// repeated until it is answered. Otherwise the task does not wait for a lost node: that node's leftover VMM is
-/// released when the node returns.
+/// Abandons an attempt. If the guest still runs at the source, the command also cancels the migration there, so the
+/// command is repeated until it is answered. Otherwise the task does not wait for the attempt's node if that node is
+/// lost: the leftover VMM is released when the node returns.
 fn abandon(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     match vm.place {
         Place::Runner(_) => Action::Abandon(attempt),
@@ -543,8 +545,8 @@ pub(crate) fn await_guest(observed: &Observed, vm: &Vm) -> Action {
 }
 
 /// The timeout event for a task that has waited at its step for `waited_ms` by this leader's clock; `None` to keep
-/// waiting. The allowed time is the difference of two timestamps that one leader wrote, so it does not depend on this
-/// leader's clock. A new leader allows the full time again.
+/// waiting. The allowed time is `until - changed_at`. One leader wrote both timestamps, so the difference does not
+/// depend on this leader's clock. A new leader allows the full time again.
 pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent> {
     let vm = state.vms.get(&task.vm)?;
     match task.step {
@@ -559,8 +561,8 @@ pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent
 /// locks.
 fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Runner) -> Action {
     let lost = state.nodes.get(&runner.node).is_none_or(|node| !node.is_online());
-    // A seal completed after its task had ended. Nobody asked to stop the VM, so start a failover, which preserves the
-    // memory.
+    // The VMM is sealed, although the task that ordered the seal has already ended. Nobody asked to stop the VM, so
+    // start a failover instead of releasing it: a failover preserves the guest's memory.
     let unwanted_seal = task.kind == TaskKind::Settle
         && vm.desired == Desired::Running
         && vm.place.runner() == Some(runner)
@@ -608,7 +610,8 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
         }
         (Step::ClaimBack { source, .. }, _) => Some(StepEvent::RunnerLost { node: source.node }),
         (Step::Release(runner), _) => Some(StepEvent::RunnerLost { node: runner.node }),
-        // The failover then reinstates a guest that kept running, or recovers the state of one that is sealed.
+        // Treat the runner as lost. The resulting failover reinstates it if the guest kept running, or recovers the
+        // sealed state if the seal succeeded.
         (Step::Seal(_), Place::Runner(runner)) => Some(StepEvent::RunnerLost { node: runner.node }),
         (Step::AskGuest, _) => Some(StepEvent::TimedOut),
         // Keep retrying these steps, because their outcome must be known. For example, a hotplugged disk that the state
@@ -666,7 +669,7 @@ pub(crate) fn after_failure(task: &Task, vm: &Vm, retry: Retry) -> Then {
     }
 }
 
-/// The first step of writing a running VM's state, according to its pre-copy rule.
+/// The first step of writing a running VM's state: `PreCopy`, unless the VM's rules disable pre-copy.
 pub(crate) fn stop_for(vm: &Vm, kind: TaskKind, load_at: Option<Attempt>) -> Step {
     match vm.rules.pre_copy {
         PreCopy::Never => stopped_for(kind, load_at),
@@ -674,7 +677,7 @@ pub(crate) fn stop_for(vm: &Vm, kind: TaskKind, load_at: Option<Attempt>) -> Ste
     }
 }
 
-/// The step in which the guest is paused.
+/// The step that pauses the guest: `Checkpoint` for a checkpoint, and `Seal` for any other task.
 pub(crate) fn stopped_for(kind: TaskKind, load_at: Option<Attempt>) -> Step {
     match kind {
         TaskKind::Checkpoint => Step::Checkpoint,

@@ -18,8 +18,8 @@ fn is_proof_only(vm: &Vm) -> bool {
     matches!(vm.place, Place::Revoked(_)) && vm.desired == Desired::Stopped
 }
 
-/// The event for a task whose VM no node can run. Usually the task must wait. But if it needs only a fence proof, a
-/// node is chosen anyway, because that node only takes the locks.
+/// The event for a task when the planner finds no node for its VM. Usually the task must wait. But if it needs only a
+/// fence proof, a node is chosen anyway, because that node only takes the locks.
 ///
 /// The event is then `Chosen` rather than `Placed`, because `State::apply` would check a `Placed` node against the
 /// placement rules again.
@@ -37,7 +37,8 @@ pub(crate) fn without_placement(
             && node.storage_refusal().is_none()
             && !request.tried.contains(&node.id)
     };
-    // The attempt counts against the node's capacity while it lasts.
+    // Prefer the node with the most free memory, because even an attempt that only takes the locks counts against its
+    // node's capacity while it lasts.
     let rank = |node: &&Node| {
         let is_excluded = node.cordoned || node.quarantined_until.is_some();
         (is_excluded, Reverse(planner::free(state, node).memory_mib), node.id)
@@ -64,7 +65,7 @@ pub fn proof_only_spec(vm: &Vm) -> Option<VmSpec> {
         DiskSpec { options, ..disk.clone() }
     };
     let mut options = VmOptions::default();
-    // The machine type `pc-1` is the only one that is valid with neither a disk nor a kernel.
+    // A VM with neither a disk nor a kernel keeps its machine type, because only `pc-1` is valid without both.
     if vm.spec.disks.is_empty() && vm.spec.kernel.is_none() {
         options.hardware.machine = vm.spec.options.hardware.machine;
     }

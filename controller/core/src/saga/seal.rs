@@ -98,7 +98,7 @@ impl Transition<'_> {
         Next::Step(Step::Load(attempt))
     }
 
-    /// The pre-copy is done, and the guest may be paused. Its measurements are stored with the VM.
+    /// Handles the end of the pre-copy: records its measurements, and advances to the step that pauses the guest.
     pub(crate) fn pre_copied(&mut self, to: Option<Attempt>, measures: Measures) -> Next {
         if let Some(summary) = pre_copy_summary(&measures) {
             self.say(summary);
@@ -116,7 +116,8 @@ impl Transition<'_> {
                 self.task.measures.extend(measures);
                 self.assign(attempt)
             }
-            // A sealed VM has a `Storage` proof only after the method `unresumed` has run, so this is a failover.
+            // Only the method `unresumed` gives a sealed VM a `Storage` proof. So this task is a failover, and the
+            // state file is the one that the lost runner was about to resume.
             StepEvent::Failed { error, .. }
                 if matches!(self.task.proof, Some(FenceProof::Storage { .. })) =>
             {
@@ -126,8 +127,9 @@ impl Transition<'_> {
         }
     }
 
-    /// Applies the seal and, in the same commit, makes the attempt the runner while it loads the file. An attempt whose
-    /// node is lost is not made the runner, because it would not resume the guest.
+    /// Applies the seal and, in the same commit, makes the migration's destination (`attempt`) the runner while it is
+    /// still loading the file. A destination whose node is lost is not made the runner, because it would not resume the
+    /// guest.
     pub(crate) fn sealed_for(&mut self, (attempt, term): (Attempt, u64), seal: StepEvent) -> Next {
         let lives = self.state.nodes.get(&attempt.node).is_some_and(Node::is_online);
         let next = self.sealed(Some(attempt), seal);
@@ -142,7 +144,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Handles an event in the step `Resume`, whose runner was committed with the seal.
+    /// Handles an event in the step `Resume`. The commit that recorded the seal has already made the destination the
+    /// runner.
     pub(crate) fn resumed(
         &mut self,
         (attempt, from, file): (Attempt, Runner, StateFileRef),
@@ -172,9 +175,9 @@ impl Transition<'_> {
         }
     }
 
-    /// Discards a state file that a failover could not load, and boots the VM instead. The load is tried only once,
-    /// because perhaps no remaining node can load the file. The old runner is proven gone, so the VM should not stay
-    /// down waiting for such a node.
+    /// Discards a state file that a failover could not load, and boots the VM instead. The load is not retried on other
+    /// nodes, because perhaps none of them can load the file. The old runner is proven gone, so booting is better than
+    /// leaving the VM down.
     fn boot_instead(&mut self, attempt: Attempt, error: String) -> Next {
         self.say(format!("{error}; the saved memory is discarded"));
         self.vm.place = Place::Stopped;

@@ -14,7 +14,8 @@ const STABLE_RUN_MS: u64 = 300_000;
 
 impl Transition<'_> {
     pub(crate) fn take(&mut self, event: StepEvent) -> Next {
-        // Any event that is not ignored ends the wait for the destination.
+        // Clear the pending reason that a migration is stuck on its destination. This takes effect only if the event is
+        // not ignored.
         self.vm.end_wait(&Wait::Destination);
         if let StepEvent::RunnerLost { node } = event {
             return self.runner_lost(node);
@@ -43,7 +44,9 @@ impl Transition<'_> {
             (Step::Resume { attempt, from, file, .. }, event) => {
                 self.resumed((attempt, from, file), event)
             }
-            // The source was told to release the VM, but only a failover can find out whether the source has done so.
+            // The destination of a migration over the network has failed to start, so only the source may still have
+            // the guest's memory. But the source was told to release the VM. Revoke it, so that a failover finds out
+            // whether it has done so.
             (
                 Step::Activate { attempt, from: Some(from), file: Some(file) },
                 StepEvent::Failed { error, .. },
@@ -150,7 +153,8 @@ impl Transition<'_> {
             StepEvent::HeldWithState { file } => self.handed_over(attempt, file),
             StepEvent::HeldUnresumed { file } => self.unresumed(attempt, file),
             StepEvent::Busy { holder } => {
-                // Only the locks were in the way, and they may be freed at any moment, so reset the backoff.
+                // The attempt failed only because the locks were held. They may be freed at any moment, so reset the
+                // backoff.
                 self.task.failures = 0;
                 let error = format!("the old runner still holds the VM's locks ({holder})");
                 Next::Step(Step::Abandon { attempt, error, then: Then::Retry })
@@ -224,7 +228,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Sets the desired state after a failed task, so that the reconciler does not begin the task again at once.
+    /// Sets the desired state to match the VM's place after a failed task, so that the reconciler does not begin the
+    /// task again at once. Returns the task's error text.
     pub(crate) fn fail(&mut self, error: String) -> String {
         match &self.vm.place {
             Place::Stopped => {
@@ -264,8 +269,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Resets the VM's place after an attempt whose guest never ran. The state file, if any, is still current. But no
-    /// claim back is possible, because the source was told to release the VM when the attempt was told to start.
+    /// Resets the VM's place after an attempt whose guest never ran. The state file, if any, is still current. But the
+    /// source can no longer resume the VM (a claim back), because `Activate` has already told it to release the VM.
     fn never_ran(&mut self, file: Option<StateFileRef>) {
         self.vm.place = match file {
             Some(file) => Place::Sealed { file, sealer: None },
@@ -375,7 +380,7 @@ impl Transition<'_> {
 }
 
 /// Whether the storage may still hold the old runner's locks despite this fence proof. An NFS server releases the locks
-/// of a powered-off host at an unknown time, so the task keeps its retry delay short.
+/// of a powered-off host at an unpredictable time, so a task with such a proof keeps its retry delay short.
 fn may_meet_locks(proof: Option<&FenceProof>) -> bool {
     use FenceProof::{Operator, Power, Watchdog};
     matches!(proof, Some(Operator { .. } | Power { .. } | Watchdog { .. }))

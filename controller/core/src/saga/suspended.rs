@@ -7,7 +7,7 @@ use crate::observe::Observed;
 use crate::state::{Desired, Place, Runner, State, Vm, Wait};
 use crate::tasks::task::{Step, StepEvent, Task, TaskKind};
 
-/// The failover's next action, or `None` if no suspension is in its way.
+/// The next action of a failover while failover is suspended. `None` if no suspension delays this failover.
 pub(super) fn hold(
     state: &State,
     observed: &Observed,

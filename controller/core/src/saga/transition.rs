@@ -83,8 +83,8 @@ impl State {
         let next = transition.query_devices(next);
         let Transition { task, mut vm, .. } = transition;
         if matches!(next, Next::Ignore) {
-            // Keep `untouched` even if the event is ignored: the event can still mean that a checkpoint restore has
-            // written to a disk.
+            // Write the field `untouched` back even if the event is otherwise ignored: the event can still show that a
+            // checkpoint restore has written to a disk, and so can no longer be undone.
             self.vms.entry(vm.id).and_modify(|kept| kept.untouched = vm.untouched);
             return Ok(Outcome::Unchanged);
         }

@@ -40,8 +40,9 @@ fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a Stat
     })
 }
 
-/// The event for a takeover whose claim says that no guest has run since `file` was sealed. That alone does not make
-/// the file current: an operator may have discarded the VM's memory since.
+/// The event for a takeover that reads in the claim that no guest has run since `file` was sealed. That alone does not
+/// make the file current, because an operator may have discarded the VM's memory since. So the event is `HeldUnresumed`
+/// only if the lost runner was about to resume from this very file.
 pub fn held_with(state: &State, vm: VmId, file: StateFileRef) -> StepEvent {
     let promised = state.vms.get(&vm).and_then(|vm| match &vm.place {
         Place::Revoked(old) => was_to_resume(state, vm, old),

@@ -25,7 +25,7 @@ pub struct NodeLoad {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub vms: usize,
-    /// The sum of their dirty rates, in ten-thousandths of the storage bandwidth. It can exceed the bandwidth.
+    /// The sum of the VMs' dirty rates, in ten-thousandths of the storage bandwidth. It can exceed the bandwidth.
     pub dirty_permyriad: u64,
     /// The number of VMs that keep the node from being empty: VMs that it may run, VMs that it has sealed and still
     /// holds, and VMs that return to it if their migration fails.
@@ -41,7 +41,7 @@ impl NodeLoad {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Members {
     pub all: u32,
-    /// The members for which the group is hard.
+    /// How many of these members have the group as a hard rule.
     pub hard: u32,
 }
 

@@ -84,7 +84,7 @@ pub struct State {
     pub audit: Audit,
     pub notifications: Notifications,
     pub shutdown: Shutdown,
-    /// The nodes' mounts of CephFS that may still have a session.
+    /// The nodes' CephFS mounts that may still have a session with the Ceph cluster.
     pub ceph_clients: BTreeSet<CephClient>,
     /// The rotation of the cluster's CA.
     pub authorities: Authorities,
@@ -205,7 +205,7 @@ pub struct Node {
     pub losses: Vec<u64>,
     /// The end of the node's quarantine, if it was lost too often. No VM is placed on it until then.
     pub quarantined_until: Option<u64>,
-    /// The watchdog promise of the node's fencer.
+    /// The time limits that the node's fencer and watchdog enforce, on which a `watchdog` fence proof relies.
     pub watchdog: Option<NodeWatchdog>,
     /// The status of the node's access to the shared storage, in its current boot.
     pub access: Option<StorageAccess>,
@@ -371,7 +371,7 @@ pub struct Vm {
     pub changes: Vec<HardwareChange>,
     /// The CPU features that the guest has seen. Set while the guest runs or its memory is saved.
     pub shown: Option<Processor>,
-    /// The CPU that a guest would see if it booted in the attempt under way.
+    /// The CPU features that the guest will see if the current attempt boots it rather than resumes it.
     pub to_show: Option<Processor>,
     /// Its checkpoints, the oldest first, including one that is being taken.
     pub checkpoints: Vec<Checkpoint>,
@@ -505,7 +505,7 @@ pub struct Event {
     pub level: Level,
     /// The VM's name at the time of the event.
     pub vm: Option<String>,
-    /// Set from cluster version 3 on.
+    /// The VM's ID. Set from cluster version 3 on.
     pub vm_id: Option<VmId>,
     pub node: Option<String>,
     pub task: Option<TaskId>,

@@ -10,8 +10,8 @@ pub enum Wait {
     Paused(String),
     /// The VM's failover has begun, and waits for the end of a suspension.
     Suspension,
-    /// The VM's migration waits for an unreachable destination, because a suspension prevents the failover from that
-    /// node.
+    /// The VM's migration waits for its destination, which is already the runner but is unreachable. Failover is
+    /// suspended, so the VM cannot be recovered from that node.
     Destination,
     Other,
 }
@@ -30,7 +30,7 @@ impl Vm {
         });
     }
 
-    /// The recorded reason for which its VMM has paused the guest.
+    /// Why the VM's VMM has paused the guest, if the state records such a pause.
     pub(crate) fn held_for(&self) -> Option<&str> {
         let text = self.pending.as_deref()?;
         match &self.wait {

@@ -133,8 +133,9 @@ impl State {
         replication.vms.keys().any(|vm| self.failover_suspended(*vm, now))
     }
 
-    /// Whether a suspension delays the failover from this runner. The delay lasts until the end of the suspension is
-    /// committed. So the planner and the task's executor reach the same answer without reading a clock.
+    /// Whether a suspension delays the failover from this runner. The delay ends only when the end of the suspension is
+    /// committed, not when its time expires. That way the planner and the task's executor reach the same answer without
+    /// reading a clock.
     pub(crate) fn holds_failover(&self, vm: VmId, runner: &Runner) -> bool {
         let is_waiting = |node: &crate::Node| !matches!(node.liveness, Liveness::Fenced { .. });
         (self.is_shut_down() || self.ha.covering(vm).is_some())
@@ -155,8 +156,8 @@ impl State {
     pub(crate) fn withholds_eviction(&self, node: NodeId, now: u64) -> bool {
         let has_only_suspended = || {
             let mut suspended = self.vms_of(node).map(|vm| self.failover_suspended(vm.id, now));
-            // Equal counts show that no failover is under way: a revoked runner counts in `used_on`, but not in
-            // `vms_of`.
+            // Also require that no failover from this node is under way. A VM with a revoked runner counts in `used_on`
+            // but not in `vms_of`, so the two counts would then differ.
             suspended.all(|it| it) && self.vms_of(node).count() == self.used_on(node).vms.max(1)
         };
         self.fencing_suspended(now) || has_only_suspended()
@@ -178,7 +179,7 @@ impl State {
         }
     }
 
-    /// The reply to a node's renewal about how long it must not hand its VMs over.
+    /// How long a node must not hand its VMs over, to send in the reply to its lease renewal.
     pub fn handover_hold(&self, node: NodeId, now: u64) -> HandoverHold {
         let all_ms = if self.is_shut_down() {
             DURATION_MS_MAX

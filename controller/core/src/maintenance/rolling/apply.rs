@@ -54,8 +54,8 @@ impl State {
         if let Some(id) = hosts.iter().find(|id| !self.nodes.contains_key(id)) {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         }
-        // The new maintenance replaces a failed one, if any. If the failed one left the first host drained, this counts
-        // as that host's second attempt.
+        // The new maintenance replaces a failed one, if any. If the failed one left the new one's first host drained,
+        // the work on that host begins as its second attempt.
         let drained = self.maintenance.take().and_then(|it| it.drained);
         let drained = drained.filter(|it| hosts.first() == Some(it));
         let task = self.begin_cluster_task(at, ClusterTaskKind::Maintain, work.to_string(), by);
@@ -130,8 +130,8 @@ impl State {
     fn enter_step(&mut self, at: u64, mut it: Maintenance, step: HostStep) {
         (it.step, it.step_no) = (step, it.step_no + 1);
         let Some(id) = it.host() else { return };
-        // A host that is shutting down is drained only until it reboots. So do not count it as already drained: this
-        // task drains it itself.
+        // A host's own shutdown drains it, but that drain ends when the host reboots. So such a host does not count as
+        // already drained, and this task starts a drain of its own.
         let is_leaving = self.shutdown.leaving.get(&id).is_some_and(|mark| !mark.is_drained);
         let is_cordoned = !is_leaving && self.nodes.get(&id).is_some_and(|node| node.cordoned);
         let is_ours = it.drained == Some(id);
@@ -153,7 +153,7 @@ impl State {
         it.drained = it.drained.filter(|_| step != HostStep::Return || !is_ours);
         self.maintenance = Some(it);
         if step == HostStep::Return && is_ours {
-            // Resuming fails only if the node was removed, and the step skips a removed node.
+            // Ignore the error: resuming fails only if the node was removed, and this step skips a removed node.
             let _removed = self.resume_node(at, id, true);
         }
     }
@@ -181,8 +181,8 @@ impl State {
                     let _removed = self.resume_node(at, node, true);
                 }
             }
-            // The failed maintenance was resumed, and this host has not passed validation, so it must not get VMs. The
-            // operator can still resume the maintenance again.
+            // An earlier attempt on this host failed, and the host has not passed validation since. So leave it as it
+            // is, rather than returning VMs to it. The operator can still resume the maintenance.
             HostStep::Check | HostStep::MoveLeadership | HostStep::Drain => {
                 self.log_host(at, &it, "left as it is");
             }

@@ -80,8 +80,8 @@ pub fn check_capacity(
     plan_host(state, timing, node, now).obstacle.map_or(Ok(()), Err)
 }
 
-/// The forecasts for these hosts, computed lazily. If a failed maintenance left a host drained, the forecasts for the
-/// hosts after it assume that it takes VMs again.
+/// The forecasts for these hosts, computed lazily. If a failed maintenance left one of them drained, the forecasts for
+/// the later hosts assume that the drained host is back in service by then.
 pub fn plan_hosts(
     state: &State,
     timing: &Timing,

@@ -138,7 +138,8 @@ impl State {
         let is_parking =
             |it: &&Parked| task.is_some() && it.stage.task(vm) == task.map(|it| it.kind);
         let stage = known.filter(is_parking).filter(|it| it.stage != ParkStage::Starting);
-        // Check the earlier record too, because a power-off by an earlier shutdown overwrites `desired`.
+        // An earlier shutdown may have powered the VM off, which overwrites `desired`. So also check whether that
+        // shutdown's record says to restart the VM.
         let is_wanted = vm.desired == Desired::Running || known.is_some_and(|it| it.returns);
         Parked {
             vm: vm.id,
@@ -182,7 +183,8 @@ impl State {
         let vm = self.vms.get(&id);
         let kind = vm.and_then(|vm| stage.task(vm));
         let is_busy = kind.is_some() && vm.is_some_and(|vm| !self.is_free(vm));
-        // An operator may have stopped the VM since its start was planned.
+        // The command is outdated if the VM is at this stage already, or if an operator has stopped the VM since its
+        // start was planned.
         let is_late =
             |it: &Parked| it.stage == stage || stage == ParkStage::Starting && !it.returns;
         if !is_current || is_busy || known.is_some_and(is_late) {
@@ -208,8 +210,8 @@ impl State {
                 _ => "the cluster is starting".into(),
             };
             let request = TaskRequest { vm: id, kind, node: None, by: Actor::Cluster.into() };
-            // Only a rejected start fails the VM. If a task that takes it down is rejected, the next planning round
-            // tries the next stage.
+            // Mark the VM as failed only if its start is rejected. If a task that takes the VM down is rejected, the
+            // next planning round tries the next stage.
             if let Err(refusal) = self.begin_task(at, request, Some(because))
                 && parked.stage == ParkStage::Starting
             {
@@ -299,7 +301,8 @@ impl State {
         if self.is_leaving(id) && node.cordoned {
             return Ok(Outcome::Unchanged);
         }
-        // The node may still have a `Leaving` mark from an earlier boot.
+        // Record whether the node was drained independently of this shutdown. A `Leaving` mark from an earlier boot may
+        // have cordoned the node, so if there is one, use its answer instead of `cordoned`.
         let is_drained = self.shutdown.leaving.get(&id).map_or(node.cordoned, |it| it.is_drained);
         let name = node.name.clone();
         self.event(at, Level::Info, EventSubject::node(&name), format!("{name} is shutting down"));

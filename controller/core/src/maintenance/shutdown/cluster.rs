@@ -17,7 +17,8 @@ use crate::tasks::task::Task;
 
 /// How long a shutdown waits for an unreachable node.
 const LOST_NODE_MS: u64 = 15_000;
-/// How long a start waits for a VM that is pending, before it reports the reason.
+/// How long `bell cluster start` waits for a VM that is pending. After that, the VM's start counts as failed, with the
+/// reason why it is pending.
 const PENDING_MS: u64 = 30_000;
 
 /// The next action for one VM.

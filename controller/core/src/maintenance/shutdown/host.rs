@@ -37,7 +37,8 @@ pub enum Departure {
 impl State {
     pub fn departure(&self, node: &Node) -> Departure {
         let own = self.load_of(node.id);
-        // The other hosts could lose the quorum if this one went down first.
+        // A host with a controller must also wait for the VMs of other hosts: if it went down first, the cluster could
+        // lose its quorum.
         let has_controller = controller_on(self, node.id).is_some();
         if let Some(shutdown) = self.shutdown.cluster.as_ref().filter(|_| self.is_shut_down()) {
             let open = self.shutdown.parked.values().filter(|it| !it.stage.is_final());
@@ -62,8 +63,8 @@ impl State {
         }
     }
 
-    /// Whether the drain of a host that is shutting down must not begin a migration now, because it is too early or too
-    /// late.
+    /// Whether the drain of a host that is shutting down must not begin a migration now. Either other hosts may be
+    /// about to announce their shutdown too, or too little of this host's timeout is left.
     pub(crate) fn holds_drain(&self, node: NodeId, now: u64) -> bool {
         let mark = self.shutdown.leaving.get(&node);
         mark.is_some_and(|it| is_settling(it, now) || it.is_too_late_to_migrate(now))
@@ -150,7 +151,8 @@ fn must_park(state: &State, mark: &Leaving, vm: &Vm, now: u64) -> bool {
 }
 
 fn keeps_failing(state: &State, mark: &Leaving, vm: &Vm) -> bool {
-    // Each failed migration sets `retry_at`, so the search is skipped for VMs without one.
+    // Each failed migration sets `retry_at`. So scan the tasks only if `retry_at` is later than the start of the host's
+    // shutdown.
     vm.retry_at > mark.since && {
         let own = state.tasks.values().filter(|it| it.vm == vm.id && it.ended_at >= mark.since);
         let failed =

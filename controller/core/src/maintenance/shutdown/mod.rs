@@ -39,7 +39,8 @@ pub use self::host::Departure;
 
 /// How long a guest may take to shut down, unless the request says otherwise.
 pub const GUEST_TIMEOUT_MS: u64 = 120_000;
-/// How long a start waits for a VM's former node, unless the request says otherwise.
+/// How long `bell cluster start` waits for the node on which a VM ran before the shutdown, unless the request says
+/// otherwise.
 pub const NODE_TIMEOUT_MS: u64 = 60_000;
 /// The longest timeout that a request may name.
 pub const TIMEOUT_MS_MAX: u64 = 3_600_000;
@@ -66,7 +67,7 @@ pub struct ClusterShutdown {
     pub mode: ShutdownMode,
     pub guest_timeout_ms: u64,
     pub node_timeout_ms: u64,
-    /// The requester of the task; `since` is the time of the request.
+    /// Who requested the task. `since` is the time of the request.
     pub by: String,
     pub since: u64,
 }
@@ -181,8 +182,8 @@ pub enum ShutdownChange {
     Stop { mode: ShutdownMode, guest_timeout_ms: u64, by: String },
     /// `bell cluster start`.
     Start { node_timeout_ms: u64, by: String },
-    /// Moves a VM to a stage, and begins the task of that stage. Ignored unless `task` is the cluster's current
-    /// shutdown or start. `task` is `None` if only the VM's host is shutting down.
+    /// Moves a VM to a stage, and begins the VM task that the stage needs. `task` is the cluster's shutdown or start
+    /// task, or `None` if only the VM's host is shutting down. The command is ignored if `task` is no longer current.
     Step { task: Option<TaskId>, vm: VmId, stage: ParkStage },
     /// Ends a shutdown or start that has dealt with every VM.
     Finish { task: TaskId },
@@ -220,7 +221,8 @@ impl State {
         self.is_shut_down() && vm.place.runner().is_none() && !is_migrating()
     }
 
-    /// Whether a shutdown is saving a paused VM, which will then stay paused when it is restored.
+    /// Whether a shutdown may save this VM even if it is paused. A VM that is saved while paused stays paused when it
+    /// is restored.
     pub(crate) fn saves_paused(&self, vm: &Vm) -> bool {
         let parked = self.shutdown.parked.get(&vm.id);
         parked.is_some_and(|it| it.stage == ParkStage::Saving) && !self.is_pinned_by_pause(vm)

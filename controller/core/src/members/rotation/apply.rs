@@ -78,7 +78,8 @@ impl State {
         let Some(rotation) = &mut self.authorities.rotation else { return };
         rotation.phase = phase;
         rotation.noted.clear();
-        // Going from `Issue` to `Ready` changes none of the members' files: both phases have the same target.
+        // Members confirm each phase separately, except `Ready`: it needs the same files as `Issue`, so the
+        // confirmations are kept.
         if phase == Phase::Ready {
             self.authorities.pin.clone_from(&rotation.new.pin);
         } else {
@@ -119,8 +120,8 @@ impl State {
     fn end_rotation(&mut self, at: u64) {
         let Some(rotation) = self.authorities.rotation.take() else { return };
         if rotation.phase == Phase::Retire {
-            // Forget the old CA's certificates, except revoked ones: a revocation must continue to cover their
-            // renewals.
+            // Forget the administrator certificates that the old CA issued. Keep the revoked ones, because revoking a
+            // certificate also revokes its renewals, and that must stay in force.
             let certificates = &mut self.auth.certificates;
             certificates
                 .retain(|serial, it| it.revoked_ms.is_some() || rotation.has_issued(serial));

@@ -21,7 +21,8 @@ use crate::access::directories::ServerSecret;
 use crate::dr::Site;
 use crate::state::State;
 
-/// A certificate's serial number identifies its CA: after the first two digits come this many digits of the CA's pin.
+/// How many digits of a CA's pin (the hash of its public key) appear in the serial numbers of its certificates. They
+/// follow the first two digits, and identify the issuing CA.
 const MARK_DIGITS: usize = 8;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -190,7 +191,8 @@ impl State {
     /// The valid administrator identities that have been used, but never with a certificate of the new CA.
     pub fn administrators_of_old_ca(&self, now_ms: u64) -> BTreeSet<&str> {
         let Some(rotation) = &self.authorities.rotation else { return BTreeSet::new() };
-        // All renewals of one identity have the same name and the same start of validity.
+        // An administrator's certificate and all its renewals have the same name and the same start of validity, so
+        // that pair identifies them.
         fn identity(it: &AdminCertificate) -> (&str, u64) {
             (&it.name, it.not_before_ms)
         }

@@ -95,7 +95,7 @@ pub(super) fn try_move(draft: &mut State, vm: &Vm, to: NodeId) -> bool {
         return false;
     }
     set_place(draft, vm, Place::Stopped);
-    // If the cluster already lacks its reserved failover capacity, the reserve does not prevent the migration.
+    // The migration must preserve the reserved failover capacity, unless the cluster lacks that capacity already.
     let moves = keeps_reserve(draft, vm, to) || !keeps_reserve(draft, vm, runner.node);
     let mut runner = runner.clone();
     if moves {

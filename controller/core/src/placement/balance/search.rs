@@ -111,7 +111,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The reason why fewer than two nodes can take part, if that is so.
+    /// If fewer than two nodes can take part in balancing, a message that says why.
     pub fn lacks_nodes(&self) -> Option<String> {
         let first = self.left_out.first().filter(|_| self.hosts.len() < 2)?;
         let (name, why) = (self.draft.node_name(first.node), first.load.err()?);
@@ -192,8 +192,8 @@ impl<'a> Search<'a> {
     fn gain(&self, from: &Host<'_>, to: &Host<'_>, resource: usize, usage: Amounts) -> Option<f64> {
         let gap = |moved: f64| from.percent(resource, -moved) - to.percent(resource, moved);
         let (before, after) = (gap(0.0), gap(usage[resource]));
-        // Also reject a migration that overshoots by more than half of the imbalance: it would be undone after the next
-        // small change in load.
+        // The last condition rejects a migration that would reverse the imbalance and leave more than half of its size:
+        // such a migration would be undone after the next small change in load.
         if before <= self.threshold || before - after < NARROWING_MIN || after < -before / 2.0 {
             return None;
         }

@@ -158,8 +158,8 @@ fn node_after(before: &State, after: &State, id: NodeId) -> Option<NodeAfter> {
     })
 }
 
-/// The VMs that still run on a drained node at the end, each with the reason. Clients of earlier releases recognise
-/// these VMs by the first words of the reason.
+/// The VMs that still run on a drained node when the forecast ends, each with the reason. Clients of earlier releases
+/// recognise these VMs by the reason's prefix, "keeps running on".
 fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
     let running = after.vms_of(node).filter(|vm| after.is_up(vm.id));
     let mut staying: Vec<Stuck> = running

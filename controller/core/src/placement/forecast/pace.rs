@@ -59,7 +59,7 @@ impl Pace {
             measured.filter(|bandwidth| *bandwidth > 0)
         });
         Self {
-            // A seal syncs twice.
+            // A seal syncs to the storage twice, so one sync takes half of the seal's time.
             sync_us: parts(&["seal_us"]).map_or(guess.sync_us, |us| us / 2),
             bandwidth_bytes_per_s: bandwidth.unwrap_or(guess.bandwidth_bytes_per_s),
             is_bandwidth_assumed: bandwidth.is_none(),
@@ -72,9 +72,9 @@ impl Pace {
     }
 }
 
-/// The throughput to which the destination limited a migration: the bytes copied, divided by the time spent writing or
-/// waiting for the destination. `u64::MAX` if the migration never waited for the destination. Waits for a configured
-/// rate limit do not count, because the limit may differ next time.
+/// The throughput of a migration that had to wait for its destination: the bytes copied, divided by the time spent
+/// writing or waiting for the destination. `u64::MAX` if the migration never waited for the destination. Waits for a
+/// configured rate limit do not count, because the limit may differ next time.
 fn held_back_to(task: &Task) -> Option<u64> {
     let part = |name: &str| task.measures.get(name).copied().filter(|value| *value > 0);
     let bytes = part("precopy_bytes").filter(|_| task.kind == TaskKind::Migrate)? as f64;

@@ -156,7 +156,7 @@ struct Candidate<'a> {
 #[derive(Clone, Copy, Default)]
 struct AntiAffinityPeers<'a> {
     others: u32,
-    /// A shared anti-affinity group that is hard, either for this VM or for one of the members on the node.
+    /// An anti-affinity group that this VM shares with a VM on the node, and that is a hard rule for either of them.
     hard: Option<&'a str>,
 }
 
@@ -394,7 +394,7 @@ impl<'a> Planner<'a> {
             return near;
         }
         let task = vm.task.and_then(|id| self.state.tasks.get(&id));
-        // Check whether the index counts this VM. It does not while a command is changing the VM.
+        // Check whether the index includes this VM: a VM is taken out of the index while a command changes it.
         let counted = self.state.index.named(&vm.spec.name) == Some(vm.id);
         let own: Vec<NodeId> = nodes_of(vm, task).filter(|_| counted).collect();
         let reserved = self.going.get(&vm.id).filter(|to| nodes_of(vm, task).all(|at| at != **to));

@@ -110,7 +110,8 @@ impl<'a> Planner<'a> {
         if request.vm.profile.affinity.is_empty() {
             return AffinityPeers::default();
         }
-        // A migration to an explicitly named node takes the group along, wherever the other members run.
+        // In a migration to an explicitly named node, the other members of the group follow this VM. So the nodes on
+        // which they run now do not restrict its destination.
         let leads = request.leaving.is_some() && request.wanted.is_some();
         let stays = |node: &NodeId| {
             request.leaving != Some(*node)

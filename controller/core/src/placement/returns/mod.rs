@@ -56,7 +56,7 @@ pub struct NotReturned {
 pub struct Follower {
     pub leader: VmId,
     pub node: NodeId,
-    /// When the VM that leads the group, or another follower, last made progress.
+    /// When the migration of `leader`, or of another VM that follows it, last made progress.
     pub since: u64,
     /// Failed migrations to the node.
     pub failures: u32,
@@ -66,7 +66,7 @@ pub struct Follower {
 #[allow(clippy::large_enum_variant, reason = "commands are few and short-lived")]
 pub enum PlacementChange {
     SetPolicy(PolicyPatch),
-    /// Like uncordoning, but overrides `Policy::return_after_drain`.
+    /// Ends a node's drain or maintenance. `return_vms` overrides `Policy::return_after_drain`.
     Resume {
         node: NodeId,
         return_vms: bool,
@@ -77,7 +77,8 @@ pub enum PlacementChange {
         node: NodeId,
         why: String,
     },
-    /// `Change::Reconfigure` with new affinity groups; with `plug`, `Change::ReconfigureNow`.
+    /// Like `Change::Reconfigure`, or like `Change::ReconfigureNow` if `plug` is set, but also sets the VM's affinity
+    /// groups.
     Reconfigure {
         vm: VmId,
         affinity: Groups,
@@ -86,7 +87,7 @@ pub enum PlacementChange {
         hardware: Vec<HardwareChange>,
         plug: Option<TaskRequest>,
     },
-    /// `Change::BeginTask` for a migration that overrides `Policy::migrate_via`.
+    /// Like `Change::BeginTask` for a migration, but `via` overrides `Policy::migrate_via`.
     Migrate {
         request: TaskRequest,
         via: Via,

@@ -15,7 +15,7 @@ pub struct Topology {
     /// The labels of each host, by the name that the host's controller and node share. A host without labels has no
     /// entry.
     pub hosts: BTreeMap<String, Labels>,
-    /// Failover capacity is reserved for the loss of any one domain of this kind.
+    /// The kind of failure domain, site or rack, whose loss the cluster reserves failover capacity for.
     pub reserve: Option<DomainKind>,
 }
 
@@ -23,7 +23,8 @@ pub struct Topology {
 pub enum TopologyChange {
     /// `None` keeps a label, and an empty value clears it.
     Label { host: String, site: Option<String>, rack: Option<String> },
-    /// `Change::SetCluster` and the reserve, applied atomically.
+    /// Sets the kind of failure domain for which failover capacity is reserved, and atomically applies `patch` as
+    /// `Change::SetCluster` would.
     Reserve { kind: Option<DomainKind>, patch: ClusterPatch },
 }
 

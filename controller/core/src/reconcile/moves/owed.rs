@@ -86,7 +86,7 @@ impl<'a> Round<'a> {
                 None => (self.why_not_free(vm), false),
             },
         };
-        // Use `abs_diff`, because `since` may come from another leader's clock.
+        // Use `abs_diff`, because `since` may come from another leader's clock, and so lie in the future.
         let gives_up = is_final || self.now.abs_diff(since) > BLOCKED_TIMEOUT_MS;
         gives_up.then_some(Change::Placement(PlacementChange::GiveUp { vm: vm.id, node, why }))
     }

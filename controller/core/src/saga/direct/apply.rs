@@ -40,8 +40,8 @@ impl Transition<'_> {
         if saga::can_claim_back(self.state, &self.task, &self.vm).is_some() {
             return self.claim_back(&sealer, file, error);
         }
-        // The runner that sealed the VM is reachable, but is not allowed to resume the guest. So a failover must not
-        // ask that runner for the sealed state again.
+        // A claim back is not possible. If the runner that sealed the VM is still reachable, mark its node as tried, so
+        // that the failover does not ask it for the sealed state again.
         if saga::live_sealer(self.state, &self.vm).is_some() {
             self.task.tried.insert(sealer.node);
         }
