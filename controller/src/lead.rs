@@ -85,7 +85,7 @@ const LOOPS: &[Loop] = &[
     ("tasks", |it| Box::pin(tasks::supervisor::adopt_orphans(it, JOBS))),
 ];
 
-/// Leads whenever this controller is the leader.
+/// Runs the leader's main loop whenever this controller is the leader.
 pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
     loop {
         if let Err(Stopped) = controller.raft.await_leadership(|term| term.is_some()).await {

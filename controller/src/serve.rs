@@ -165,7 +165,8 @@ async fn bootstrap(controller: &Controller) -> anyhow::Result<()> {
     if !controller.raft.is_initialized().await? {
         controller.raft.initialize_single(controller_node(&first_member(member))).await?;
     }
-    // Only the first leader finds no cluster in the state, and no other controller can lead before that.
+    // Record the cluster in the state if that has not happened yet. Until then this controller is the only voter, so no
+    // other controller can be the leader.
     let alone = controller.raft.status().voters.len() <= 1;
     if alone && controller.state().cluster.is_none() {
         let change = Change::InitCluster {

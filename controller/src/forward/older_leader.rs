@@ -26,7 +26,8 @@ struct Feature {
 }
 
 impl Feature {
-    /// The error cannot name the outdated controllers, since only the leader knows them.
+    /// Fails if the cluster version is too low for this feature. The error cannot name the outdated controllers,
+    /// because only the leader knows them.
     fn check(&self, cluster_version: u32) -> Result<(), Status> {
         let Self { what, version, instead } = self;
         if cluster_version >= *version {
@@ -76,7 +77,7 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
     let body = std::mem::replace(request.body_mut(), Body::empty());
     let (first, body) = wire::first_message(body, wire::MESSAGE_BYTES_MAX).await?;
     *request.body_mut() = body;
-    // The leader refuses a message that cannot be decoded.
+    // A message that cannot be decoded passes this check, because the leader will refuse it anyway.
     let feature = if is_upload { of_upload(&first) } else { of_new_network(&first) };
     feature.map_or(Ok(()), |it| it.check(cluster_version))
 }
@@ -86,8 +87,8 @@ fn of_new_network(message: &[u8]) -> Option<Feature> {
     (!request.firewall.is_empty()).then_some(FIREWALL)
 }
 
-/// The format `auto` passes, because it is the default over REST. Until the upgrade is complete, every leader stores
-/// such a file unchanged.
+/// Returns the newer feature that an upload needs, if any. The format `auto` needs none, because it is the default over
+/// REST. Until the cluster's upgrade is complete, every leader stores such a file unconverted.
 fn of_upload(message: &[u8]) -> Option<Feature> {
     let header = v1::UploadFrame::decode(message).ok()?.header?;
     if matches!(header.format.as_str(), "" | "raw" | "auto") && header.checksum.is_empty() {

@@ -32,7 +32,7 @@ use crate::guard::Locks;
 const HEADER: &str = "idempotency-key";
 const KEY_LEN_MAX: usize = 255;
 
-/// The IDs of the keys whose requests are under way on this controller.
+/// The IDs of the idempotency keys whose requests are under way on this controller.
 #[derive(Default)]
 pub struct Running(Mutex<BTreeSet<Hash>>);
 
@@ -43,12 +43,12 @@ impl Running {
 }
 
 pub enum Lookup {
-    /// The request has no key, or a new one.
+    /// The request has no idempotency key, or one that has not been used before.
     Run(Option<Claim>),
     Replay(Response<Body>),
 }
 
-/// The exclusive right to run a request under a key.
+/// The exclusive right to run a request under an idempotency key.
 pub struct Claim {
     controller: Arc<Controller>,
     caller: String,
@@ -144,8 +144,8 @@ fn replay(answer: KeyAnswer) -> Response<Body> {
     response
 }
 
-/// Hashes a request, to recognise a repeat of it. The request may hold a password, so the hash also covers secrets that
-/// are not stored in Raft.
+/// Hashes a request, to recognise a repeat of it. The request may hold a password, and the hash is stored in Raft. To
+/// prevent guessing the password from the hash, the hash also covers secrets that are not stored in Raft.
 fn fingerprint(call: &Call, key: &[u8]) -> Result<Hash, Status> {
     let request = encoded::canonical(&call.operation.method.input(), &call.first);
     let request = request.map_err(undecodable)?;

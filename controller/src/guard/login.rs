@@ -1,4 +1,4 @@
-//! Records a login as one entry, before the reply. Failed logins are coalesced like other refusals.
+//! Records a login as one audit entry, before the reply. Failed logins are coalesced like other refusals.
 
 use bellwether_proto::v1;
 use bellwether_types::audit::{DONE, Entry};

@@ -97,7 +97,8 @@ impl Service<Request<Body>> for Guard {
             _ => Role::Admin,
         };
         let info = request.extensions().get::<ConnectInfo>();
-        // Only the public API can be called without a certificate.
+        // Only the administrators' API can be called without a certificate. A certificate, if there is one, must have
+        // the role that the service needs.
         if (info.is_some() || role != Role::Admin)
             && let Err(status) = RequireRole::any_of(&[role]).check(info)
         {

@@ -38,7 +38,7 @@ impl Resources {
     }
 }
 
-/// The value of the header, if there is one.
+/// The value of the `If-Match` header, if there is one.
 pub fn of(headers: &HeaderMap) -> Result<Option<String>, Status> {
     let values = headers.get_all(http::header::IF_MATCH).iter().map(|value| value.to_str());
     let values = values.collect::<Result<Vec<_>, _>>();
@@ -46,7 +46,7 @@ pub fn of(headers: &HeaderMap) -> Result<Option<String>, Status> {
     Ok((!values.is_empty()).then(|| values.join(", ")))
 }
 
-/// Checks the condition, and returns the lock to hold during the change.
+/// Checks the `If-Match` condition, and returns the resource's lock, to be held during the change.
 pub async fn check(
     call: &Call,
     message: &DynamicMessage,
@@ -84,7 +84,7 @@ pub async fn check(
 }
 
 /// The key of a resource's lock. A request can name a VM or a node in several ways, and all of them must lead to the
-/// same lock. For that reason, all nodes share one lock.
+/// same lock. So a VM's name is resolved to its ID, and all nodes share one lock.
 fn resource(call: &Call, get: &Operation, request: &DynamicMessage) -> String {
     let name = get.path_values(request).join("/");
     let name = match get.method.name() {

@@ -38,7 +38,7 @@ const TARGET_FIELDS: [&str; 12] = [
     "/point/name",
 ];
 
-/// An entry without the request and the outcome.
+/// Builds an audit entry, without the request's contents and the outcome.
 pub fn entry(controller: &Controller, caller: &Caller, action: &str) -> Entry {
     Entry {
         at_ms: controller.clock.now_ms(),
@@ -51,7 +51,7 @@ pub fn entry(controller: &Controller, caller: &Caller, action: &str) -> Entry {
     }
 }
 
-/// Builds an entry without the outcome. For a request larger than `bytes_max`, it records only the size.
+/// Builds an audit entry without the outcome. For a request larger than `bytes_max`, it records only the size.
 pub fn describe(call: &Call, bytes_max: usize) -> Entry {
     let entry = entry(&call.controller, &call.caller, call.operation.method.name());
     let Ok(message) = call.message(bytes_max) else { return entry };
@@ -120,7 +120,8 @@ fn outcome_of(status: &Status) -> &'static str {
     }
 }
 
-/// A request whose `started` entry is committed. Dropping it records that the client has disconnected.
+/// A request whose `started` audit entry is committed. Dropping it before its outcome is recorded counts as a
+/// disconnect of the client.
 pub struct Started {
     call: Call,
     /// The audit entry for the request's outcome, until it has been recorded. `None` in a cluster without an audit log.
@@ -131,7 +132,8 @@ pub struct Started {
 }
 
 impl Started {
-    /// Commits the entry together with the idempotency key. If that fails, the request must not run.
+    /// Commits the request's `started` audit entry together with the idempotency key. If that fails, the request must
+    /// not run.
     pub async fn commit(call: Call, claim: Option<Claim>) -> Result<Self, Status> {
         if !audit::is_kept(&call.controller) {
             return Ok(Self {
@@ -146,7 +148,8 @@ impl Started {
         let key = claim.as_ref().map(Claim::pending);
         let committed = audit::commit(&call.controller, entry.clone(), key).await;
         if committed.is_err() && claim.is_some() {
-            // Free the idempotency key, because the commit that seemed to fail may still succeed.
+            // The request will not run, but the commit that seemed to fail may still take effect and reserve the
+            // idempotency key. So free the key.
             audit::defer(&call.controller, None, claim.as_ref().map(Claim::freed));
         }
         let outcome = Entry { outcome_of: committed?, request: String::new(), ..entry };

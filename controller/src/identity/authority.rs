@@ -67,7 +67,7 @@ impl IdentityApi {
 
     async fn change_rotation(&self, change: IdentityChange) -> Result<v1::CaStatus, Status> {
         match commit(&self.controller, Change::Identity(change)).await? {
-            // The task may have ended already.
+            // Take the task's ID from the outcome and not from the status, because the task may have ended already.
             Outcome::Task(task) => Ok(v1::CaStatus { task_id: task.0, ..self.ca_status() }),
             _ => Ok(self.ca_status()),
         }
@@ -97,7 +97,7 @@ impl IdentityApi {
     }
 
     /// Renews an administrator certificate. The guard has already refused a revoked caller. The new certificate keeps
-    /// the fields that a later revocation matches on.
+    /// the old one's name and `not_before` time, so that a later revocation by name covers it too.
     async fn renew_certificate(
         &self,
         request: v1::RenewCertificateRequest,

@@ -86,8 +86,8 @@ impl IdentityApi {
                 let now_ms = wall_ms();
                 let not_before_ms = not_before_of_one_issued_at(now_ms);
                 self.commit(AuthChange::RevokeName { name, not_before_ms, current }).await?;
-                // Certificate times have a resolution of one second. Wait, so that a certificate issued after the reply
-                // has a later time.
+                // Certificate times have a resolution of one second. Wait for the next second, so that this revocation
+                // does not cover a certificate that is issued after the reply.
                 tokio::time::sleep(Duration::from_millis(1000 - now_ms % 1000)).await;
             }
             (None, Some(typed)) => {

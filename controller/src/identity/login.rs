@@ -199,7 +199,8 @@ pub async fn open_session(
     groups.sort();
     groups.dedup();
     {
-        // Sort the groups that have a grant first, so that they are kept. A user may be in thousands of groups.
+        // A user may be in thousands of groups, and the list is truncated below. Put the groups that have a grant
+        // first, so that they are kept.
         let state = controller.state();
         groups.sort_by_cached_key(|group| state.auth.grants_to(true, group).is_empty());
     }

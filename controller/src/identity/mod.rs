@@ -114,8 +114,8 @@ pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
         .add_service(PeersServer::new(api))
 }
 
-/// Announces and removes expiring credentials while this controller leads. Authentication does not depend on this loop,
-/// because it checks the expiry times itself.
+/// While this controller leads, raises events about expiring credentials and removes the expired ones. Authentication
+/// does not depend on this loop, because it checks the expiry times itself.
 pub async fn expire_credentials(controller: Arc<Controller>) {
     loop {
         tokio::time::sleep(EXPIRY_INTERVAL).await;

@@ -79,7 +79,7 @@ impl IdentityApi {
         if has_session {
             return self.commit(AuthChange::EndSessions { user }).await;
         }
-        // A mistyped name must not look like success.
+        // The user has no session. Report success only for an existing local user, so that a mistyped name is noticed.
         if user.contains('@') {
             Err(Status::not_found(
                 "this directory user has no session; check the name in `bell audit list`",

@@ -60,8 +60,9 @@ fn members(status: RaftStatus) -> BTreeMap<u64, ControllerNode> {
 /// already know it.
 fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
     let (status, own) = (controller.raft.status(), &controller.member);
-    // A controller that cannot reach a leader may have missed a change of its own entry. `status.leader` is not enough:
-    // Raft keeps naming the leader of its last vote, even if that leader has been silent since.
+    // A controller that cannot reach a leader keeps announcing, because its copy of its own recorded address may be
+    // outdated. `status.leader` does not prove contact: Raft keeps naming the leader of its last vote, even if that
+    // leader has been silent since.
     let has_leader = status.leader.is_some() && link::has_working_leader(controller);
     let members = members(status);
     let address = own.address.to_string();

@@ -88,7 +88,8 @@ impl Join for JoinApi {
         let role = member_role(&message.role)?;
         self.require_leader().await?;
         check_name(&message.name).map_err(Status::invalid_argument)?;
-        // Until the commit, neither the cluster version nor the token may change.
+        // Hold this lock until the commit, so that neither the cluster version nor the join token changes after the
+        // checks below.
         let _turn = self.controller.version_turn.lock().await;
         // Validate before proposing, so that rejected requests cannot fill the log.
         let (hash, now) = (*secret.hash().as_bytes(), self.controller.clock.now_ms());
@@ -113,8 +114,9 @@ impl Join for JoinApi {
             self.check_version(&message)?;
         }
         let ports = ports(message.ports)?;
-        // A host of an earlier release sends no host secret. Such a host is too old to be a controller in a cluster
-        // that has host tokens.
+        // A host token admits both the agent and the controller of one host. An agent of an earlier release sends no
+        // host secret, and so uses the token up. That loses nothing, because such a host is too old to be a controller
+        // in a cluster that has host tokens.
         let change = match host.filter(|_| role == MemberRole::Agent && is_for_host) {
             Some(host_secret_hash) => {
                 Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }

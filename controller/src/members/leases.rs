@@ -213,8 +213,8 @@ impl Nodes for NodesApi {
             contact = contact.with_promise(promise(watchdog));
         }
         let answer = self.take(contact, gap).await?;
-        // Record the storage report only here, because a report is valid only after a quorum has confirmed the
-        // leadership.
+        // Record the node's storage report only after `take` has returned. A report is valid only once a quorum has
+        // confirmed this leader, and `take` waits for that.
         if let Some(storage) = message.storage.filter(|_| !answer.register) {
             let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();
             self.controller.observed().fencing.record_report(node, methods, vm_methods);

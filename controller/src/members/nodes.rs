@@ -58,7 +58,8 @@ impl AdminApi {
 
     pub async fn resume_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
         let node = self.find_node(&request.node)?.id;
-        // If the cluster version cannot migrate drained VMs back, resume the node without doing so.
+        // If the cluster version is too low to migrate drained VMs back, a request that declines their return still
+        // works: it uses the older command, which only resumes the node.
         let has_returns = self.controller.state().version >= version::MAINTENANCE;
         let change = match request.return_vms.filter(|wanted| *wanted || has_returns) {
             Some(return_vms) => Change::Placement(PlacementChange::Resume { node, return_vms }),

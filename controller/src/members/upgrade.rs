@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::base::controller::Controller;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// The controllers' replies must all arrive within this time to count together.
+/// The cluster version is raised only if all controllers confirm their support for it within one window of this length.
 const ANSWERS_MAX: Duration = Duration::from_secs(5);
 
 /// Raises the cluster version whenever all controllers support a higher one. Runs while this controller leads.
@@ -32,7 +32,8 @@ pub async fn raise_cluster_version(controller: Arc<Controller>) {
             ready_since = None;
             continue;
         }
-        // A controller may have been rolled back since its last answer. So when all seem ready, all must answer again.
+        // A controller may have been downgraded since it last reported its version. So once all seem to support the new
+        // version, wait until all have reported it again.
         let since =
             ready_since.filter(|at| at.elapsed() < ANSWERS_MAX).unwrap_or_else(Instant::now);
         ready_since = Some(since);
@@ -45,7 +46,8 @@ pub async fn raise_cluster_version(controller: Arc<Controller>) {
 fn raise(controller: &Controller, since: Option<Instant>) -> Option<Change> {
     let state = controller.state();
     let change = version::raise(&state, &controller.support(since))?;
-    // A removed controller votes until Raft has dismissed it, and may be too old to read this command.
+    // Wait until Raft has no removed controller left as a member. Such a controller still votes, and may be too old to
+    // read the command that raises the version.
     let status = controller.raft.status();
     let mut members = status.voters.keys().chain(status.learners.keys());
     members.all(|id| state.controllers.contains_key(id)).then_some(change)

@@ -31,7 +31,8 @@ struct Watcher {
     after: Option<u64>,
     /// The last message's revision and time.
     sent: Option<(u64, Instant)>,
-    /// Whether the last message had a running task. A task's progress is not part of the revision.
+    /// Whether the last message listed a running task. If so, the next message is sent even if the revision is
+    /// unchanged, because a task's progress does not change the revision.
     has_running: bool,
     confirmed_at: Instant,
 }
@@ -43,7 +44,8 @@ pub fn watch(
     caller: Caller,
     after: u64,
 ) -> BoxStream<v1::ClusterChange> {
-    // A client whose event number is in the future was connected to an earlier installation of the cluster.
+    // Ignore an event number that this cluster has not issued yet. The client got it from an earlier installation of
+    // the cluster.
     let after = (1..controller.state().next_event).contains(&after).then_some(after);
     let confirmed_at = Instant::now();
     let watcher =
@@ -58,7 +60,8 @@ impl Watcher {
     async fn next(&mut self) -> Result<v1::ClusterChange, Status> {
         while let Some((sent, sent_at)) = self.sent {
             sleep(INTERVAL).await;
-            // A leader that is cut off does not know it, and would report that nothing changes.
+            // Confirm the leadership regularly. A partitioned leader does not know that it is partitioned, and would
+            // keep telling the client that nothing has changed.
             if !self.controller.raft.status().is_leader()
                 || self.confirmed_at.elapsed() >= SILENCE_MAX
             {
@@ -105,7 +108,7 @@ impl Watcher {
         events
     }
 
-    /// The tasks to show, and how many are running. Finished tasks never push out a running one.
+    /// The tasks to show, and how many are running. If there are too many to show, finished tasks are dropped first.
     fn tasks(&self, state: &State) -> (Vec<v1::Task>, u64) {
         let sees = |task: &AnyTask<'_>| scope::sees_task(&self.caller, state, *task);
         let mut shown: Vec<AnyTask<'_>> = state.all_tasks().filter(sees).collect();

@@ -80,7 +80,8 @@ impl Usage {
 
 /// Runs the monitoring loops while this controller leads.
 pub async fn run_collectors(controller: Arc<Controller>) {
-    // Reset the counters of an earlier leadership, because scrapers have seen another leader's counters since.
+    // Reset the counters from any earlier term in which this controller led, because Prometheus has since scraped
+    // another leader's counters.
     *lock(&controller.part::<Usage>().history) = history::History::default();
     *lock(&controller.part::<Usage>().tally) = tally::Tally::new(&controller.state());
     *lock(&controller.part::<Readiness>().survey) = Survey::default();

@@ -27,10 +27,10 @@ const CALLS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Deleted VMs and nodes are pruned once in this many rounds.
 const ROUNDS_PER_PRUNE: u64 = 12;
-/// How many lookups are made at a time, which limits how long the state is held.
+/// How many VMs are looked up in the state at a time, which limits how long the state is held.
 const LOOKUPS_AT_ONCE: usize = 1_000;
 
-/// The time between two rounds.
+/// The time between two polls of the nodes' counters.
 pub fn interval_ms(state: &State) -> u64 {
     let (vms, nodes) = (state.vms.len() as u64, state.nodes.len() as u64);
     INTERVAL_MS_MIN.max(vms / VMS_PER_MS).max(nodes * MS_PER_NODE)

@@ -24,7 +24,7 @@ use crate::vms::readiness::Readiness;
 
 /// The most VMs that a request can name.
 const NAMED_MAX: usize = 1_000;
-/// How long a request waits for the tests that it has asked for.
+/// How long a request waits for the readiness tests that it has asked for.
 const TESTS_MAX: Duration = Duration::from_secs(15);
 
 /// Evaluates the protections of any number of VMs, without waiting.
@@ -35,7 +35,7 @@ pub struct Protections<'a> {
     tests: Tests,
 }
 
-/// The state of the tests that a request has asked for.
+/// The state of the readiness tests that a request has asked for.
 #[derive(Default)]
 struct Tests {
     /// Test results from before this time are too old to show that a VM is ready.
@@ -153,7 +153,7 @@ pub async fn list(
     {
         scope.find_vm(&state, name)?;
     }
-    // The tests run inside the stream, since a client waits only briefly for the start of a reply.
+    // Run the readiness tests inside the stream, because a client waits only briefly for a reply to begin.
     let all = stream::once(describe_all(Arc::clone(&controller), scope, request));
     Ok(Box::pin(all.map_ok(|all| stream::iter(all).map(Ok)).try_flatten()))
 }

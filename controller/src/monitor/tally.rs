@@ -47,7 +47,7 @@ impl Outcomes {
 pub struct Tally {
     pub migrations: Outcomes,
     pub failovers: Outcomes,
-    /// The tasks from this number on, and those in `running`, have not been counted.
+    /// The tasks that have not been counted yet are those with this ID or a higher one, and those in `running`.
     next_task: u64,
     running: BTreeSet<TaskId>,
 }

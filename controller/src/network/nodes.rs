@@ -172,7 +172,7 @@ async fn send(
     Ok(status)
 }
 
-/// Configures all nodes now. Failures are recorded in the inventory, and retried later.
+/// Configures all nodes now. A failure is recorded in the node's network status, and retried later.
 pub async fn configure_all(controller: &Controller) {
     let nodes: Vec<NodeId> = managers(&controller.state()).map(|node| node.id).collect();
     controller.part::<NetworkCache>().refresh(&controller.raft.view());
@@ -266,7 +266,8 @@ fn overlay(state: &State, name: &str, overlay: &Overlay) -> v1::Overlay {
             to_port: forward.to_port.into(),
         })
     });
-    // Two clusters on one LAN are unlikely to share an identifier.
+    // Offset the VXLAN identifiers by the cluster's ID, so that two clusters on one LAN are unlikely to use the same
+    // one.
     let offset = state.cluster.as_ref().map_or(0, |it| it.id.uuid().as_u128() as u32 % VNI_COUNT);
     v1::Overlay {
         name: name.to_owned(),

@@ -115,7 +115,9 @@ impl AdminApi {
         request: v1::CreateNetworkRequest,
     ) -> Result<v1::Network, Status> {
         self.require_catalog()?;
-        // A follower must refuse this, so the leader does too: the answer must not depend on who is asked.
+        // Below this cluster version, a follower refuses to forward a request with firewall rules
+        // (`forward/older_leader.rs`). The leader refuses it too, so that the answer does not depend on which
+        // controller the client calls.
         if !request.firewall.is_empty() {
             let support = self.controller.support(None);
             version::require(&self.controller.state(), &support, version::INITIAL_FIREWALL)

@@ -33,8 +33,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The directories whose files are backed up: the data directory itself, and the two that hold the fence devices'
 /// settings.
 const DIRECTORIES: [&str; 3] = ["", "power", "storage"];
-/// The files that are left out of a backup, because a restored controller creates its own. `cert.pem` is saved, because
-/// during a rotation it identifies the issuing CA.
+/// The files that are left out of a backup, because a restored controller creates its own. `cert.pem` is not among
+/// them, because during a CA rotation it identifies the issuing CA.
 const NOT_SAVED: [&str; 2] = [MEMBER_FILE, "key.pem"];
 
 pub struct BackupsApi {

@@ -69,7 +69,8 @@ pub async fn watch(controller: &Controller) {
                 status.leader.is_some() && has_working_leader(controller)
             }
         };
-        // A call without a payload has no effect on a controller that accepts the caller.
+        // Probe the silent peers with an empty pre-vote. A peer that knows of this controller's removal refuses the
+        // call, and on any other peer it has no effect.
         let calls: Vec<_> = peers
             .iter_mut()
             .filter(|(id, _)| !is_in_touch(id))
@@ -98,8 +99,9 @@ pub fn check_for_notice(controller: &Controller, request: &Request<()>) {
     }
 }
 
-/// Tells the lost controllers about the recovery when they come back. They would not ask a restored controller
-/// themselves, because they do not know it. Without this notice, they would consider all nodes dead and fence them.
+/// Tells the lost controllers about the recovery when they come back. They would never call a controller that was
+/// restored from a backup, because they do not know it. Without this notice, they would consider all nodes dead and
+/// fence them.
 pub async fn notify_lost(controller: Arc<Controller>) {
     loop {
         let (term, pause, lost): (_, _, Vec<_>) = {

@@ -22,7 +22,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(600);
 const NODES_AT_ONCE: usize = 32;
 
-/// Surveys the nodes. With `may_skip`, a node that fails is left for later, unless all nodes fail.
+/// Asks each node what it knows about the VMs. With `may_skip`, a node that fails is left for later, unless all nodes
+/// fail.
 pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, Status> {
     let (nodes, storage): (Vec<Node>, _) = {
         let state = controller.state();

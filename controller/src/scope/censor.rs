@@ -59,8 +59,8 @@ impl Scope {
         if self.sees("") {
             return status;
         }
-        // Hide only paths in errors that echo the caller's own input. Such an error must read the same whether or not
-        // the input names something hidden.
+        // In an error that echoes the caller's own input, hide the paths but no names. Hiding a name would reveal to
+        // the caller that it belongs to something that they may not see.
         let is_echo = matches!(
             status.code(),
             Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied

@@ -92,7 +92,8 @@ impl Scope {
                 }
             }
             "RestoreBackup" => {
-                // Only the handler knows the VM. Here, any pool in which the caller has both permissions is enough.
+                // Only the handler finds out which VM is restored, and so which pool applies. Here it is enough that
+                // the caller may use the request's options in any one pool.
                 let request = read::<v1::RestoreBackupRequest>(request)?;
                 let mut pools = self.rights.pools.keys();
                 if pools.any(|pool| self.check_restore(&request, pool).is_ok()) {

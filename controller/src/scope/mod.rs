@@ -2,11 +2,12 @@
 //!
 //! ```text
 //!   guard --> check: the VM or task that the request names, and its plain fields
-//!         --> handler, with a Scope: finds the VM, checks what the request makes of it, commits by its ID
+//!         --> handler, with a Scope: finds the VM, checks the VM as the request would change it, commits by its ID
 //!                                    filters lists, and censors replies and errors
 //! ```
 //!
-//! A name can pass to another VM between the two steps, so a handler relies only on its own lookup.
+//! A VM's name can pass to another VM between the guard's check and the handler, so a handler relies only on its own
+//! lookup.
 //!
 //! A caller is *delegated* if the permission that an RPC needs is granted to them only on pools.
 

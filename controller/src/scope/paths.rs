@@ -33,7 +33,8 @@ fn path_at<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     }
     let mut words = rest.split_inclusive(char::is_whitespace);
     let first = words.next()?;
-    // The name of a directory can contain a space.
+    // A directory's name can contain a space. So unless the first word ends in punctuation, the path continues through
+    // the following words that contain a slash.
     let is_open = !first.trim_end().ends_with(AFTER_PATH);
     let others =
         words.take_while(|it| is_open && it.contains('/') && it.starts_with(char::is_alphanumeric));

@@ -72,7 +72,7 @@ impl Scope {
     }
 
     /// Refuses to clone a VM with pending changes to its files or NICs, unless the caller may use host paths. A clone
-    /// ignores pending changes, so it would keep what an administrator has removed.
+    /// ignores pending changes, so it would get a file or a NIC that an administrator has removed from the source.
     pub fn check_clone_source(&self, source: &Vm) -> Result<(), Status> {
         use HardwareChange as To;
         let is_pending = source.changes.iter().any(|change| {
@@ -109,7 +109,7 @@ impl Scope {
         };
         for disk in &new.disks {
             // Compare the paths as exact text, which is how volumes are looked up. Comparing `Path` values would ignore
-            // some differences.
+            // differences such as doubled slashes.
             let is_same = |known: &DiskSpec| {
                 (known.path.as_os_str(), known.format) == (disk.path.as_os_str(), disk.format)
                     && (disk.read_only || !known.read_only)

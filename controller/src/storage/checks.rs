@@ -77,7 +77,8 @@ fn due<'a>(
     let is_due = |node: &Node| {
         !has_passed(node) && last(node).is_none_or(|at| now >= at.saturating_add(RETRY_INTERVAL_MS))
     };
-    // Pick the node that has waited longest, because an unresponsive node is soon due again.
+    // Pick the node whose last probe is the oldest. Otherwise an unresponsive node, which is soon due again, could
+    // starve the others.
     let holder = online().filter(|node| is_due(node)).min_by_key(|node| last(node))?;
     let mut readers: Vec<&Node> = online().filter(|node| node.id != holder.id).collect();
     readers.sort_by_key(|node| !has_passed(node));

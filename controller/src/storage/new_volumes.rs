@@ -30,7 +30,7 @@ pub struct NewVolumes {
     added: Vec<(String, Hold)>,
     /// The volumes whose files are complete.
     pub finished: Finished,
-    /// The bandwidth limit of their copies; 0 for none.
+    /// The bandwidth limit for copying data into these volumes; 0 for none.
     pub bytes_per_s: u64,
 }
 

@@ -45,7 +45,7 @@ impl Task {
         })
     }
 
-    /// Begins and runs work within the caller's own future.
+    /// Begins the task and runs `work` in the caller's own future, instead of spawning it.
     pub async fn run_inline<R: Reply>(
         self: &Arc<Self>,
         begin: Begin,
@@ -112,7 +112,8 @@ impl Drop for Attended {
     }
 }
 
-/// Shortens a result to fit into the replicated state. It keeps the counts, and at least some of any reported damage.
+/// Shortens a task's result to fit into the replicated state, by halving its lists. Totals are kept, and a list of
+/// damaged backup data never becomes empty.
 fn shortened(mut message: v1::TaskProgress) -> v1::TaskProgress {
     while message.encoded_len() > RESULT_BYTES_MAX {
         let report = message.recovery.as_mut().and_then(|it| it.report.as_mut());

@@ -168,7 +168,8 @@ impl AdminApi {
                     return Some((Ok(event), (scope, after, states, batch)));
                 }
                 let newer = {
-                    // No new state can be published while the watch is borrowed.
+                    // Clone the `Arc` and release the borrow at once, because a borrowed watch channel blocks new
+                    // states.
                     let state = Arc::clone(&states.borrow_and_update().state);
                     seen_events(&scope, &state, state.events.iter().filter(|it| it.seq > after))
                 };

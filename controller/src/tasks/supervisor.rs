@@ -26,8 +26,8 @@ pub async fn adopt_orphans(controller: Arc<Controller>, jobs: &'static [&'static
     supervise(&Leading::of(&controller), &**Running::of(&controller), resume).await;
 }
 
-/// Waits until every online node has reported to this leader. The previous leader's host may have failed, and may also
-/// have been a node. That node still counts as online for a while, and must get no work.
+/// Waits until every online node has reported to this leader. If the previous leader's host has failed and was also a
+/// node, that node still counts as online for a while, and must get no work.
 async fn await_nodes(controller: &Controller) {
     let is_unheard =
         |node: &Node| node.is_online() && !controller.observed().nodes.contains_key(&node.id);

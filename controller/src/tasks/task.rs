@@ -25,8 +25,8 @@ use crate::base::controller::Controller;
 use crate::base::parts::Parts;
 use crate::scope::handler::AdminApi;
 
-/// How long a write is retried while its file is locked. A node keeps the files of the previous leader's calls locked
-/// until it notices that the previous leader is gone.
+/// How long a write is retried while its file is locked. A file that a node was writing for the previous leader stays
+/// locked until the node notices that this leader is gone.
 const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
 /// The bits of a version 7 UUID that are random.
 const RANDOM_BITS: u128 = (1 << 62) - 1;

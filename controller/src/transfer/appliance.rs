@@ -74,7 +74,8 @@ impl AdminApi {
         }
         self.scope.require(Permission::VmCreate, &options.pool, "importing a VM")?;
         self.scope.check_start(options.start, &options.pool)?;
-        // Plan a minimal appliance, to find errors in the name and the options.
+        // Plan a VM from a minimal dummy appliance, so that errors in the name and the options are found before the
+        // real one is read.
         let name = if name.is_empty() { new_id().to_string() } else { name.to_owned() };
         let smallest =
             v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
@@ -216,8 +217,8 @@ impl Import<'_> {
             let cd = cd.as_ref().map(|it| it.file.clone());
             self.read(v1::ImportJob { disks, cd, checksum: String::new(), ..job.clone() }).await
         };
-        // Only the conversion shows whether the OVA contains the ISO. If it does not, the leader removes the ISO's
-        // volume.
+        // Only the conversion shows whether the OVA contains the ISO for its CD drive. If it does not, the volume that
+        // was recorded for the ISO stays unfinished, and the leader removes it.
         let whole = task.despite_last_leader(convert).await?;
         let whole = v1::Appliance { disk_count, ..whole };
         let Plan { mut vm, extras, has_cd, warnings, .. } = plan(whole)?;

@@ -114,7 +114,7 @@ impl AdminApi {
     }
 }
 
-/// Sends all frames but the last, which it returns.
+/// Sends the client every frame except the last, and returns the last frame unsent.
 async fn relay(
     task: &Arc<Task>,
     (worker, mut source): (&Worker, Streaming<v1::DataFrame>),

@@ -232,7 +232,7 @@ impl Import<'_> {
             .map(drop)
     }
 
-    /// Records the size of a converted file. A raw file is first padded to whole sectors.
+    /// Records the size of a converted file, after padding the file to whole sectors.
     pub async fn finish(&self, new: &mut NewVolumes, target: &Target) -> Result<(), Status> {
         let (path, stored) = (target.file.path.clone(), stored_bytes(target).await?);
         if stored == 0 {

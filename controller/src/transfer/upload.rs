@@ -285,7 +285,8 @@ impl AdminApi {
                     Status::aborted("the upload was interrupted; repeat the command to continue it")
                 }
                 Failure::ClientGone => return Err(task.disconnected()),
-                // The node may be lost, or may have less of the file than it had before.
+                // The node may have been lost, or may have less of the file than it had before. In both cases the
+                // client can repeat the command to continue the upload.
                 Failure::Node(status)
                     if can_wait
                         && matches!(status.code(), Code::OutOfRange | Code::FailedPrecondition) =>

@@ -30,7 +30,8 @@ use crate::scope::handler::AdminApi;
 use crate::storage::probe;
 use crate::tasks::Loops;
 
-/// The largest tolerated clock offset between hosts. A migration adjusts the guest's clock by the hosts' clocks.
+/// The largest tolerated clock offset between hosts. A migration uses both hosts' clocks to adjust the guest's clock,
+/// so an offset makes the guest's clock wrong.
 const CLOCK_OFFSET_MS_MAX: u64 = 1000;
 
 impl AdminApi {

@@ -58,7 +58,7 @@ fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
     }
 }
 
-/// Lists the hosts without a site or rack label of this `kind`, if other hosts have such a label.
+/// Lists the hosts that lack a label of this `kind` (site or rack), if other hosts have one.
 fn unlabelled(state: &State, kind: DomainKind, hosts: BTreeSet<&str>) -> Option<String> {
     let lacks = |host: &&str| state.topology.of(host).domain(kind).is_none();
     let (missing, labelled): (Vec<&str>, Vec<&str>) = hosts.into_iter().partition(lacks);

@@ -13,7 +13,7 @@ use crate::monitor::protection;
 use crate::vms::lifecycle::possible_node;
 use crate::vms::sharing::{describe, identify};
 
-/// How many violations of placement rules, or failing protections, get a finding of their own.
+/// The most findings for individual violations of placement rules, or for individual failing protections.
 const VIOLATIONS_MAX: usize = 100;
 
 impl Validation {

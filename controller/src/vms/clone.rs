@@ -83,7 +83,8 @@ impl AdminApi {
                 .check_quota(&clone.profile.pool, Amounts::disk(state.writable_bytes(&source)))
                 .map_err(refusal)?;
         }
-        // The next leader must copy the same point in time.
+        // Record whether the source is off, and its epoch, so that a new leader that resumes this task copies the same
+        // disk contents.
         let is_off = task.once("is off", source.place.runner().is_none()).await?;
         let first =
             CopiedAt { vm: source.id, epoch: Epoch(task.once("epoch", source.epoch.0).await?) };

@@ -21,7 +21,8 @@ const HEADER: &str = "#cloud-config";
 
 pub type SeedFiles = BTreeMap<String, Vec<u8>>;
 
-/// Cleans the SSH keys, and returns a sentence for each setting that is unlikely to work in the guest.
+/// Normalises the SSH keys to one key per entry, and returns a warning for each setting that is unlikely to work in the
+/// guest.
 pub fn review(config: &mut v1::CloudInit) -> Result<Vec<String>, Status> {
     // Join the keys into one text, because clients send each line of a key file as a separate key, even the lines of
     // one RFC 4716 block.
@@ -44,7 +45,7 @@ pub fn review(config: &mut v1::CloudInit) -> Result<Vec<String>, Status> {
     Ok(warnings)
 }
 
-/// All files of a new VM's seed.
+/// All files of a new VM's cloud-init seed.
 pub fn files(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles, Status> {
     check(config)?;
     let mut vendor = json!({ "manage_etc_hosts": "localhost" });
@@ -68,7 +69,7 @@ pub fn files(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles
 /// The files that differ between a VM and its clone. The instance ID is the VM's ID.
 pub fn identity(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles, Status> {
     let hostname = if config.hostname.is_empty() { &vm.spec.name } else { &config.hostname };
-    // Keys given here are added to those of the user data, and not replaced by them.
+    // cloud-init adds the SSH keys in `meta-data` to those in the user data, so the user data cannot replace them.
     let meta = json!({ "instance-id": vm.id.to_string(), "local-hostname": hostname, "public-keys": config.ssh_keys });
     let mut files = SeedFiles::from([("meta-data".into(), format!("{meta:#}\n").into_bytes())]);
     let interfaces = interfaces(state, vm, config)?;

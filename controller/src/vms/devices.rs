@@ -40,8 +40,8 @@ impl AdminApi {
     pub async fn resize_disk(&self, request: v1::ResizeDiskRequest) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
         let mut disk = request.disk.ok_or_else(|| Status::invalid_argument("`disk` is missing"))?;
-        // Use the path exactly as the VM spells it: a volume, and so its quota, is looked up by that text, whereas
-        // comparing `Path` values ignores some differences.
+        // Use the path exactly as the VM's specification spells it. Volumes, and so their quotas, are looked up by
+        // exact text, whereas two `Path` values are equal even if they differ in details such as doubled slashes.
         if self.controller.state().volume_at(Path::new(&disk.path)).is_none() {
             let known = vm.spec.disks.iter().find(|known| known.path == Path::new(&disk.path));
             disk.path = known.map_or(disk.path, |known| known.path.display().to_string());
@@ -68,7 +68,8 @@ impl AdminApi {
         self.vm(&vm.id.to_string())
     }
 
-    /// Accepts the file that is now at a disk's path.
+    /// Accepts a replaced disk file: a running VM switches to the file that is now at the disk's path, and a saved VM
+    /// may resume on it.
     pub async fn accept_disk(&self, request: v1::AcceptDiskRequest) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
         let (name, path) = (&vm.spec.name, request.path);
@@ -79,7 +80,8 @@ impl AdminApi {
         }
         self.check_disk_unshared(&vm, Path::new(&path)).await?;
         let accepted = match (&vm.place, vm.task) {
-            // This also works while a restore is waiting: its next attempt finds the accepted file.
+            // A saved VM can accept a file even while a task is waiting to restore it. That task's next attempt finds
+            // the accepted file.
             (Place::Sealed { file, .. }, _) => {
                 let no_node =
                     || Status::failed_precondition("no node that may run the VM is online");

@@ -1,7 +1,8 @@
 //! Checkpoints of stopped VMs: a copy of each writable disk, and no memory.
 //!
-//! A revert first copies every disk to `DISK.revert`, so that a full storage changes nothing. Then a commit keeps
-//! the VM from starting, the copies are renamed over the disks, and a second commit ends the revert.
+//! A revert first copies each of the checkpoint's disks to `DISK.revert`, so that the VM's disks are unchanged if the
+//! storage fills up. Then a commit keeps the VM from starting, the copies are renamed over the disks, and a second
+//! commit ends the revert.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -185,7 +186,8 @@ async fn replace_disks(
             continue;
         }
         let replaced = it.replace(task).await;
-        // The last leader may have renamed the copy without recording that.
+        // The previous leader may have renamed the copy over the disk without recording that step. So make the copy
+        // again, and retry.
         if replaced.is_err() && task.is_resumed {
             it.copy(task).await?;
             it.replace(task).await?;
@@ -213,7 +215,8 @@ impl Staged {
         task.despite_last_leader(copy).await.map(drop)
     }
 
-    /// Removes what an earlier revert has left, once per task. A resumable copy would take it for its own data.
+    /// Removes the temporary copy that an earlier revert may have left, once per task. Otherwise this task would
+    /// mistake that file for its own partial copy, and resume it.
     async fn clear(&self, task: &Task) -> Result<(), Status> {
         let step = format!("clear {}", self.disk);
         if task.recall::<()>(&step).is_some() {

@@ -18,7 +18,8 @@ use crate::base::view;
 use crate::scope::handler::AdminApi;
 use crate::tasks::service::seen_events;
 
-/// The time limit for tests during a request. A client with several endpoints waits only a few seconds for each.
+/// The time limit for readiness tests during a request. A client with several endpoints waits only a few seconds for
+/// each.
 const TESTS_MAX: Duration = Duration::from_secs(2);
 
 impl AdminApi {
@@ -143,8 +144,7 @@ fn percent(permyriad: u64) -> u32 {
     u32::try_from(permyriad / 100).unwrap_or(u32::MAX)
 }
 
-/// The recorded placement decision, if the VM still runs on the node that was chosen. For a VM that is not running, the
-/// explanation says what the VM is waiting for instead.
+/// The recorded placement decision, if the VM still runs on the node that was chosen. Otherwise `None`.
 fn placement(state: &State, vm: &Vm) -> Option<v1::Placement> {
     let placed = vm.placed.as_ref()?;
     let runner = vm.place.runner().filter(|runner| runner.node == placed.node)?;

@@ -145,7 +145,8 @@ impl Filter {
 /// A case-insensitive text search.
 struct Search {
     lower_case: String,
-    /// Addresses take long to gather, so they are searched only for text that could be part of one.
+    /// Whether the search text could be part of an IP address. Addresses are searched only in that case, because
+    /// gathering them is slow.
     may_be_address: bool,
     /// A buffer for the texts of one VM, reused to avoid an allocation per VM.
     texts: String,

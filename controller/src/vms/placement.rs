@@ -86,7 +86,8 @@ impl AdminApi {
     }
 }
 
-/// The cluster settings and the policy, without the reserved failure domain.
+/// The cluster settings and the placement policy, for the API. The failure domain for which capacity is reserved is not
+/// filled in.
 pub fn settings(state: &State) -> v1::ClusterSettings {
     let policy = state.policy;
     v1::ClusterSettings {

@@ -58,8 +58,8 @@ pub fn make_room(
     }
 }
 
-/// Adds the disk for a seed, and returns its position. The seed uses the same bus as the first disk, because the guest
-/// has a driver for that bus.
+/// Adds the disk for a cloud-init seed, and returns its position. The seed uses the same bus as the first disk, because
+/// the guest has a driver for that bus.
 fn plan_seed(spec: &mut VmSpec) -> usize {
     let first = spec.disks.iter().find(|disk| is_hard_disk(disk));
     let (bus, place) = (first.map(|disk| disk.options.bus).unwrap_or_default(), spec.disks.len());
@@ -191,7 +191,7 @@ impl AdminApi {
         Ok(VmSpec::try_from(spec)?)
     }
 
-    /// Adds a seed for these settings, and the NVRAM disk if the VM needs one.
+    /// Adds a cloud-init seed disk for these settings, and the NVRAM disk if the VM needs one.
     pub fn plan_extras(
         &self,
         vm: &mut Vm,

@@ -33,7 +33,8 @@ const PROBES_AT_ONCE: usize = 4;
 const PLANS_MAX: usize = 4;
 /// A request repeats all tests only in a cluster of at most this many VMs.
 const ON_REQUEST_VMS_MAX: usize = 500;
-/// A test that takes this long has hit a hung storage, and blocks one of the agent's threads.
+/// A readiness test that takes this long is assumed to be stuck on a hung storage, where it blocks one of the agent's
+/// threads.
 const HUNG_AFTER: Duration = Duration::from_secs(9);
 /// How many hung tests a node may have before its tests are paused. Each further hung test causes a pause that is a
 /// minute longer than the previous pause. Agents of release 0.2 would otherwise run out of threads.

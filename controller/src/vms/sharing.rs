@@ -22,8 +22,8 @@ use crate::scope::handler::AdminApi;
 const PATHS_MAX: usize = 4096;
 /// Keeps a request of long paths below gRPC's limit of 4 MiB.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// The timeout of the shared-disk check before a start, which must not wait long for a node that it may not even need.
-/// The disks are checked again when a saved VM is restored.
+/// The timeout of the shared-disk check before a start. It is short, because the node that is asked may not be the one
+/// that will run the VM. The disks are checked again when a saved VM is restored.
 const START_CHECK_MAX: Duration = Duration::from_secs(3);
 
 /// The specifications that have been requested and not committed yet. A request is checked against the
@@ -59,10 +59,11 @@ impl Drop for Requested<'_> {
 }
 
 impl AdminApi {
-    /// Checks the specification that VM `id` is to get. Keep the result until the change is committed.
+    /// Checks that `spec`, the new specification of VM `id`, shares no MAC address or writable disk with another VM.
+    /// Hold the returned guard until the change is committed.
     pub async fn check_unshared(&self, id: VmId, spec: &VmSpec) -> Result<Requested<'_>, Status> {
-        // Register before reading the state: any request that has left the list by now is either in the state or was
-        // refused.
+        // Add this request to `Requests` before reading the state. An earlier request that is no longer in `Requests`
+        // has then either been committed to the state or been refused, so none is missed.
         let (requested, earlier) = self.controller.part::<Requests>().add(id, spec);
         let known: Vec<DiskUse> = {
             let state = self.controller.state();
@@ -144,7 +145,8 @@ impl AdminApi {
             return None;
         }
         let node = possible_node(&self.controller, spec)?;
-        // If the node cannot answer, skip this check. The locks and the check at a restore still apply.
+        // If the node cannot answer, skip this check. The disk locks still prevent two writers, and the disks are
+        // checked again when a saved VM is restored.
         let warn = |error: &Status| {
             if error.code() != Code::Unimplemented {
                 tracing::warn!(node_id = node.id.0, %error, "cannot compare the disks of VMs");

@@ -56,14 +56,14 @@ impl AdminApi {
         Ok(done)
     }
 
-    /// Begins the task of a VM as a step of this work, and returns its number; 0 if there is nothing to do.
+    /// Begins a VM task as a step of `work`, at most once. Returns the VM task's ID, or 0 if there is nothing to do.
     async fn begin_once(&self, work: &Task, kind: TaskKind, vm: &str) -> Result<u64, Status> {
         let vm = self.find_vm(vm)?;
         if work.recall::<()>(kind.as_str()).is_some() {
             let state = self.controller.state();
             let mut later = state.tasks.range(work.id()..).map(|(_, task)| task);
             let begun = later.find(|it| (it.vm, it.kind) == (vm.id, kind)).map(|it| it.id);
-            // The request may have joined a task that is older than this work.
+            // If no such task was created after this work began, the step joined a task that the VM already had.
             return Ok(begun.or(vm.task).map_or(0, |id| id.0));
         }
         let change = self.task_change(kind, &vm, None, work.by.clone()).await?;
@@ -105,7 +105,7 @@ impl AdminApi {
             request: request.encode_to_vec(),
         })
         .await?;
-        // The caller receives a refusal directly, so no event is needed.
+        // If the stop is refused, the caller gets the error directly, so suppress the task's failure event.
         let stop =
             self.begin_once(task, off, &request.vm).await.inspect_err(|_| task.mark_reported())?;
         task.unless_cancelled(await_vm_task(task, TaskId(stop), step)).await?;

@@ -19,7 +19,8 @@ const RENEW_AFTER: Duration = Duration::from_secs(WEB_CERTIFICATE_DAYS * 24 * 60
 pub struct Certificates<'a> {
     controller: &'a Controller,
     config: &'a WebConfig,
-    /// The last usable contents of the operator's files.
+    /// The last usable contents of the operator's certificate and key files, and the certificate that was built from
+    /// them.
     own: Option<([String; 2], WebCertificate)>,
     issued: Option<(SystemTime, WebCertificate)>,
     /// The CAs that were trusted when `issued` was made.
@@ -43,7 +44,8 @@ impl<'a> Certificates<'a> {
         }
     }
 
-    /// Returns the best certificate that is available now.
+    /// Returns the TLS configuration with the operator's certificate if there is a usable one, or else with a
+    /// certificate from the cluster's CA.
     pub async fn refresh(&mut self) -> Option<Arc<ServerConfig>> {
         let read = self.read_own().await;
         self.own_warning.check(read);

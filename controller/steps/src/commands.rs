@@ -54,7 +54,8 @@ impl<'a, L: Leader> Commands<'a, L> {
                 Ok(StepEvent::Purged)
             }
             Action::Checkpoint(runner) => {
-                // An interrupted checkpoint may occupy the space that this one needs.
+                // First remove any leftovers of an interrupted checkpoint, which may occupy the space that this one
+                // needs.
                 self.sweep(runner.node, Epoch(0)).await;
                 self.agents.checkpoint(&runner, progress).await
             }
@@ -119,9 +120,9 @@ impl<'a, L: Leader> Commands<'a, L> {
         })
     }
 
-    /// Waits until the old runner's guest has stopped. The wait cannot race with giving the VM back to the old runner:
-    /// that happens in a later step, and a later step invalidates this step's result. A new leader repeats the whole
-    /// wait.
+    /// Waits until the old runner's pause promise has run out, so that its guest has stopped. It is harmless if the VM
+    /// is given back to the old runner meanwhile: that happens in a later step of the task, which invalidates this
+    /// step's result. A new leader repeats the whole wait.
     async fn await_pause(&self, old: &Runner, promise: PausePromise) {
         let leader = self.leader;
         let now = leader.now_ms();
@@ -160,8 +161,8 @@ impl<'a, L: Leader> Commands<'a, L> {
         source: Option<&Runner>,
         file: Option<&StateFileRef>,
     ) -> Result<StepEvent> {
-        // A migration over the network has no state file for a second attempt, so keep retrying the release while this
-        // attempt waits for the locks.
+        // After a migration over the network there is no state file, so no second attempt could resume the guest. Keep
+        // retrying the release of the source for as long as this attempt waits for the source's locks.
         let repeats = AtomicBool::new(file.is_some_and(StateFileRef::is_direct));
         let release = async {
             let Some(&Runner { node, epoch, .. }) = source else { return };
@@ -240,7 +241,8 @@ impl<'a, L: Leader> Commands<'a, L> {
     /// Removes all state files of the VM, and the claim of a VM that is deleted.
     async fn purge(&self, node: NodeId) -> Result<StepEvent> {
         let vm = self.agents.vm()?;
-        // A start task can replace a discard task. The state files of the new start's epoch must not be removed.
+        // This task may be a discard that a start task has since replaced. In that case remove nothing, because
+        // `vm.epoch` may now be the new start's epoch, whose state files must stay.
         if vm.task != Some(self.task.id) {
             return Err(Failure::Unknown("another task has taken over the VM".into()));
         }

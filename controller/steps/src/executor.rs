@@ -17,7 +17,8 @@ use crate::{Agents, Leader, Progress, Result, Sealed};
 
 /// The pause before a command with an unknown outcome is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a pre-copy that the leader has reconnected to counts as alive, even if it makes no progress.
+/// For this long after the pre-copy step began, any progress report restarts the reply timeout. Afterwards, only
+/// reports that show progress do.
 const PRE_COPY_MS_MAX: u64 = 900_000;
 /// How often a waiting executor checks the clock, and how often one with a command in flight checks that the result is
 /// still needed.
@@ -90,8 +91,8 @@ impl<'a, L: Leader> Executor<'a, L> {
             && self.loaded != Some(*attempt)
         {
             // Load the state file first, because the leader that committed this runner may have died before sending the
-            // load command. `Activate` is sent even if the load fails: the agent refuses `Activate` unless the VMM has
-            // loaded this file.
+            // load command. It is safe to send `Activate` even if the load fails, because the agent refuses `Activate`
+            // unless the VMM has loaded this file.
             let loaded = unless_overtaken(leader, task, commands.agents.load(*attempt, file)).await;
             if loaded.is_err() && file.is_direct() {
                 // Do not release the source, which may have the only copy of the memory.
@@ -126,7 +127,7 @@ impl<'a, L: Leader> Executor<'a, L> {
                 tracing::warn!(task = self.id.0, step = task.step.name(), %error, "step failed");
                 advance(leader, task, StepEvent::Failed { error, retry }).await;
             }
-            // The next step no longer depends on this result.
+            // The task no longer needs this command's result, so do not send the command again.
             Err(Failure::Unknown(_)) if no_longer_matters(leader, task) => {}
             Err(Failure::Unknown(error)) => {
                 tracing::warn!(task = self.id.0, step = task.step.name(), %error, "step outcome unknown; retrying");
@@ -152,7 +153,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         let waited_ms = self.waiting.waited_ms(task.step_no, leader.now_ms());
         let latest = progress.latest();
         if progress.has_advanced() || (latest.is_some() && waited_ms < PRE_COPY_MS_MAX) {
-            // The step made progress, so restart the reply timeout.
+            // The pre-copy counts as alive, so restart the reply timeout.
             self.reply_timer = StepTimer::default();
         }
         // Placement needs to know about a guest that dirties its memory too fast to be migrated.
@@ -300,9 +301,9 @@ fn no_longer_matters(leader: &impl Leader, task: &Task) -> bool {
     is_overtaken(&leader.state(), &leader.observed(), task, leader.now_ms())
 }
 
-/// Combines the results of the load and the activation into the step's event, and a branch name for the simulator's
-/// coverage. Unless the reply confirms that the guest runs, the activation is repeated in the next step, which any
-/// leader can execute.
+/// Combines the results of the `Load` and `Activate` commands into the step's event. Also returns a branch name for the
+/// simulator's coverage. Unless the reply confirms that the guest runs, the next step repeats `Activate`; any leader
+/// can execute that step.
 fn activated_after(loaded: StepEvent, activated: Result<StepEvent>) -> (StepEvent, &'static str) {
     match (loaded, activated) {
         (StepEvent::Loaded { measures: mut all }, Ok(StepEvent::Activated { measures })) => {

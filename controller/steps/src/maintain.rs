@@ -14,7 +14,7 @@ use crate::Leader;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a forecast or a self-test that did not pass.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The least time between two log lines on what a step waits for.
+/// The least time between two log lines that say why a step is waiting.
 const LOG_INTERVAL_MS: u64 = 15_000;
 
 /// The operations that a maintenance needs from a leader. An error means that the step must wait, and the call is
@@ -170,7 +170,8 @@ async fn run(leader: &impl Hosts, request: HostCommand<'_>) -> Progress {
         (Ok(CommandState::Starting), _) => Progress::Waiting("the command has not started".into()),
         (Ok(CommandState::Running), HostStep::Run) => Progress::Running,
         (Ok(CommandState::Succeeded), HostStep::Run) => Progress::Ended(HostEvent::Passed),
-        // A host that shuts down may kill the reboot command. Only the next boot counts.
+        // Even an interrupted reboot command is no failure, because the host's shutdown may have killed it. The step
+        // ends only when the host has booted again.
         (Ok(_), _) => Progress::Waiting("the host has not rebooted yet".into()),
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_core::tasks::task::Measures;
 
-/// The first and the latest report.
+/// The first and the latest progress report of a step.
 #[derive(Default)]
 pub struct Progress(Mutex<Option<(Measures, Measures)>>);
 

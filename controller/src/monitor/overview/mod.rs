@@ -24,7 +24,7 @@ const CACHE_AGE_MAX: Duration = Duration::from_secs(30);
 /// The time between the starts of two scans, as a multiple of a scan's duration. So even in a busy cluster, scanning
 /// takes at most a fifth of the time.
 const TIME_PER_SCAN: u32 = 5;
-/// A scan that is quicker than this is repeated after every change.
+/// A scan of the VMs that is quicker than this is repeated after every change of the state.
 const SCAN_NEGLIGIBLE: Duration = Duration::from_millis(20);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -104,7 +104,7 @@ fn add_capacity(controller: &Controller, overview: &mut v1::Overview) {
     overview.controllers_total = quorum.voters as u64;
 }
 
-/// The items that are not about single VMs.
+/// The overview's items that need an operator's attention, except those about single VMs.
 fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention> {
     type Check = fn(&Arc<Controller>) -> Vec<v1::Attention>;
     let checks: [(Permission, Check); 10] = [
@@ -123,8 +123,8 @@ fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention
     allowed.flat_map(|(_, check)| check(controller)).collect()
 }
 
-/// Notifies `WatchCluster` clients when an overview item appears or disappears. This is needed because some items, such
-/// as a silent controller, are not in the replicated state.
+/// Notifies `WatchCluster` clients when an overview item appears or disappears. Watching the replicated state is not
+/// enough, because some items, such as a silent controller, are not in it.
 pub async fn watch(controller: &Arc<Controller>) {
     let (rights, mut known) = (Rights::all(), Vec::new());
     loop {

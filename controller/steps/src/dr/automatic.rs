@@ -196,9 +196,9 @@ pub fn review_replicas<S: Site>(site: &S, term: u64) -> (BTreeSet<ClusterId>, Ve
     }
     let (mut witnesses, mut voted) = (BTreeSet::new(), Vec::new());
     for own in state.dr.replications.values().filter(|own| own.role == Role::Replica) {
-        // Give this site a lease for the next generation in advance. That is safe, because the other site starts its
-        // failover timer for that generation only when it learns of it, which is later than now. VMs that arrive here
-        // can therefore start without a round trip for a lease.
+        // Give this site a site lease for the next generation in advance, so that VMs that move here can start without
+        // first asking for one. That is safe: the other site starts its failover timer for that generation only when it
+        // learns of the generation, which is later than now.
         extend_lease(site, term, (&own.id, own.next_generation()), now, LEASE_MS);
         witnesses.extend(own.automatic.map(|mode| mode.witness));
         if matches!(with_standby(site, term, own, |it, _| it.fenced_at(0)), Ok(Some(_))) {
@@ -227,8 +227,8 @@ pub async fn poll_witness<S: Site>(site: &S, term: u64, witness: ClusterId) {
     }
     let Ok(answers) = site.ask_witness(witness, claims).await else { return };
     for (own, answer) in replicas.iter().zip(answers) {
-        // Only this site can own the next generation. A higher one belongs to the other site, and `Sync` will report
-        // it.
+        // A vote for the next generation can only be a vote for this site. A vote for a still higher generation is for
+        // the other site, and the `Sync` exchange will report that.
         if answer.generation == own.next_generation() {
             let _outdated = with_standby(site, term, own, Standby::note_vote);
         }
@@ -246,8 +246,9 @@ pub async fn take_over<S: Site>(site: &S, term: u64, own: &Replication) {
     tracing::warn!(replication = own.name, "the witness has voted for a failover to this site");
     let Err(error) = wait_and_fail_over(site, term, own).await else { return };
     site.problems().note(&own.id, &format!("automatic failover has failed: {}", S::text(&error)));
-    // This commit is only a barrier. An earlier `Failover` proposal with an unknown outcome is either committed before
-    // it or never. So no such failover can take effect after a new promise to the owner.
+    // An earlier `Failover` proposal may have an unknown outcome. Commit a change that has no effect, as a barrier:
+    // that proposal is committed either before the barrier or never. So it cannot take effect after this site has again
+    // promised the owner not to fail over.
     let barrier =
         DrChange::Learn { id: own.id.clone(), view: PeerView::default(), is_fresh: false };
     if site.propose(Change::Dr(barrier)).await.is_ok() {
@@ -298,7 +299,7 @@ pub async fn answer_claim<L: Log>(
     let mut verdict = judge(log, (timers, term), &claim, &wanted)?;
     if verdict == WitnessDecision::Commit {
         let vote = DrChange::Vote { id: claim.id.clone(), vote: wanted.clone() };
-        // If this fails, only this claim is refused, and the others still get their leases.
+        // If this commit fails, refuse only this request. The other requests in the same call still get their leases.
         if change(log, vote).await.is_ok() {
             verdict = judge(log, (timers, term), &claim, &wanted)?;
         }

@@ -54,7 +54,8 @@ fn current_duty(state: &State, id: &str) -> Option<(u64, Duty)> {
     Some((replication.generation, duty))
 }
 
-/// Carries out one duty of a replication after another, until the replication is removed.
+/// Carries out a replication's duties (the work that its state requires next) one after another, until the replication
+/// is removed.
 pub async fn follow<S: Site>(site: &S, id: &str) {
     let mut backoff = RETRY;
     loop {

@@ -3,11 +3,11 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `duties` | carries out the duty of a replication |
-//! | `sync` | commits what is new in the other site's view |
-//! | `sending` | the owner's points, and the surrender that ends them |
+//! | `duties` | carries out the work that a replication's state requires next |
+//! | `sync` | commits what has changed in the other site's reports on the shared replications |
+//! | `sending` | the owner site: sends points, and surrenders the VMs in a switchover |
 //! | `switch`, `switchover` | the state of a switchover, and its beginning and result |
-//! | `replica` | takes points, answers a surrender, and fails over |
+//! | `replica` | the replica site: receives points, answers a surrender, and fails over |
 //! | `automatic` | site leases, and the parts of owner, replica and witness in automatic failover |
 
 mod automatic;
@@ -84,15 +84,16 @@ pub trait Site: Log {
         own: &Replication,
         number: u64,
     ) -> Result<(Encoded, BTreeMap<String, String>), Self::Error>;
-    /// Commits `Install`, which creates the VM at this site. The commit makes the caller cancel this call, so any
-    /// follow-up work must survive that cancellation.
+    /// Commits `Install`, which creates the VM at this site. That commit changes the replication's duty, so the caller
+    /// cancels this call. Any work that follows the commit must survive that cancellation.
     async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Self::Error>;
     /// Turns the disks of the stopped VMs into a replica, and returns the replica's files.
     async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Self::Error>;
     async fn remove_files(&self, own: &Replication) -> Result<(), Self::Error>;
-    /// Returns the reason why this site could not run the VMs of a switchover's final point, or `None` if it could.
+    /// Returns the reason why this site could not run the VMs from the last point of a switchover, or `None` if it
+    /// could.
     fn objection(&self, own: &Replication, prepared: &Prepared) -> Option<String>;
-    /// Deletes the state files that came with a final point.
+    /// Deletes the state files that came with the last point of a switchover.
     async fn discard_memory(&self, prepared: &Prepared) -> Result<(), Self::Error>;
 
     async fn keep_mode(&self) -> Self::ModeGuard;

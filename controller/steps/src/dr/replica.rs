@@ -1,4 +1,4 @@
-//! The replica's side: it takes points and new VMs, answers a surrender, and fails over.
+//! The replica site's side of a replication: it receives points and new VMs, answers a surrender, and fails over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,8 @@ pub async fn admit_point<S: Site>(
     sent: &BTreeSet<VmId>,
     attempt: u64,
 ) -> Result<Replication, S::Error> {
-    // A VM that the owner has withdrawn while it was joining is dropped here too.
+    // If the point lacks a VM that is still joining the group, the owner site has withdrawn that VM. Remove it from the
+    // replica too.
     let vms = &opened.joining - sent;
     if !vms.is_empty() {
         let (id, generation) = (opened.id.clone(), opened.generation);
@@ -76,7 +77,8 @@ pub async fn admit_point<S: Site>(
     Ok(own)
 }
 
-/// Call this after a point is durable, and before acknowledging it to the owner. `encode` is called for a final point.
+/// Records that the replica has received a point. Call this after the point is durable, and before acknowledging it to
+/// the owner site. `encode` is called only for the last point of a switchover, for which `attempt` is not 0.
 pub async fn commit_point<L: Log>(
     log: &L,
     opened: &Replication,
@@ -93,8 +95,9 @@ pub async fn commit_point<L: Log>(
     Ok(())
 }
 
-/// Adds the VMs that `new_members` returns to the replica. The owner treats a refusal as proof that this site will
-/// never start these VMs. So if a failover of them cannot be ruled out, the error is [`Aborted`] instead of a refusal.
+/// Adds the VMs that `new_members` returns to the replica. The owner site treats a refusal as proof that this site will
+/// never start these VMs. So if this site may already have failed over with them, the error is [`Aborted`] instead of a
+/// refusal.
 pub async fn add_members<L: Log>(
     log: &L,
     own: &Replication,
@@ -140,8 +143,8 @@ fn has_refused(own: &Replication, attempt: u64) -> bool {
     own.refused.as_ref().is_some_and(|(last, _)| *last >= attempt)
 }
 
-/// Commits `Accept`, which records this site's answer to a surrender. If the answer is a refusal, the state files that
-/// came with the switchover attempt are deleted.
+/// Commits `Accept`, the change that records whether this site accepts or refuses a surrender. After a refusal, the
+/// state files that came with the switchover attempt are deleted.
 async fn answer<S: Site>(
     site: &S,
     own: &Replication,
@@ -194,7 +197,8 @@ pub async fn plan_failover<S: Site>(
 ) -> Result<Failover, S::Error> {
     let Replication { id, name, generation, .. } = own;
     let arrives = matches!(own.role, Role::Arriving { .. });
-    // The point of an earlier failover could not be restored, so another one may be chosen.
+    // If an earlier failover is stuck because its recovery point could not be restored, this one may choose another
+    // point.
     let is_stuck =
         matches!(own.role, Role::Arriving { point: None, .. }) && site.problems().of(id).is_some();
     let (source, (number, quarantines)) = match &own.role {

@@ -1,8 +1,9 @@
-//! The owner's side: it sends points, and in a switchover stops the VMs, sends their final point and surrenders them.
+//! The owner site's side of a replication: it sends points. In a switchover it stops the VMs, sends one last point of
+//! the stopped VMs (the *final point*), and surrenders them.
 //!
-//! The VMs are stopped by the code that runs the stream, and not by the client's task. There are two reasons: the
-//! receiver keeps a state file only for as long as the stream lasts, and a switchover that has stopped the VMs must
-//! continue without its client.
+//! The VMs are stopped by the code that runs the replication stream, and not by the client's task. There are two
+//! reasons: the receiver keeps a state file only for as long as the stream lasts, and a switchover that has stopped the
+//! VMs must continue without its client.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use super::{Site, change, find, note_joined};
 use crate::log::Cause::Aborted;
 use crate::log::{commit, first, until};
 
-/// The points of one stream.
+/// Creates and sends the points of one replication stream.
 pub trait Points<S: Site> {
     /// A VM as it was when a point was requested.
     type Subject: AsRef<Vm>;
@@ -125,7 +126,8 @@ pub(super) async fn offer<S: Site>(site: &S, own: &Replication) -> Result<DrChan
     Ok(DrChange::Learn { id: own.id.clone(), view, is_fresh: false })
 }
 
-/// Takes points until a switchover has sent its final one, and returns the surrender to commit.
+/// Sends points until a switchover has sent its last one. Returns the change that surrenders the VMs, for the caller to
+/// commit.
 pub async fn send_points<S: Site, P: Points<S>>(
     site: &S,
     opened: &Replication,

@@ -20,7 +20,7 @@ use crate::watch::{Watch, lock};
 /// A switchover stops the VMs after a point that took at most this long, or after any point once `READY_MS_MAX` has
 /// passed. During a slower point many new changes accumulate, which would be sent during the downtime.
 const POINT_MS_MAX: u64 = 500;
-/// How long VMs that are ready to stop wait for a point that is faster than `POINT_MS_MAX`.
+/// Once the VMs are ready to stop, how long a switchover waits for a point that takes at most `POINT_MS_MAX` to send.
 pub const READY_MS_MAX: u64 = 30_000;
 
 /// The attempt number of the replication's switchover, if the replication is in the `Switching` role.

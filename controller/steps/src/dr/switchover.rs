@@ -95,7 +95,8 @@ pub async fn switch_over<S: Site, L: Log<Error = S::Error>>(
     (own, switch): (&Replication, &Arc<Switch<S::Memory>>),
     watcher: impl Future<Output = S::Error>,
 ) -> Result<u64, S::Error> {
-    // Register the switchover before the commit, or the stream would mistake it for an earlier leader's.
+    // Register the switchover in memory before the commit. Otherwise the replication stream would find it only in the
+    // replicated state, and would abort it as one that an earlier leader began.
     if !site.last_switch(own).replace(switch) {
         return Err(Refused.of::<S>(under_way(&own.name)));
     }

@@ -82,8 +82,8 @@ fn changes_from_views(
         let (id, report) = (own.id.clone(), reports.get(&own.id));
         let view = match report {
             Some(report) => report.view.clone(),
-            // The other site may have failed over and then ended the replication, so only an operator can confirm the
-            // ownership.
+            // The other site was told about this replication, but no longer reports it. It may have failed over and
+            // then ended the replication, so only an operator can confirm that this site still owns it.
             None if own.is_announced => continue,
             None => PeerView::default(),
         };
@@ -110,8 +110,8 @@ fn is_new(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
     match own.role {
         Role::Removing { .. } => false,
         _ if view.generation > own.generation => is_peers,
-        // The new owner learns the files' changed-block tracking tokens only once it has restored its point, so they
-        // may arrive in a later report.
+        // Each file's changed-block tracking token is known to the new owner site only once that site has restored its
+        // recovery point. So the tokens may arrive in a later report of the same generation.
         Role::Leaving { unreplicated: true, ref base_tokens }
             if view.generation == own.generation =>
         {

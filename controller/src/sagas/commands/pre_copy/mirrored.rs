@@ -19,7 +19,8 @@ use crate::sagas::answers::refused;
 /// The pre-copy policy `give-up` aborts a migration whose downtime would exceed the VM's target. A switchover accepts
 /// at least this much downtime, because the target does not account for the latency to a distant site.
 const DOWNTIME_MS_ACCEPTED: u32 = 500;
-/// While a VM waits for the other VMs of its group, the leader sends its VMM an acknowledgement at least this often.
+/// While a VM waits for the other VMs of its group, the leader repeats its acknowledgement of the received pieces to
+/// the VMM at least this often.
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl PreCopy<'_> {

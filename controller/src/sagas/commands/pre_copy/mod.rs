@@ -132,7 +132,7 @@ impl<'a> PreCopy<'a> {
         !is_loading && self.ready_at.is_some_and(has_caught_up)
     }
 
-    /// The deadline for the next message.
+    /// The deadline for the next message from the source, or the next reply from the destination.
     fn until(&self) -> Instant {
         match self.ready_at.zip(self.asked_at) {
             Some((ready, asked)) => ready.max(asked) + LAG_MAX,
