@@ -37,7 +37,7 @@ impl Bell {
         Self { timeout, ..self.clone() }
     }
 
-    /// The command as a user would type it.
+    /// The start of a `bell` command line for this cluster, as a user would type it.
     pub fn words(&self) -> String {
         format!("{} --config {}", self.program.display(), self.config.display())
     }

@@ -22,7 +22,7 @@ impl Operation {
     pub fn matches(&self, reply: &DynamicMessage, if_match: &str) -> bool {
         let stable = self.hash(reply, Form::Stable);
         if_match.split(',').map(str::trim).any(|tag| {
-            // A proxy that compresses marks a tag as weak, and some clients drop the quotes.
+            // A proxy that compresses the reply marks its ETag as weak (`W/`), and some clients drop the quotes.
             let bare = tag.trim_start_matches("W/").trim_matches('"');
             tag == "*" || bare.split('.').next() == Some(&stable)
         })

@@ -102,7 +102,7 @@ impl Operation {
         self.path_fields().map(|path| text_at(request, path)).collect()
     }
 
-    /// The GET operation, and a request for it, that would read the resource which `request` changes.
+    /// Finds the GET operation that reads the resource which `request` changes, and builds a request for that GET.
     pub fn resource_request(
         &self,
         request: &DynamicMessage,
@@ -116,7 +116,8 @@ impl Operation {
         Some((get, message))
     }
 
-    /// Whether this is a GET whose ETag another operation checks against its `If-Match` header.
+    /// Whether this is a GET that reads a resource which another operation changes. That operation compares its
+    /// `If-Match` header with the ETag of this GET.
     pub fn is_resource(&self) -> bool {
         self.http_method == "GET" && operations().iter().any(|op| op.resource == self.path)
     }
@@ -161,7 +162,7 @@ impl Operation {
         self.method.output().get_field_by_name(&self.body)
     }
 
-    /// The reply's field that holds the items, if the reply is a list without paging of its own.
+    /// The reply's field that holds the items, if the RPC returns a whole list and does not split it into pages itself.
     pub fn paged_field(&self) -> Option<FieldDescriptor> {
         let reply = self.method.output();
         let unpaged = reply.name().starts_with("List")
@@ -172,7 +173,7 @@ impl Operation {
             .find(|field| unpaged && field.is_list() && field.kind().as_message().is_some())
     }
 
-    /// For a list that the gateway pages and filters: the type of its items.
+    /// The type of the items, if the reply is a list that the gateway splits into pages and filters.
     pub fn paged_item(&self) -> Option<MessageDescriptor> {
         self.list_item().filter(|_| self.http_method == "GET")
     }

@@ -16,7 +16,7 @@ pub struct Attachment<'a> {
     pub isolated: bool,
 }
 
-/// Formats the settings as a tap's alias.
+/// Formats the settings as the text that is stored in a tap's interface alias (`ifalias`).
 impl fmt::Display for Attachment<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { bridge, vlan, isolated } = self;

@@ -10,7 +10,7 @@ use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 const SIOCBRADDIF: c_ulong = 0x89a2;
 
 /// The MAC address of every tap: the highest unicast address. A bridge without an address of its own adopts the lowest
-/// address among its ports. With this address, a tap never displaces that of the host's NIC.
+/// address among its ports. So adding a tap never makes the bridge give up the address of the host's NIC.
 const PORT_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
 /// The range of a tap's MTU. The minimum is Ethernet's MTU, which guests assume unless DHCP tells them otherwise. It is
 /// harmless on a bridge with a smaller MTU, because a tap never raises its bridge's MTU. The maximum is the tun
@@ -35,8 +35,8 @@ pub fn set_port_mac(name: &str) -> io::Result<()> {
     ask(libc::SIOCSIFHWADDR as _, request).map(drop)
 }
 
-/// Gives a tap the MTU of its bridge. A smaller MTU on the tap would lower the whole bridge's MTU, and the bridge would
-/// drop larger frames for this port.
+/// Gives a tap the MTU of its bridge. If the tap's MTU were smaller, it would lower the whole bridge's MTU, and the
+/// bridge would drop larger frames for this port.
 pub fn copy_mtu(bridge: &str, name: &str) -> io::Result<()> {
     let answer = ask(libc::SIOCGIFMTU as _, named(bridge))?;
     // SAFETY: the call has set this member of the union.

@@ -63,7 +63,7 @@ pub enum TapError {
     Plug { tap: String, bridge: String, source: io::Error },
     #[error("tap {tap}: {what}: {source}")]
     Call { tap: String, what: &'static str, source: io::Error },
-    /// One of the other errors, or a refusal, as reported by the jailer.
+    /// An error that the jailer reported: one of the other variants, or its refusal of the request.
     #[error(transparent)]
     Jailer(io::Error),
 }
@@ -73,7 +73,8 @@ impl TapError {
         move |source| Self::Call { tap: tap.to_owned(), what, source }
     }
 
-    /// `NotFound` if the host lacks the bridge or tap, and `AlreadyExists` if it exists but does not suit the NIC.
+    /// The kind of the error: `NotFound` if the host lacks the bridge or tap, and `AlreadyExists` if the bridge or tap
+    /// exists but does not suit the NIC.
     pub fn kind(&self) -> io::ErrorKind {
         match self {
             Self::NoBridge(_) | Self::NoTap(_) => io::ErrorKind::NotFound,

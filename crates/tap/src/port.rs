@@ -39,7 +39,7 @@ pub fn set_vlan(port: i32, vlan: u16, bridge_default: u16) -> io::Result<()> {
 
 /// Blocks the traffic between this port and other isolated ports.
 pub fn isolate(port: i32) -> io::Result<()> {
-    // A one-byte value, and its padding.
+    // The attribute's value is one byte, followed by padding.
     let is_isolated = u16::from_ne_bytes([1, 0]);
     ask(&message(
         RTM_SETLINK,
@@ -74,7 +74,7 @@ fn message(kind: u16, port: i32, attribute: [u16; 6]) -> Vec<u8> {
     link_message(kind, libc::AF_BRIDGE, port, attribute.map(u16::to_ne_bytes).as_flattened())
 }
 
-/// A header, an `ifinfomsg` and an attribute.
+/// Builds a netlink request: the netlink header, an `ifinfomsg` and one attribute.
 fn link_message(kind: u16, family: i32, port: i32, attribute: &[u8]) -> Vec<u8> {
     let mut body = vec![family as u8, 0, 0, 0];
     body.extend(port.to_ne_bytes());

@@ -64,7 +64,7 @@ impl Tap {
         }
         let attachment = Attachment { bridge: &nic.bridge, vlan: *vlan, isolated: *isolated };
         let flags = if ends > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
-        // Only the first queue starts attached.
+        // Only the first queue starts enabled. The others receive no packets until `set_in_use` enables them.
         let mut taps = vec![Self::plug_as(attachment, nic.mac, flags)?];
         while taps.len() < ends {
             let next = Self::open(taps[0].name(), flags).map_err(TapError::Make)?;

@@ -15,7 +15,7 @@ use crate::{BLOCK_BYTES, Bitmap, Doubt};
 
 /// The blocks of a disk that may have changed since the point `token`. `storage` is the default storage.
 ///
-/// This creates no new point, so a backup that is made from the result records `token` again.
+/// This creates no new point. A backup that is made from the result therefore keeps `token` as its own point.
 pub fn changes_at_rest(
     storage: &Path,
     (vm, slot): (VmId, usize),

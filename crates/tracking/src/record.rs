@@ -60,7 +60,7 @@ pub type Serial = (u64, u64);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Bits {
-    /// A random ID that is generated again whenever tracking begins.
+    /// A random ID that is generated again whenever tracking begins. The `.marks` file must have the same ID.
     pub lineage: u64,
     pub serial: Serial,
     pub points: Vec<Since>,
@@ -69,11 +69,12 @@ pub struct Bits {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Marks {
     pub lineage: u64,
-    /// The oldest version of the bits file that, together with these marks, covers every write.
+    /// The oldest version of the `.bits` file that, together with this `.marks` file, covers every write.
     pub serial: Serial,
     pub epoch: u64,
     pub disk: PathBuf,
-    /// The version of the disk's file; `None` for a block device. It is exact only if no region is marked.
+    /// The disk file's inode, size and modification time; `None` for a block device. They are up to date only if
+    /// `regions` is empty.
     pub version: Option<Version>,
     /// The time, in Unix seconds, by which the VMM will have saved the tracking files again. If the disk was modified
     /// later than this, another program wrote it.
@@ -123,8 +124,9 @@ impl Marks {
         if self.disk != path || inode(self.version) != inode(now) {
             return Err(Doubt::Replaced);
         }
-        // Do not trust files that an older runner than the last one wrote. If that runner was fenced while saving them,
-        // it may have recorded a disk version that includes its successor's writes.
+        // Do not trust tracking files that were written by a runner before the last one. If that runner was fenced
+        // while it saved them, the modification time that it recorded for the disk may already include its successor's
+        // writes.
         if last_epoch.is_some_and(|last| self.epoch < last) {
             return Err(Doubt::OtherRunner);
         }

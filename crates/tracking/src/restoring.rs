@@ -56,11 +56,13 @@ pub fn create(
     fs::sync_parent(disk)
 }
 
-/// Replaces the map, if there is one, with a new copy, and returns the open copy for [`record_filled`]. The disk's lock
-/// does not cover the map. Without the copy, a delayed write by an earlier runner could set bits again.
+/// Replaces the restore map, if there is one, with a new copy, and returns the open copy for [`record_filled`]. The
+/// disk's lock does not cover the map, so a delayed write by an earlier runner could mark restored blocks as missing
+/// again. After the replacement, such a write reaches only the old file.
 ///
-/// The caller holds the disk's lock, and `confirm` fails if another runner has taken over. A runner that takes over
-/// after that check removes the staged file, so that the rename fails.
+/// The caller holds the disk's lock. `confirm` is called before the copy is renamed into place, and must fail if
+/// another runner has taken over. A runner that takes over after that check removes the temporary copy, so that the
+/// rename fails.
 pub fn take_over(
     disk: &Path,
     confirm: impl FnOnce() -> io::Result<()>,
@@ -97,7 +99,7 @@ pub fn remove(disk: &Path) -> io::Result<()> {
     fs::sync_parent(disk)
 }
 
-/// A map as it was read.
+/// The contents of a disk's `.restoring` map at the time when it was read.
 #[derive(Clone, Debug)]
 pub struct Map {
     pub disk_bytes: u64,
@@ -144,7 +146,8 @@ pub fn record_filled(disk: &Path, own: Option<&File>, offsets: &[u64]) -> io::Re
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
     };
     match recorded {
-        // The map is gone because an earlier runner had restored the last block, and removed the map late.
+        // The map no longer exists, so the disk is complete. An earlier runner restored the last block, and its removal
+        // of the map took effect late.
         Err(error) if is_gone(&error) && !is_restoring(disk)? => Ok(()),
         recorded => recorded,
     }

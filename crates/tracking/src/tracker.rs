@@ -5,9 +5,12 @@
 //!    \----- first use, doubt ----------> Off -- a point is cut --> On
 //! ```
 //!
-//! A failure ends the tracking, and delays the guest only until the files are removed. For each consumer, such as a
-//! backup or a replication, the tracker keeps two points: the one that the consumer last asked about, and the new one.
-//! So a point needs neither a commit nor a rollback.
+//! If a tracking file cannot be written, tracking ends. The guest's writes then wait only until the outdated tracking
+//! files are removed.
+//!
+//! For each consumer, such as a backup or a replication, the tracker keeps two points: the one that the consumer last
+//! asked for changes since, and the new one. If the consumer fails to store the new point, it can ask about the older
+//! one again. So it never has to tell the tracker whether it succeeded.
 
 use std::fs::File;
 use std::io;
@@ -25,15 +28,16 @@ use crate::{BLOCK_BYTES, Bitmap, Doubt};
 
 /// How often [`Tracker::save`] is to be called.
 pub const SAVE_PERIOD: Duration = Duration::from_secs(5);
-/// The time within which a writer is expected to save again: two periods, plus some clock skew between the host and the
-/// storage.
+/// The time within which a VMM is expected to save the tracking files again: twice [`SAVE_PERIOD`], plus some clock
+/// skew between the host and the storage.
 const WRITTEN_WITHIN_S: i64 = 15;
 pub(crate) const REGION_BYTES: u64 = 4 << 20;
-/// Limits the time spent on writing the `.marks` file. While those writes take more than 1/N of the time, where N is
-/// this value, each write marks a larger range of the disk.
+/// Limits the time spent on writing the `.marks` file to about 1/N of the elapsed time, where N is this value. Above
+/// that share, each write marks a larger range of the disk, so that fewer writes are needed.
 const MARK_TIME_SHARE: u32 = 50;
-/// This many writes of the `.marks` file between two saves mark only small ranges, however slow the storage is. So if a
-/// guest makes a few scattered writes before a crash, only a few regions count as changed, not the whole disk.
+/// After each save, this many writes of the `.marks` file never enlarge the range that they mark, however slow the
+/// storage is. So if a guest makes a few scattered writes before a crash, only a few regions count as changed, not the
+/// whole disk.
 const MARKS_BEFORE_WIDENING: u32 = 4;
 /// The most points that are tracked: two each for four consumers. The oldest is evicted first.
 const POINTS_MAX: usize = 8;
@@ -85,8 +89,8 @@ struct Tracking {
     has_unsaved_bits: bool,
     /// The regions that were written since the last save began.
     touched: Bitmap,
-    /// The size of the range that the next write of the `.marks` file marks. It is halved if that write comes after
-    /// `cheap_at`, which shows that such writes are infrequent.
+    /// The size of the disk range that the next write of the `.marks` file marks as possibly changed. The size is
+    /// halved if that write comes after `cheap_at`, because such writes are then infrequent enough to be cheap.
     mark_bytes: u64,
     cheap_at: Instant,
     marks_since_save: u32,
@@ -125,7 +129,7 @@ impl Tracker {
         !inner.has_stale_files || inner.owner.is_none()
     }
 
-    /// Reads the files, so that a following [`Self::cut`] does no I/O.
+    /// Loads the tracking files, so that a following [`Self::cut`] does no I/O.
     pub fn prepare(&self, disk: &File) {
         drop(self.loaded(disk));
     }
@@ -208,8 +212,8 @@ impl Tracker {
 
         let mut inner = self.lock();
         let State::On(tracking) = &mut inner.state else { return Ok(()) };
-        // Check that the claim is still held only after reading the disk's version. The version then cannot include a
-        // later runner's writes.
+        // Read the disk's version first, and check only now that the claim is still held. In this order, the version
+        // cannot include a later runner's writes.
         if tracking.bits.lineage != lineage || !is_owner() {
             return Ok(());
         }

@@ -112,8 +112,8 @@ fn no_change_is_missed_through_writes_discards_growth_failed_backups_and_crashes
                 5 => rig.file.set_len(rig.bytes() + MIB).unwrap(),
                 6 | 7 => rig.save(),
                 8 => {
-                    // Save first: a runner that crashes before its first save makes the tracking untrusted, which has
-                    // its own test.
+                    // Save before the simulated crash. If a runner crashes before its first save, the tracking is not
+                    // trusted, and another test covers that case.
                     rig.save();
                     rig.write(first..first + 1, step);
                     rig.next_runner();

@@ -52,7 +52,7 @@ pub const VOLUMES: &str = "volumes";
 pub const RESUMABLE_FILES: &str = "resumable-files";
 /// The agent manages networks and firewalls: it serves `HostNetworks`, and has the programs that this needs.
 pub const NETWORKS: &str = "networks";
-/// The agent passes on what guest agents report: it serves `HostGuests`.
+/// The agent relays what guest agents report: it serves `HostGuests`.
 pub const GUEST_SERVICES: &str = "guest-services";
 /// The agent runs data movers: it serves `HostBackups`.
 pub const BACKUPS: &str = "backups";

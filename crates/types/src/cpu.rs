@@ -12,7 +12,7 @@ pub enum CpuModel {
     /// The features shared by all nodes that may run the VM, so that it can migrate to each of them.
     #[default]
     Common,
-    /// All features of the node on which it boots.
+    /// All features of the node on which the VM boots.
     Host,
     V2,
     V3,
@@ -114,7 +114,8 @@ impl Features {
 
     fn common(&self, other: &Self) -> Self {
         let mut both = Self(self.0.iter().zip(&other.0).map(|(one, two)| one & two).collect());
-        // IA32_ARCH_CAPABILITIES says which vulnerabilities a CPU is immune to. Expose it unchanged or not at all.
+        // IA32_ARCH_CAPABILITIES says which vulnerabilities a CPU is immune to. If the two CPUs differ in it, hide the
+        // whole register instead of exposing an altered value.
         let promises = [Word::ArchCapabilitiesLow, Word::ArchCapabilitiesHigh];
         if promises.into_iter().any(|word| self.word(word) != other.word(word))
             && let Some(word) = both.0.get_mut(Word::Leaf7Edx as usize)

@@ -11,7 +11,7 @@ pub use crate::vm::disk::{
     raw_disk_argument,
 };
 
-/// [`vm::DiskOptions`] without the bus.
+/// The first release's form of [`vm::DiskOptions`], which has no bus.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskOptions {
     pub serial: String,
@@ -22,7 +22,7 @@ pub struct DiskOptions {
     pub slot: Option<u8>,
 }
 
-/// [`vm::DiskSpec`] for a virtio disk. Converting to it drops the bus.
+/// The first release's form of [`vm::DiskSpec`], which describes only virtio disks. Converting to it drops the bus.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "vm::DiskSpec", into = "vm::DiskSpec")]
 pub struct DiskSpec {

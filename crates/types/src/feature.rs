@@ -34,7 +34,7 @@ use Word::*;
 /// The location of a word in CPUID: leaf, subleaf and register (0 for EAX to 3 for EDX).
 pub type Source = (u32, u32, usize);
 
-/// Where each word comes from; those without a source are not in CPUID.
+/// The location of each feature word in CPUID; `None` for a word that is not in CPUID.
 pub const WORDS: [(Word, Option<Source>); 18] = [
     (Leaf1Ecx, Some((0x1, 0, 2))),
     (Leaf1Edx, Some((0x1, 0, 3))),

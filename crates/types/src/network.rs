@@ -21,7 +21,8 @@ pub fn is_overlay_bridge(name: &str) -> bool {
     name.strip_prefix("bwbr").is_some_and(|id| id.parse::<u32>().is_ok())
 }
 
-/// The prefix of the name of a NIC's tap device. One digit follows, so that two VMMs of a VM can be on one host.
+/// The prefix of the name of a NIC's tap device. The full name has one more digit, so that two VMMs of the same VM can
+/// each have a tap on one host.
 pub fn tap_prefix(mac: Mac) -> String {
     format!("bw{}", mac.to_string().replace(':', ""))
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::vm::nic::{INTERFACE_LEN_MAX, LinkState, Mac, MacError, Spoofing};
 use crate::{VmId, vm};
 
-/// [`vm::NicOptions`] without the model.
+/// The first release's form of [`vm::NicOptions`], which has no model.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NicOptions {
     pub tap: String,
@@ -19,7 +19,7 @@ pub struct NicOptions {
     pub slot: Option<u8>,
 }
 
-/// [`vm::NicSpec`] for a virtio NIC. Converting to it drops the model.
+/// The first release's form of [`vm::NicSpec`], which describes only virtio NICs. Converting to it drops the model.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "vm::NicSpec", into = "vm::NicSpec")]
 pub struct NicSpec {

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 pub struct PausePromise {
     /// How long the guest may run after the start of a successful write to the claim. Never 0.
     pub pause_ms: u32,
-    /// By how much the guest may outlast the runner's lease deadline, as of the claim write that recorded this promise.
-    /// It is 0 if the write's start plus `pause_ms` is before that deadline, and `u32::MAX` if the runner had no lease.
+    /// How far the guest may run past the runner's lease deadline: the start of the claim write that recorded this
+    /// promise, plus `pause_ms`, minus the deadline at that time. It is 0 if that is negative, and `u32::MAX` if the
+    /// runner had no lease.
     pub beyond_lease_ms: u32,
 }
 

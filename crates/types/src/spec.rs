@@ -11,7 +11,7 @@ pub use crate::vm::spec::{
 };
 use crate::{CpuModel, DiskSpec, NicSpec, NodeId, vm};
 
-/// [`vm::VmOptions`] without the hardware.
+/// The first release's form of [`vm::VmOptions`], which has no `hardware`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VmOptions {
     pub cpu: CpuModel,
@@ -19,7 +19,8 @@ pub struct VmOptions {
     pub memory_target_mib: Option<u64>,
 }
 
-/// [`vm::VmSpec`] for the first machine type. Converting to it drops all other hardware.
+/// The first release's form of [`vm::VmSpec`], which describes only the machine type `virt-1`. Converting to it drops
+/// all other hardware.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "vm::VmSpec", into = "vm::VmSpec")]
 pub struct VmSpec {

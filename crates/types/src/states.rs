@@ -163,7 +163,7 @@ pub struct Handover {
     /// The counter in the state file's name. It is unrelated to the generation of a replication.
     pub generation: u64,
     pub bytes: u64,
-    /// As in [`StateFileRef`].
+    /// The hash of the sealed state file, as in [`StateFileRef`].
     pub hash: [u8; 32],
 }
 

@@ -20,9 +20,9 @@ macro_rules! reasons {
     };
 }
 
-// If one code is a prefix of another, the longer one must come first.
+// `VmmReason::of` takes the first match. So if one code is a prefix of another, the longer one must come first.
 reasons! {
-    /// The reason is empty.
+    /// The VMM gives no reason.
     None "",
     Administrator "administrator",
     Lease "lease",

@@ -1,5 +1,7 @@
-//! The timing of watchdog fencing: the inequality on which the fence proof `watchdog` depends. A *grant* is the
-//! leader's renewal of a node's lease.
+//! The timing of watchdog fencing. The fence proof `watchdog` is valid only if the leader's wait, W, outlasts both the
+//! reset of a silent host and the stop of its VMs. A *grant* is the leader's renewal of a node's lease, and L is the
+//! lease's duration. The fencer *pets* the watchdog to restart its countdown. The other terms are fields of
+//! [`WatchdogTiming`].
 //!
 //! ```text
 //! node:        last grant's stamp t_s
@@ -10,7 +12,8 @@
 //!               |<------------------- W ------------------->|  the proof exists
 //! ```
 //!
-//! The node's clock may be slow by d and the controller's fast by d, hence the divisions by 1-d and the factor 1+d.
+//! The node's clock may be slow by the drift d, so its times are divided by 1-d. The controller's clock may be fast by
+//! d, so its wait is multiplied by 1+d.
 
 use serde::{Deserialize, Serialize};
 
@@ -91,7 +94,7 @@ pub enum WatchdogTimingError {
     PetOutOfPace { pet: u64, lease: u64 },
 }
 
-/// The terms of the inequality, formatted so that an operator can check it.
+/// The values in the inequality that `wait_ms` must satisfy, formatted so that an operator can check the arithmetic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Numbers {
     pub timing: WatchdogTiming,
@@ -283,8 +286,8 @@ mod tests {
     }
 
     proptest! {
-        /// Checks the purpose of the formula: for any two clock rates within the allowed drift, the wait ends after the
-        /// host's reset. Real time is in microseconds.
+        /// Checks that the formula of `wait_ms_min` is safe: for any two clock rates within the allowed drift, the
+        /// leader's wait ends after the host's reset. Real time is in microseconds.
         #[test]
         fn no_pair_of_clocks_ends_the_wait_before_the_reset(
             pet_ms in 500u64..3_000, watchdog_ms in 4_000u64..60_000, drift in 0u64..=500,

@@ -32,7 +32,7 @@ pub struct CreateOptions {
 
 /// Creates or replaces a file, and returns its size. With `bytes` 0, it has the size of the source.
 ///
-/// The source is a file or a block device, and is not locked.
+/// The source is a file or a block device, and is read without a lock.
 pub fn create(target: &Target, source: Option<&Path>, bytes: u64, report: Report) -> Result<u64> {
     create_with(target, source, CreateOptions { bytes, ..CreateOptions::default() }, report)
 }
@@ -86,7 +86,7 @@ impl Draft {
         writing_to(target.storage(), || Part::create(target).map(Self))
     }
 
-    /// Starts a draft as a copy of `source`, which is a file or a block device, and is not locked.
+    /// Starts a draft as a copy of `source`, which is a file or a block device. The source is read without a lock.
     pub fn copy_of(target: &Target, source: &Path, report: Report) -> Result<Self> {
         let source = open_source(source, target)?;
         let reached = |bytes| report(Progress { bytes, total_bytes: source.bytes });
@@ -98,7 +98,8 @@ impl Draft {
     }
 
     /// Starts a resumable draft, which holds what an interrupted writer has stored. Returns `None` if the file is
-    /// already complete. An error of `proceed` ends the wait for the previous writer.
+    /// already complete. While this waits for the previous writer's lock, it calls `proceed`, which can cancel the wait
+    /// by returning an error.
     pub fn resume(target: &Target, proceed: impl Fn() -> Result<()>) -> Result<Option<Self>> {
         writing_to(target.storage(), || match Part::resume(target, Ok, &|_| proceed())? {
             Resumed::Part(part) => Ok(Some(Self(part))),
@@ -110,12 +111,12 @@ impl Draft {
         self.0.file()
     }
 
-    /// How many bytes are written, and the version of their source that was given to [`Self::restart`].
+    /// Returns how many bytes are written, and the version of the source that was passed to [`Self::restart`].
     pub fn stored(&self) -> (u64, &str) {
         (self.0.offset(), self.0.version())
     }
 
-    /// Empties a resumable draft, for this version of its source.
+    /// Empties a resumable draft, and records `version` as the version of the source that will be copied into it.
     pub fn restart(&mut self, version: &str) -> Result<()> {
         self.0.restart(version)
     }
@@ -163,12 +164,12 @@ pub(crate) fn copy(
     if source.start == 0 && writer.reflink(source)? {
         return Ok(());
     }
-    // Estimate the remaining data from the allocated blocks. That also works for a source that does not report its
-    // holes.
+    // Estimate how much is left to copy from the allocated blocks of the two files. That also works for a source that
+    // does not report its holes.
     let left_bytes = source.allocated_bytes().saturating_sub(writer.allocated_bytes()?);
     require_space(storage, source.needed_bytes()?.min(left_bytes))?;
     writer.set_len(source.bytes)?;
-    // `copy_file_range` would fill the holes that the source does not report.
+    // If the source does not report its holes, `copy_file_range` would fill them in the copy, so do not use it.
     let mut offloads = !source.hides_holes()?;
     let chunk_bytes = if source.bytes_per_s == 0 { CHUNK_BYTES } else { LIMITED_CHUNK_BYTES };
     source.for_each_chunk(chunk_bytes, |mut chunk| {

@@ -1,15 +1,16 @@
-//! A new file under its temporary name.
+//! A new file while it is written under its temporary name, `PATH.part` (the *part*).
 //!
-//! A resumable file has a sidecar, `PATH.part.pos`, with the offset up to which the `.part` file (the *part*) is
-//! flushed and correct. These rules keep that true, whenever a writer crashes:
+//! If the write is resumable, a sidecar file, `PATH.part.pos`, records the offset up to which the part is flushed and
+//! correct. These rules keep that offset valid, no matter when a writer crashes:
 //!
 //! - Only the holder of the part's lock writes the sidecar, and it flushes the part before it raises the offset.
-//! - A writer first replaces the sidecar durably, and then truncates the part at that offset. Data beyond the
-//!   offset may be damaged, and would survive wherever the writer skips zeros.
+//! - To resume, a writer first replaces the sidecar durably, and then truncates the part at the recorded offset. Data
+//!   beyond the offset may be damaged. Without the truncation, it would survive wherever the writer skips zeros.
 //! - A writer creates the sidecar once, and from then on writes to the open file. So it cannot recreate a sidecar that
 //!   was removed. Nor can it change a successor's sidecar after an NFS server has given the lock to that successor.
 //!
-//! If the source can change between two writers, the sidecar's second line is the version that the part holds.
+//! If the source can change between two writers, the sidecar's second line names the version of the source that the
+//! part was copied from.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read};
@@ -30,7 +31,8 @@ use crate::target::{Target, sync_parent};
 use crate::writer::Writer;
 
 pub(crate) const FILE_MODE: u32 = 0o600;
-/// Roughly the most work that a crash can lose.
+/// The offset of a resumable write is saved each time that this many bytes were written. So a crash loses roughly this
+/// much work at most.
 const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
 /// How long to wait for the previous writer's lock. If a former leader started that write, the lock is held until the
 /// agent notices that the leader is gone.
@@ -100,13 +102,14 @@ fn sidecar_text(offset: u64, version: &str) -> String {
     format!("{offset:020} {offset:020}\n{version}")
 }
 
-/// Removes `PATH.part.pos`. Returns `None` if it did not exist.
+/// Removes `PATH.part.pos`. Returns `None` if it did not exist. In a jail, this does nothing.
 pub(crate) fn remove_sidecar(destination: &Path) -> Result<Option<()>> {
-    // A jailed process has a grant for `PATH.part.pos` only if it writes a resumable file.
+    // A jailed process may access `PATH.part.pos` only if it writes a resumable file, and such a writer calls
+    // `remove_own_sidecar` instead.
     if bellwether_broker::is_jailed() { Ok(None) } else { remove_own_sidecar(destination) }
 }
 
-/// Like [`remove_sidecar`], for the writer of a resumable file, which may do so in a jail too.
+/// Like [`remove_sidecar`], but also works in a jail. Only the writer of a resumable file may call it.
 fn remove_own_sidecar(destination: &Path) -> Result<Option<()>> {
     let path = sidecar_path(destination);
     fs::refresh_name(&path);
@@ -228,7 +231,8 @@ impl Part {
         &self.version
     }
 
-    /// Empties a resumable part, for this version of its source. A version that is too long is not recorded.
+    /// Empties a resumable `.part` file, and records `version` as the version of the source that will be copied into
+    /// it. A version that is too long is not recorded.
     pub(crate) fn restart(&mut self, version: &str) -> Result<()> {
         self.require_names()?;
         self.version = if version.len() <= VERSION_BYTES_MAX { version } else { "" }.to_owned();
@@ -241,7 +245,7 @@ impl Part {
         let path = sidecar_path(&self.destination);
         self.sidecar = Some(open(&path, Open::write().create(FILE_MODE)).context("create", &path)?);
         self.reached.store(offset, Relaxed);
-        // Saving the offset also detects whether the `.part` file was removed before the new `PATH.part.pos` existed.
+        // `save` also fails if the `.part` file was removed before the new `PATH.part.pos` was created.
         self.save()?;
         sync_parent(&path)?;
         self.cut()
@@ -278,7 +282,8 @@ impl Part {
 
     fn save(&self) -> Result<()> {
         let Some(sidecar) = &self.sidecar else { return Ok(()) };
-        // A writer that does not know the final size leaves the file too short if its last data is zeros.
+        // Zeros are not written. So if the data ends in zeros and the writer did not set the final size, the file is
+        // too short.
         if self.file.metadata().context("read the size of", &self.path)?.len() < self.offset() {
             self.writer().set_len(self.offset())?;
         }

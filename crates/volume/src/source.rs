@@ -83,7 +83,7 @@ impl Source {
         Ok(may_be_sparse && self.next_extent(0)? == Some(0..self.bytes))
     }
 
-    /// The space that a copy takes. For a block device that is unknown, and counts as 0.
+    /// The space that a copy of the source takes. For a block device the space is unknown, and 0 is returned.
     pub(crate) fn needed_bytes(&self) -> Result<u64> {
         let mut data_bytes = 0;
         self.for_each_chunk(u64::MAX, |extent| {
@@ -112,7 +112,8 @@ pub fn next_extent(file: &File, path: &Path, within: Range<u64>) -> Result<Optio
         Some(Errno::INVAL | Errno::OPNOTSUPP) => within.clone(),
         _ => extent.context("find the data in", path)?,
     };
-    // A running VM can discard the data between the two seeks, which leaves the range empty.
+    // A running VM can discard the data between the two seeks, which would leave the range empty. So include at least
+    // one byte.
     let end = extent.end.max(extent.start + 1).min(within.end);
     Ok((extent.start < end).then_some(extent.start..end))
 }

@@ -18,8 +18,8 @@ pub fn space(path: &Path) -> Result<Space> {
     Ok(Space { total_bytes: found.total_bytes, free_bytes: found.available_bytes })
 }
 
-/// Fails if the storage has less than `needed_bytes` free. The work would fail anyway, but only after filling the
-/// storage and stalling the VMs on it.
+/// Fails if the storage has less than `needed_bytes` free. Without this check the caller's write would fail too, but
+/// only after filling the storage and stalling the VMs on it.
 pub fn require_space(storage: &Path, needed_bytes: u64) -> Result<()> {
     let Space { total_bytes, free_bytes } = space(storage)?;
     // A file system without a size limit reports zeros.
@@ -30,8 +30,8 @@ pub fn require_space(storage: &Path, needed_bytes: u64) -> Result<()> {
     Err(VolumeError::Full { storage: storage.into(), needed_bytes, free_bytes })
 }
 
-/// Runs work that writes to a storage. If the storage fills up, the error reports the space that is free after the
-/// cleanup.
+/// Runs work that writes to a storage. If the storage fills up, the error reports how much space is free after the
+/// failed work has cleaned up.
 pub(crate) fn writing_to<T>(storage: &Path, work: impl FnOnce() -> Result<T>) -> Result<T> {
     work().map_err(|error| match error {
         VolumeError::Io { source, .. }

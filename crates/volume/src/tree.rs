@@ -74,7 +74,7 @@ fn require_empty(to: &Path, from: &Path) -> Result<()> {
 struct NewTree<'a> {
     from: &'a Path,
     to: &'a Path,
-    /// The entries directly in `to`.
+    /// The files and directories that the copy has created directly in `to`.
     created: Vec<PathBuf>,
 }
 
@@ -106,7 +106,7 @@ impl NewTree<'_> {
     }
 
     fn copy_file(&mut self, name: &Path, reached: &dyn Fn(u64) -> Result<()>) -> Result<()> {
-        // The storage is in use, so a file may have been deleted since the plan was made.
+        // The source storage is in use, so a file may have been deleted since its contents were listed.
         let Some(source) = if_found(Source::open(&self.from.join(name)))? else { return Ok(()) };
         let path = self.to.join(name);
         let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&path);
@@ -115,7 +115,8 @@ impl NewTree<'_> {
         keep_attributes(&file, &source.metadata, &path)
     }
 
-    /// Records the outcome of creating `path`.
+    /// Takes the result of creating `path`. A new entry directly in `to` is added to `created`, and an error gets the
+    /// path as context.
     fn create<T>(&mut self, path: &Path, outcome: std::io::Result<T>) -> Result<T> {
         if outcome.is_ok() && parent(path) == self.to {
             self.created.push(path.into());

@@ -37,7 +37,7 @@ impl Write for Text {
     }
 }
 
-/// The state of the guest's one "file system", its disk.
+/// The freeze state of the guest's disk, which the agent treats as its only file system.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Freeze {
     Thawed,

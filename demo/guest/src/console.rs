@@ -43,7 +43,8 @@ pub fn init() {
         // SAFETY: the first serial port belongs to this module.
         unsafe { outb(PORT + offset, value) };
     }
-    // SAFETY: as above. The top two bits show whether the FIFO was enabled.
+    // SAFETY: the first serial port belongs to this module.
+    // The register's top two bits show whether the FIFO was enabled.
     let fifo = unsafe { inb(PORT + 2) } & 0xc0 == 0xc0;
     CONSOLE.with(|c| c.burst = if fifo { FIFO_BYTES } else { 1 });
 }

@@ -1,9 +1,11 @@
 //! Calls from ring 3 into the *gates* of `boot.s`: short routines that run privileged instructions in ring 0.
 //!
 //! Some KVM hosts run ring 3 without hardware virtualization. There, CPUID in ring 3 would show the host's CPU, so
-//! CPUID goes through ring 0. RDTSC can stay in ring 3, because it reads the same value in both rings. Those hosts give
-//! every guest the host's counter unchanged and ignore writes to it. All other hosts apply the TSC offset in every
-//! ring.
+//! CPUID goes through ring 0.
+//!
+//! RDTSC can stay in ring 3, because it reads the same value in both rings. The hosts without hardware virtualization
+//! give every guest the host's counter unchanged, and ignore writes to it. All other hosts apply the guest's TSC offset
+//! in every ring.
 
 use core::arch::asm;
 

@@ -1,4 +1,4 @@
-//! The interrupt descriptor table, filled from ring 3 because address arithmetic is cheap here.
+//! The interrupt descriptor table. It is filled from ring 3, where code runs at native speed on every KVM.
 
 use crate::boot;
 use core::fmt::{self, Display, Formatter};

@@ -64,6 +64,6 @@ unsafe extern "C" fn memcmp(a: *const u8, b: *const u8, n: usize) -> i32 {
 /// As for the C function: both ranges are valid.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn bcmp(a: *const u8, b: *const u8, n: usize) -> i32 {
-    // SAFETY: the same contract.
+    // SAFETY: `memcmp` has the same contract as this function.
     unsafe { memcmp(a, b, n) }
 }

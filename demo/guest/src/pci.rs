@@ -15,7 +15,7 @@ const CAPABILITIES_MAX: usize = 48;
 const MEMORY_AND_BUS_MASTER: u32 = 0x406; // and no INTx
 const MEMORY_DECODE: u32 = 0x2;
 
-/// Where unassigned BARs go: a part of the 32-bit hole that no VMM uses for anything fixed.
+/// The range for BARs that have no address yet: a part of the MMIO hole below 4 GiB in which no VMM has a fixed device.
 const HOLE: core::ops::Range<u64> = 0xe800_0000..0xf000_0000;
 static HOLE_NEXT: Lock<u64> = Lock::new(HOLE.start);
 

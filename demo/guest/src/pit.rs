@@ -21,7 +21,7 @@ pub fn measure_tsc_hz() -> Option<u64> {
         outb(CHANNEL_2, (COUNT >> 8) as u8);
     }
     let start = gates::rdtsc();
-    // SAFETY: as above.
+    // SAFETY: channel 2 drives only the speaker, which was disconnected above.
     let ended = (0..POLLS_MAX).any(|_| unsafe { inb(GATE) } & OUTPUT != 0);
     let ticks = gates::rdtsc() - start;
     ended.then(|| (u128::from(ticks) * u128::from(PIT_HZ) / u128::from(COUNT)) as u64)

@@ -9,7 +9,7 @@ const PM1A_ENABLE: u16 = 0x602;
 const POWER_BUTTON: u16 = 1 << 8;
 /// The value read from a port without a device.
 const NO_DEVICE: u16 = 0xffff;
-/// The button's polling interval. A port access costs as much as a small interrupt.
+/// The button's polling interval. It is long, because a port access costs about as much as an interrupt.
 const POLL_INTERVAL_NS: u64 = 100_000_000;
 
 /// The ACPI power button, polled.
@@ -18,7 +18,7 @@ pub struct PowerButton {
 }
 
 impl PowerButton {
-    /// Returns `None` if the machine has no such hardware.
+    /// Enables the power button. Returns `None` if the machine has none.
     pub fn find() -> Option<Self> {
         // SAFETY: reading the status has no effect, and the enable bit only makes the button's status visible.
         unsafe {

@@ -10,7 +10,7 @@ const EVENT: u16 = 1 << 1;
 const INSERTED: u16 = 0x610;
 const LEAVING: u16 = 0x614;
 const EJECT: u16 = 0x618;
-/// The polling interval. A port access costs as much as a small interrupt.
+/// The polling interval. It is long, because a port access costs about as much as an interrupt.
 const POLL_INTERVAL_NS: u64 = 100_000_000;
 
 pub struct Slots {
@@ -25,9 +25,10 @@ pub struct SlotChanges {
 }
 
 impl Slots {
-    /// Returns `None` if the machine has no such hardware.
+    /// Enables the hotplug event. Returns `None` if the machine has no hotplug registers.
     pub fn find() -> Option<Self> {
-        // SAFETY: enabling the event only makes changes visible. Other machines have a read-only timer at this port.
+        // SAFETY: enabling the hotplug event only makes changes visible. Machines without hotplug registers have a
+        // read-only timer at this port, so the write is harmless there.
         let is_there = unsafe {
             outw(EVENT_ENABLE, EVENT);
             inw(EVENT_ENABLE) == EVENT

@@ -4,7 +4,7 @@ use crate::println;
 use core::ptr::with_exposed_provenance;
 use core::sync::atomic::{Ordering, fence};
 
-/// The page's address in Bellwether's VMM. Other VMMs publish theirs in their ACPI tables.
+/// The address of the VMClock page in Bellwether's VMM. Other VMMs publish the address in their ACPI tables.
 const PAGE: usize = 0xfed1_1000;
 const MAGIC: u32 = u32::from_le_bytes(*b"VCLK");
 const SEQUENCE: usize = 12;

@@ -46,10 +46,10 @@ fn differing(window: usize, function: Function) -> usize {
 fn is_written(space: usize, function: Function) -> bool {
     let before = function.read_u8(INTERRUPT_LINE);
     let at = with_exposed_provenance_mut::<u8>(space + usize::from(INTERRUPT_LINE));
-    // SAFETY: the window is mapped, and no device does anything with this register.
+    // SAFETY: the configuration space is mapped, and no device does anything with this register.
     unsafe { at.write_volatile(!before) };
     let after = function.read_u8(INTERRUPT_LINE);
-    // SAFETY: as above.
+    // SAFETY: the configuration space is mapped, and no device does anything with this register.
     unsafe { at.write_volatile(before) };
     after == !before && function.read_u8(INTERRUPT_LINE) == before
 }

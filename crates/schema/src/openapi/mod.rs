@@ -93,8 +93,8 @@ fn describe(op: &Operation, schemas: &mut Schemas) -> Value {
     described
 }
 
-/// The request body of an operation. The message's schema is shared, so this operation's own requirements are stated
-/// next to the reference.
+/// The request body of an operation. Several operations can share the message's schema, so the fields that only this
+/// operation requires are listed next to the `$ref`.
 fn request_body(op: &Operation, schemas: &mut Schemas) -> Value {
     let request = op.method.input();
     let mut schema = schemas.message(&request, Use::Request);

@@ -71,7 +71,8 @@ pub fn of(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
     all
 }
 
-/// The parameters of a raw upload, which are the fields of the upload's header message.
+/// The query parameters of an upload that sends the file as the HTTP body. They are the fields of the upload's header
+/// message.
 pub fn of_raw_upload(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
     let fields = single_fields(&op.method.input(), "");
     let header =
@@ -93,7 +94,8 @@ fn parameter(name: &str, place: &str, field: &FieldDescriptor, schemas: &mut Sch
     described(parameter, comment(&field.parent_file(), field.path()))
 }
 
-/// The fields that a query can set, with their dotted paths. Bytes do not belong in a URL.
+/// The fields that a URL's query can set, with their dotted paths. Fields of type `bytes` are left out, because binary
+/// data does not belong in a URL.
 fn single_fields(message: &MessageDescriptor, prefix: &str) -> Vec<(String, FieldDescriptor)> {
     let mut found = Vec::new();
     for field in message.fields() {

@@ -17,7 +17,7 @@ pub enum Use {
     Request,
 }
 
-/// The schemas that have been referred to.
+/// The schemas that the OpenAPI description refers to so far, by name.
 #[derive(Default)]
 pub struct Schemas(BTreeMap<String, Value>);
 
@@ -139,7 +139,7 @@ pub fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
-/// The values that a reply can have, or that a request accepts.
+/// The values that a field with a fixed set of values can have in a reply, or accepts in a request.
 fn words(field: &FieldDescriptor, usage: Use) -> Vec<String> {
     let mut words = values(field);
     if usage == Use::Request && !words.is_empty() {
@@ -165,12 +165,12 @@ fn constrain_request(schema: &mut Value, message: &MessageDescriptor) {
     }
 }
 
-/// The fields that a request body must contain. These are the message's required fields, except those that some
-/// operation with a body takes from its URL path.
+/// The fields that a request body must contain: the message's required fields, except those that any operation with a
+/// body takes from its URL path instead.
 pub fn required_in_body(message: &MessageDescriptor) -> Vec<String> {
     let is_from_path = |field: &FieldDescriptor| {
         operations().iter().filter(|op| op.has_request_body()).any(|op| {
-            // `{point.name}` also fills `point`.
+            // A path parameter such as `{point.name}` also sets its parent field, `point`.
             let parents = op.path_fields().filter_map(|path| Some(path.rsplit_once('.')?.0));
             let mut paths = op.path_fields().chain(parents);
             paths.any(|path| field_at(&op.method.input(), path).as_ref() == Some(field))

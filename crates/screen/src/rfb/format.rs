@@ -81,7 +81,7 @@ impl PixelFormat {
         output.extend_from_slice(&self.wire_bytes(pixel)[..self.bytes]);
     }
 
-    /// Writes ZRLE's CPIXEL.
+    /// Writes a pixel in ZRLE's compact form (CPIXEL).
     pub fn write_compact(&self, pixel: u32, output: &mut Vec<u8>) {
         output.extend_from_slice(&self.wire_bytes(pixel)[self.compact.clone()]);
     }
@@ -105,7 +105,7 @@ pub fn write_color_map(output: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    /// A colour as a PIXEL and as a CPIXEL.
+    /// Encodes one fixed colour in the given pixel format, both as RFB's PIXEL and as ZRLE's compact CPIXEL.
     fn written(head: [u8; 3], max: [u8; 3], shifts: [u8; 3]) -> Result<[Vec<u8>; 2], RfbError> {
         let wire = [&head[..], &[1, 0, max[0], 0, max[1], 0, max[2]], &shifts, &[0; 3]].concat();
         let format = PixelFormat::parse(&wire.try_into().unwrap())?;

@@ -57,7 +57,8 @@ impl Handshake {
         }
     }
 
-    /// Handles the viewer's next message, and appends the reply. An error may have a reply too.
+    /// Handles the viewer's next message, and appends the reply to `reply`. There may be a reply to send even if this
+    /// returns an error.
     pub fn step(&mut self, message: &[u8], reply: &mut Vec<u8>) -> Result<(), RfbError> {
         let security = if self.challenge.is_some() { SECURITY_VNC } else { SECURITY_NONE };
         match self.step {
@@ -66,7 +67,7 @@ impl Handshake {
                     reply.extend([1, security]);
                     (self.step, self.is_3_8) = (Step::Choice, minor == 8);
                 }
-                // The RFC treats all other versions as 3.3, in which the viewer has no choice.
+                // The RFC treats all other versions as 3.3, in which the server alone chooses the security type.
                 _ => {
                     reply.extend([0, 0, 0, security]);
                     self.begin_security(reply);

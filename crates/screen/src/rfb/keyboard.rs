@@ -39,7 +39,7 @@ impl Keyboard {
         let Some(shift) = self.wants_shift(keysym).filter(|_| down && physical.is_none()) else {
             return vec![key];
         };
-        // The Shift keys to press, or to release, while the key goes down.
+        // The Shift keys to press or release just for this key press. They return to their previous state afterwards.
         let toggled = match shift {
             true if self.holds(&SHIFTS) => Vec::new(),
             true => vec![SHIFT],
@@ -67,7 +67,8 @@ impl Keyboard {
             return Some(true);
         }
         let character = char::from_u32(keysym).filter(char::is_ascii_graphic)?;
-        // In a shortcut, the case of a letter says nothing about Shift.
+        // While Ctrl, Alt or Super is held, a letter's case does not show whether Shift is down, so leave Shift as it
+        // is.
         let is_shortcut = self.holds(&ALTS) || self.holds(&CONTROLS_AND_SUPERS);
         let chord = chord_of_char(character);
         chord.filter(|_| !(is_shortcut && character.is_alphabetic())).map(|it| it.contains(&SHIFT))

@@ -29,7 +29,8 @@ use crate::{FrameError, Framebuffer};
 /// The mask of the pointer's three buttons and its vertical wheel.
 const BUTTONS: u8 = 0x1f;
 
-/// Why a session cannot continue. No message repeats what the viewer has sent, because that may be typed text.
+/// Why a session cannot continue. The error messages never quote what the viewer has sent, because that may be text
+/// that the user typed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RfbError {
     #[error("the viewer does not speak RFB 3")]
@@ -56,7 +57,7 @@ pub struct Server {
     phase: Phase,
     /// The start of an incomplete message.
     received: Vec<u8>,
-    /// How much of a clipboard text is still to come.
+    /// How many bytes of the viewer's clipboard text are still to come. They are discarded.
     ignored_bytes: usize,
     /// Answers to the handshake that have not been sent.
     replies: Vec<u8>,
@@ -161,7 +162,8 @@ impl Server {
         self.updates.apply(part)
     }
 
-    /// Notes that further frames come from a new stream, which knows nothing of earlier requests.
+    /// Notes that further frames come from a new stream from the VMM, so an outstanding frame request will not be
+    /// answered.
     pub fn restart_frames(&mut self) {
         self.updates.restart_frames();
     }

@@ -19,7 +19,8 @@ const PIECE_HEIGHT: u32 = TILE_SIDE;
 #[derive(Default)]
 pub struct Updates {
     screen: Framebuffer,
-    /// The screen size that the viewer knows. A viewer without DesktopSize sees later screens cropped or padded.
+    /// The screen size that the viewer knows. If the screen is resized and the viewer does not support the DesktopSize
+    /// pseudo-encoding, it sees the screen cropped or padded to this size.
     viewport: Rect,
     format: PixelFormat,
     encodings: Encodings,
@@ -130,7 +131,7 @@ impl Updates {
         self.encodings.has_desktop_size && self.viewport != self.bounds()
     }
 
-    /// Whether there is an answer to the viewer's request.
+    /// Whether an update can be sent now in answer to the viewer's request.
     fn is_ready(&self) -> bool {
         let has_update =
             |area| self.must_resize() || self.owes_extended_keys || self.unseen.touches(area);

@@ -11,7 +11,7 @@ pub struct Session {
     pub viewer: Viewer,
     /// The guest's current screen.
     pub screen: Framebuffer,
-    /// The last frame of the VMM's stream.
+    /// The screen as of the last frame that the simulated VMM sent.
     sent: Option<Framebuffer>,
     is_frame_requested: bool,
     /// The bytes that the viewer has received.

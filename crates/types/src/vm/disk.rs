@@ -159,14 +159,14 @@ enum Access {
         read_only: bool,
         options: FirstOptions,
     },
-    /// Adds the slot and the cache mode.
+    /// Like `Special`, plus the slot and the cache mode.
     More {
         read_only: bool,
         options: FirstOptions,
         slot: Option<u8>,
         cache: DiskCache,
     },
-    /// Adds a bus other than virtio.
+    /// Like `More`, for a disk on a bus other than virtio.
     OnBus {
         read_only: bool,
         options: FirstOptions,
@@ -176,7 +176,7 @@ enum Access {
     },
 }
 
-/// The first set of disk options.
+/// The disk options that the variant `Access::Special` stores. Later options are separate fields of later variants.
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstOptions {
     serial: String,

@@ -19,8 +19,8 @@ pub const INTERFACE_LEN_MAX: usize = 15;
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// The default address of the VM's NIC with this index. It is locally administered, the same on every node, and
-    /// as unique as the last four bytes of the VM's ID.
+    /// The default address of the VM's NIC with this index. It is a locally administered address, built from the last
+    /// four bytes of the VM's ID and the index. So it is the same on every node, and as unique as those four bytes.
     pub fn of(vm: VmId, index: u8) -> Self {
         let [.., a, b, c, d] = *vm.uuid().as_bytes();
         Self([0x02, a, b, c, d, index])
@@ -105,10 +105,10 @@ lowercase_names!(LinkState { Up => "up", Down => "down" });
 /// The handling of packets whose source MAC address is not the NIC's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Spoofing {
-    /// Such packets are dropped.
+    /// Packets with another source address are dropped.
     #[default]
     Deny,
-    /// Such packets are forwarded, for guests that act as bridges or share an address.
+    /// Packets with another source address are forwarded, for guests that act as bridges or share an address.
     Allow,
 }
 
@@ -168,21 +168,21 @@ enum Rest {
         mac: Option<Mac>,
         options: FirstOptions,
     },
-    /// With an explicit slot.
+    /// A NIC with an explicit slot.
     Slotted {
         mac: Option<Mac>,
         options: FirstOptions,
         link: LinkState,
         slot: u8,
     },
-    /// On an isolated port.
+    /// A NIC with port isolation.
     Isolated {
         mac: Option<Mac>,
         options: FirstOptions,
         link: LinkState,
         slot: Option<u8>,
     },
-    /// With a model other than virtio.
+    /// A NIC whose model is not virtio.
     Emulated {
         mac: Option<Mac>,
         options: FirstOptions,
@@ -193,7 +193,7 @@ enum Rest {
     },
 }
 
-/// The first set of NIC options.
+/// The NIC options that the variant `Rest::Special` stores. Later options are separate fields of later variants.
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstOptions {
     tap: String,

@@ -284,7 +284,8 @@ impl VmSpec {
             (Some(_), _) => Ok(()),
             (None, Some(_)) => without("an initrd"),
             (None, None) if !self.cmdline.is_empty() => without("a command line"),
-            // A PC can boot from the network, or wait for a CD.
+            // Only a `pc-1` machine may have neither a kernel nor a disk: it can boot from the network, or wait for a
+            // CD.
             (None, None) if self.disks.is_empty() && !self.options.hardware.is_pc() => {
                 Err(SpecError::NothingToBoot { name: self.name.clone() })
             }

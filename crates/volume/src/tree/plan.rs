@@ -82,8 +82,8 @@ impl Plan {
     }
 }
 
-/// The target that the copy of a symbolic link gets. If the link points into the storage, its copy points to the same
-/// place in the new storage. Any other link keeps its target.
+/// The target for the copy of a symbolic link. If the link points into the storage, its copy points to the same place
+/// in the new storage. Any other copy points to the same place as the original, so a relative target becomes absolute.
 fn link_target(link: &Path, from: &Path, to: &Path) -> Result<PathBuf> {
     let is_loop = match fs::canonicalize(link) {
         Ok(resolved) => link.starts_with(resolved),

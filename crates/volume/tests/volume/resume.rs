@@ -237,7 +237,9 @@ fn a_removal_leaves_nothing_whenever_the_writer_is_cancelled() {
     interrupt(&disk);
     remove(&disk).unwrap();
     assert!(names(dir.path()).is_empty());
-    // Progress is reported before the lock, after it, after the frame, and in the commit.
+    // The upload reports progress four times: before it takes the lock (0), after that (1), after the frame (2), and
+    // during the commit (3). Each pair gives the report at which the file is removed, and the one at which the upload
+    // is cancelled.
     for (removed_at, cancelled_at) in [(0, 0), (0, 1), (1, 1), (1, 2), (2, 2), (2, 3), (3, 3)] {
         interrupt(&disk);
         let reports = Cell::new(0);

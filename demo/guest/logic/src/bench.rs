@@ -48,7 +48,7 @@ pub struct DiskJob {
 }
 
 impl Job {
-    /// `None` for an unknown command, or a number out of range.
+    /// Parses a job. Returns `None` for an unknown command, or a number out of range.
     pub fn parse(line: &str) -> Option<Self> {
         let mut words = line.split_ascii_whitespace();
         let name = words.next()?;

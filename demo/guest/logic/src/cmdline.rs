@@ -4,7 +4,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Params {
     pub tick_ms: u64,
-    /// The minimum interval between printed tick lines. Pauses between ticks are reported too. 0 prints every tick.
+    /// The minimum interval between printed tick lines; 0 prints every tick. Unless it is 0, a gap of more than two
+    /// tick intervals is reported in a `pause` line.
     pub tick_quiet_ms: u64,
     pub mem_mib: u64,
     pub dirty_mib_s: u64,
@@ -16,7 +17,7 @@ pub struct Params {
     pub seed: u64,
     /// The percentage of the remaining RAM that is filled with data once, to enlarge the saved state.
     pub fill: u64,
-    /// Accepted but unused: the other CPUs stay parked.
+    /// The number of CPUs. It is accepted but has no effect, because the guest starts only the boot CPU.
     pub cpus: u64,
     /// Whether to run the guest agent.
     pub agent: u64,

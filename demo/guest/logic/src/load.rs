@@ -8,7 +8,7 @@ pub const WRITE_BYTES: u64 = 4096;
 pub const EXTENT_BYTES: u64 = 256 * 1024;
 
 const NS_PER_S: u64 = 1_000_000_000;
-/// After a pause, the load makes up for missed writes, but only for those of the last this many nanoseconds.
+/// After a pause, the load catches up on missed writes, but on at most this many nanoseconds' worth.
 const BACKLOG_NS_MAX: u64 = 100_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ struct Change {
 }
 
 pub struct Load {
-    /// The area that is written, in units of `WRITE_BYTES`.
+    /// The disk area that is written: its start (`first`) and its length (`count`), in units of `WRITE_BYTES`.
     first: u64,
     count: u64,
     random: u64,

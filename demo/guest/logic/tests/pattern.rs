@@ -62,7 +62,7 @@ fn wrong_bit_is_reported_at_its_address() {
         unsafe { *at ^= 0x10 };
         let wrong = full_pass(&mut pattern).unwrap_err();
         assert_eq!((wrong.address, wrong.expected ^ wrong.found), (at.addr() as u64, 0x10));
-        // SAFETY: as above.
+        // SAFETY: within the first page of the allocation.
         unsafe { *at ^= 0x10 };
     }
     full_pass(&mut pattern).unwrap();
@@ -76,7 +76,7 @@ fn a_stale_page_is_found_although_it_is_well_formed() {
     pattern.rewrite_next().unwrap();
     pattern.rewrite_next().unwrap();
     full_pass(&mut pattern).unwrap();
-    // SAFETY: as above.
+    // SAFETY: the first page of the allocation.
     unsafe { *memory = old };
     let wrong = full_pass(&mut pattern).unwrap_err();
     assert_eq!((wrong.key.generation, wrong.found_generation), (2, 1));
@@ -120,7 +120,7 @@ fn an_empty_pattern_and_an_empty_fill_do_nothing() {
     assert!(!pattern.is_blank());
     pattern.rewrite_next().unwrap();
     full_pass(&mut pattern).unwrap();
-    // SAFETY: as above.
+    // SAFETY: there are no pages.
     let mut fill = unsafe { Fill::new(5, PageSet::default()) };
     assert!(!fill.is_writing());
     fill.start_verifying();

@@ -50,7 +50,7 @@ impl Waiter {
         loop {
             // Clear the wake flag. Otherwise an interrupt that was already handled would end the next halt, which
             // wastes a call into ring 0.
-            // SAFETY: it is an atomic, which the handlers set after they have incremented their counter.
+            // SAFETY: the flag is an atomic. The interrupt handlers set it after they have incremented their counter.
             unsafe { boot::wake.store(0, Ordering::SeqCst) };
             let counts = interrupts::counts();
             if core::mem::replace(&mut self.seen_device, counts.disk) != counts.disk {

@@ -42,7 +42,8 @@ impl Hints {
         Ok(hints)
     }
 
-    /// Called each tick with the host's current command ID.
+    /// Sends the next message of the free page hinting protocol. Called on each tick with the ID of the host's current
+    /// hinting command.
     pub fn drive(&mut self, command: u32) {
         if !self.lane.is_free() {
             return;
@@ -75,8 +76,8 @@ impl Hints {
     /// Writes a marker to every page whose number is a multiple of `of`.
     fn write(&self, of: u64, command: u32) {
         for (page, word) in self.words().filter(|(page, _)| page % of == 0) {
-            // SAFETY: the page is RAM that was allocated for the balloon. In this mode the balloon gives no page to the
-            // host.
+            // SAFETY: the page is RAM that was allocated for the balloon. A balloon that sends hints gives no page to
+            // the host.
             unsafe { word.write_volatile(mark(page, command)) };
         }
     }
@@ -85,7 +86,8 @@ impl Hints {
     fn look(&self) {
         let (mut kept, mut lost) = (0, 0);
         for (page, word) in self.words() {
-            // SAFETY: as in `write`.
+            // SAFETY: the page is RAM that was allocated for the balloon. A balloon that sends hints gives no page to
+            // the host.
             let found = unsafe { word.read_volatile() };
             let is_taken = page % TAKEN_BACK == 0;
             if found == mark(page, if is_taken { self.command } else { 0 }) {

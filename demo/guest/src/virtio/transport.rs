@@ -130,7 +130,7 @@ impl Transport {
         taken.then_some(true).ok_or("MSI-X vectors refused")
     }
 
-    /// Gives a queue the vector that `route_interrupts` gave to queue 0.
+    /// Assigns to `queue` the MSI-X vector that `route_interrupts` assigned to queue 0.
     pub fn share_queue_vector(&self, queue: u16) {
         self.select_queue(queue);
         self.common.write(0x1a, 1u16);

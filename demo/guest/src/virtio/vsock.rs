@@ -115,8 +115,8 @@ impl Stream {
             }
             RESPONSE => {
                 self.bytes[..GREETING.len()].copy_from_slice(GREETING);
-                // `passed` must count only bytes from the host. Sending the greeting will add to it, so subtract that
-                // now.
+                // `passed` must count only bytes that came from the host. Sending the greeting will add its length to
+                // `passed`, so subtract that length now.
                 self.len = GREETING.len();
                 self.passed = self.passed.wrapping_sub(GREETING.len() as u32);
             }

@@ -124,7 +124,7 @@ impl Demo {
         report.row("downtime (host clock)", format!("{outside:.1} ms between the same two ticks"));
         let task = last_task(self.cluster.admin(), "migrate").await?;
         report.row("downtime by phase", parts(&task));
-        // Check that the guest's clock advanced during the downtime, or the guest would never notice the pause.
+        // Check that the guest's clock includes the downtime. If it did not, the guest could not measure the pause.
         let stopped = task.measures.get("outage_us").map_or(0.0, |us| *us as f64 / 1_000.0);
         let claim = format!("the guest's clock accounts for the {stopped:.1} ms of downtime");
         report.check(&claim, inside > 0.8 * stopped && stopped > 0.0)?;
