@@ -57,7 +57,7 @@ pub struct AgentConfig {
     pub migration_ports: [u16; 2],
     /// The Ceph user that evicts the clients of failed nodes, without `client.`.
     pub ceph_user: String,
-    /// That user's keyring. Default: where `ceph` looks for it.
+    /// The keyring of `ceph_user`. Default: where `ceph` looks for it.
     pub ceph_keyring: Option<PathBuf>,
     /// Ceph's configuration file. Default: where `ceph` looks for it.
     pub ceph_conf: Option<PathBuf>,

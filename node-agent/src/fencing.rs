@@ -19,7 +19,7 @@ use bellwether_proto::v1;
 #[derive(Debug)]
 pub struct Fencing {
     directory: PathBuf,
-    /// The shared file through which watchdog grants reach the fencer. It is opened once a fencer exists.
+    /// The shared file that tells the fencer until when it may pet the watchdog. It is opened once a fencer exists.
     page: Mutex<Option<LeasePage>>,
 }
 
@@ -60,7 +60,7 @@ impl Fencing {
         let Ok(facts) = self.facts() else { return };
         let deadline_ns = stamp.boot_ns.saturating_add(facts.pet_ms.saturating_mul(1_000_000));
         match self.write(term, deadline_ns) {
-            // A grant from a deposed leader is ignored.
+            // The page stores the term as its epoch, so `OlderEpoch` means a deposed leader, which is ignored.
             Ok(()) | Err(LeaseError::OlderEpoch { .. }) => {}
             Err(error) => tracing::error!(%error, "cannot pass the grant to the fencer"),
         }
@@ -110,7 +110,7 @@ mod tests {
         let runtime = tempfile::tempdir().unwrap();
         let fencing = Fencing::new(runtime.path());
         assert!(fencing.promise().problem.contains("fencer is not running"));
-        // Without a fencer, a grant has no effect.
+        // Without a fencer, passing on the permission to pet the watchdog has no effect.
         fencing.granted(3, Stamp::default());
 
         let directory = runtime.path().join("fencer");
@@ -127,7 +127,7 @@ mod tests {
         fencing.granted(3, stamp);
         assert_eq!(page.read().unwrap().deadline_ns, 6_000_000_000);
         assert_eq!(page.read().unwrap().epoch, 3);
-        // The leader of an older term grants nothing.
+        // A renewal from the leader of an older term does not extend the fencer's deadline.
         fencing.granted(2, Stamp { boot_ns: 9_000_000_000, raw_ns: 0 });
         assert_eq!(page.read().unwrap().deadline_ns, 6_000_000_000);
 

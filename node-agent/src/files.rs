@@ -31,7 +31,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The most frames of one transfer that are queued in memory.
 const QUEUED_FRAMES_MAX: usize = 4;
 
-/// The service of one node.
+/// This node's `HostFiles` gRPC service.
 #[derive(Clone, Debug)]
 pub struct FilesService {
     cluster: ClusterId,

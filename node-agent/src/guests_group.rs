@@ -45,8 +45,8 @@ impl GuestsGroup {
     }
 }
 
-/// Whether the process is in a per-VMM cgroup of the v2 hierarchy. In that hierarchy, a process can be in only one
-/// cgroup.
+/// Whether the process is in a per-VMM cgroup of the v2 hierarchy. Such a process must not be moved: v2 allows only one
+/// cgroup per process, so it would lose its resource limits.
 fn has_own_group(pid: u32) -> bool {
     let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     groups.lines().filter(|line| line.starts_with("0::")).any(jail::is_vmm_group)

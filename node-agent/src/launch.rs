@@ -19,7 +19,7 @@ use bellwether_jailer::Plan;
 use crate::process::Process;
 use crate::runtime_dir::{Home, read_tail};
 
-/// The hidden subcommand.
+/// The hidden subcommand that calls `setsid` and then executes the VMM.
 pub const SHIM: &str = "exec-vmm";
 /// The size at which a VMM's log is rotated.
 const LOG_BYTES_MAX: u64 = 1 << 20;
@@ -75,7 +75,8 @@ impl Launcher {
         let vmm = Process::open(spawned.pid).ok().filter(is_its);
         Ok(match vmm {
             Some(vmm) => vmm.with_jailer(Some(jailer)),
-            // The VMM has already exited, which the caller finds out when it connects.
+            // The VMM has already exited, so return the jailer in its place. The caller notices the exit when it tries
+            // to connect.
             None => jailer,
         })
     }

@@ -58,7 +58,7 @@ impl OwnerFencing {
     }
 
     /// The storages on which a new VMM can be fenced by ownership. The list is empty for a VMM without a pause promise
-    /// (`pause_ms` is 0), because such a VMM could be shut out while its guest runs.
+    /// (`pause_ms` is 0), because its guest would keep running after the VMM had been shut out.
     pub fn by_owner(&self, pause_ms: u32) -> Vec<PathBuf> {
         if pause_ms == 0 || self.off.is_some() {
             return Vec::new();

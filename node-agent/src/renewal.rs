@@ -197,7 +197,7 @@ impl Renewal {
         self.rotation.pass_trial();
         self.client = Some((client, tls));
         tracing::info!(node_id = %self.node.id, controller = %address, "moved to the home controller");
-        // Ignore a request to register: the reply to the next renewal repeats it.
+        // Ignore the result, which says whether the node must register again. If it must, the next renewal says so too.
         self.accept_renewal(stamped, reply).map(drop)
     }
 

@@ -204,7 +204,7 @@ impl RuntimeDir {
         }
     }
 
-    /// Persists a term, as durably as a floor.
+    /// Writes the highest known Raft term to disk, and syncs it.
     pub fn save_term(&self, cluster: ClusterId, term: u64) -> Result<(), RuntimeError> {
         let text = term.to_string();
         Ok(bellwether_member::write_atomic(&self.term_file(cluster), text.as_bytes(), 0o600)?)

@@ -37,7 +37,7 @@ const STORAGE_MAX: Duration = Duration::from_secs(10);
 /// How long a console client may take to name its VM.
 const CONSOLE_HELLO_MAX: Duration = Duration::from_secs(10);
 
-/// The service of one node.
+/// This node's `Agent` gRPC service.
 #[derive(Clone, Debug)]
 pub struct AgentService {
     registry: Arc<Registry>,

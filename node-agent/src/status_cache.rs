@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 /// When a VM boots, the node reports it early by renewing its lease ahead of schedule. The average interval between
 /// such early reports is this duration times the number of VMs on the node, because each report lists all of them.
 const BOOT_REPORT_GAP_PER_VM: Duration = Duration::from_millis(10);
-/// The burst size of early reports. One VM's boot causes two reports.
+/// How many VM boot reports can be sent in a burst before the rate limit applies. One VM's boot causes two reports.
 const BOOT_REPORTS_BURST: u32 = 8;
 
 /// Rate-limits the renewals that are sent early to report a VM's boot. Without a limit, booting many VMs would have a
@@ -99,7 +99,7 @@ mod tests {
         let at = |vms: usize| begun + Duration::from_millis(50 * vms as u64);
         let named: usize = (1..=1_000).filter(|vms| budget.take(*vms, at(*vms))).sum();
         assert!((1_000..=15_000).contains(&named), "{named} of 500,500");
-        // Single boots on a full node are reported at once.
+        // After an idle period, a few more boots are reported at once, even on a node with 1,000 VMs.
         assert!((0..BOOT_REPORTS_BURST).all(|_| budget.take(1_000, at(3_000))));
     }
 

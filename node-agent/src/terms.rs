@@ -11,7 +11,8 @@ use bellwether_types::ClusterId;
 use crate::recovery::notice::Notice;
 use crate::runtime_dir::{RuntimeDir, RuntimeError};
 
-/// The terms of this node's cluster.
+/// The highest Raft term that this node has seen from its cluster's leaders, and the last cluster recovery that it
+/// knows of.
 #[derive(Debug)]
 pub struct Terms {
     runtime: Arc<RuntimeDir>,

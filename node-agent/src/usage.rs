@@ -70,7 +70,8 @@ fn read_host() -> io::Result<HostCounters> {
     })
 }
 
-/// Adds up user, nice, system, irq and softirq. The guests' time is part of the first two.
+/// Adds up the user, nice, system, irq and softirq times in `/proc/stat`. User and nice already include the guests'
+/// time.
 fn busy_ticks(stat: &str) -> u64 {
     let fields = stat.lines().next().unwrap_or_default().split_ascii_whitespace();
     let busy = fields.enumerate().filter(|(index, _)| matches!(index, 1..=3 | 6 | 7));

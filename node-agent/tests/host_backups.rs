@@ -1,4 +1,5 @@
-//! The HostBackups service and its processes. `bellwether-mover` tests the jobs.
+//! Tests the HostBackups service and its data mover processes. The backup jobs themselves are tested in
+//! `bellwether-mover`.
 #![allow(clippy::unwrap_used, reason = "these are tests; the lint only knows test functions")]
 
 mod common;

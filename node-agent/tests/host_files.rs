@@ -1,4 +1,4 @@
-//! The HostFiles service over gRPC. `bellwether-volume` tests the work on the files in depth.
+//! Tests the HostFiles service over gRPC. The file operations themselves are tested in depth in `bellwether-volume`.
 #![allow(clippy::unwrap_used, reason = "these are tests; the lint only knows test functions")]
 
 use std::fmt::Debug;

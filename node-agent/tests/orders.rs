@@ -111,7 +111,8 @@ async fn a_refused_start_promises_that_the_guest_never_runs() {
     lab.running(&vm, 6, "").await;
 }
 
-/// Restarts the agent while the VMM, configured with `late=created`, delays a start.
+/// Sends a start, and restarts the agent before the reply. The stand-in VMM must have been prepared with
+/// `late=created`, which makes it hold back the first start.
 async fn lose_the_answer_to_a_start(lab: &mut Lab, vm: &str) {
     let (mut client, order) = (lab.client.clone(), order(vm, 1));
     let request = v1::ActivateRequest { order, ..Default::default() };

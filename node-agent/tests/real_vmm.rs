@@ -192,7 +192,7 @@ async fn an_invalid_kernel_or_state_file_is_reported() {
         v1::InspectRequest { spec: Some(real.spec.clone()), storage, ..Default::default() };
     let problems = real.lab.client.inspect(inspect).await.expect("inspect").into_inner().problems;
     assert!(problems[0].contains("is not a kernel image"), "{problems:?}");
-    // The VMM reads the kernel when it starts.
+    // The VMM reads the kernel only when it starts the guest, so Prepare succeeds and Activate fails.
     real.prepare(1).await.expect("prepare");
     let refused = real.lab.activate(&vm, 1).await.expect_err("no kernel");
     assert_eq!(refused.code(), tonic::Code::Aborted, "{refused}");

@@ -23,7 +23,8 @@ async fn a_vmm_outlives_its_agent_and_is_adopted() {
     assert_eq!(lab.vmm_pid(&vm, 1), None);
 }
 
-/// If the count started again from zero, the node would look dead until it had passed the old count.
+/// Tests the counter in the node's storage heartbeat. If a new agent started it from zero, the node would look dead
+/// until the counter had passed its old value.
 #[tokio::test]
 async fn the_heartbeat_count_keeps_rising_across_an_agent_restart() {
     let mut lab = Lab::new().await;
@@ -157,7 +158,8 @@ async fn the_agent_moves_to_its_home_controller_although_the_other_one_answers()
     let (home, mut received) = lab.second_controller().await;
     // The node's ID is odd, so its home controller is the second of the two.
     lab.announce_controllers(&[lab.known_controllers()[1].ports.api, home]);
-    // If the agent only probed this controller and never switched to it, reaching this count would take 40 s.
+    // If the agent sent only its occasional trial renewals to the home controller, and never switched to it, 20
+    // renewals would take 40 s.
     let moved = received.wait_for(|received| received.renewals > 20);
     tokio::time::timeout(std::time::Duration::from_secs(30), moved).await.unwrap().unwrap();
 }

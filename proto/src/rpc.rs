@@ -134,7 +134,8 @@ where
     Ok(Response::from_parts(metadata, decoded(bytes)?, extensions))
 }
 
-/// The framing of a generated server, with its settings.
+/// Builds the `tonic::server::Grpc` that frames a generated server's messages, with that server's compression settings
+/// and size limits.
 macro_rules! server {
     ($it:ident) => {
         tonic::server::Grpc::new(crate::rpc::Codec::default())

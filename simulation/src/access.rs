@@ -76,7 +76,7 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
 fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
     let name = TARGET.to_owned();
     if state.notifications.targets.contains_key(TARGET) {
-        // Pick any earlier event, because a deposed leader may report a delivery late.
+        // Report delivery up to any past event, not only the newest, because a deposed leader's report may arrive late.
         let cursor = rng.below(state.next_event);
         return (
             "deliver",

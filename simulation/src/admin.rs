@@ -84,8 +84,8 @@ pub async fn ask(world: &Shared, call: ApiCall) -> AdminReply {
 
 fn acknowledged(world: &Shared, call: &ApiCall, operation: u64, index: u64, outcome: &Outcome) {
     world.check_acknowledged(index, outcome);
-    // A pause is a log entry followed by a command to the agent. The log holds only the first half, and that entry is
-    // not linked to a client operation. So skip the linearizability check.
+    // A pause is a log entry followed by a command to the agent. That entry is not linked to a client operation, so the
+    // linearizability check cannot match the two, and is skipped.
     if !matches!(call, ApiCall::SetPaused { .. }) {
         let mut oracle = world.oracle.borrow_mut();
         let checked = oracle.order.acknowledged(operation, index);

@@ -85,8 +85,9 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         task.is_some_and(|task| matches!(task.step, Step::Prepare(_)))
     };
-    // If this command leaves a guest sealed without a state file, the guest no longer runs, so its runner may be
-    // revoked. The takeover must still wait for the suspension to end.
+    // A migration over the network seals a guest without a state file. If this command ends such a migration in
+    // failure, the guest no longer runs, so its runner may be revoked despite the suspension. The takeover must still
+    // wait for the suspension to end.
     let was_sealed = |old: &Vm| {
         let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
         matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))

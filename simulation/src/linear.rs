@@ -25,7 +25,7 @@ use bellwether_types::VmId;
 
 /// One client operation, tracked from its call.
 struct Operation {
-    /// The last entry that was visible when the operation was called.
+    /// The index of the newest log entry that any caller had been told of when this operation was called.
     floor: u64,
     entry: Option<u64>,
     /// Whether the caller was told that the operation had no effect.

@@ -221,8 +221,8 @@ fn cancel(state: &State) -> Option<(&'static str, Change)> {
     Some(("cancel", Change::CancelTask { task, by: "admin".into() }))
 }
 
-/// The next request needed to end a maintenance. It first cancels the maintenance, only once because that must be
-/// enough. Then it resumes the node that was left drained, if any.
+/// Returns the next request needed to end a maintenance. The first is a cancellation, which is not repeated because one
+/// must be enough. The second resumes the node that was left drained, if any.
 fn wind_up(state: &State, _: &mut Rng) -> Option<(&'static str, Change)> {
     match state.running_maintenance() {
         Some(it) => cancel(state).filter(|_| it.cancelled_by.is_none()),

@@ -20,7 +20,8 @@ use crate::storage::{DiskRecord, Storage};
 use crate::wire::{claim_path, disk_of, disk_path};
 
 /// The maximum age of the pulse that justifies a handover. A node considers a pulse valid for 15 s, by its own clock.
-/// The rest allows for the node's polling every second, and for the 5 s that the storage may take to answer.
+/// The other 7 s allow for the node's polling interval of a second, and for the 5 s that the storage may take to
+/// answer.
 const SIGN_MAX: Nanos = 22 * SECOND;
 
 /// The maximum time that a write can be in flight: `net_ms` in the time-based fence proofs.
@@ -266,7 +267,8 @@ impl Oracle {
                 continue;
             };
             let command = it.entry.command.as_ref().map(|command| &command.change);
-            // A VM that returns from another site brings its memory.
+            // A VM that returns from another site can arrive with its saved memory. No saga step makes that change of
+            // place, so it is not checked here.
             let arrives = before.place == Place::Stopped
                 && matches!(command, Some(Change::Dr(DrChange::Install { .. })));
             if before.place == after.place || arrives {
@@ -371,7 +373,7 @@ impl Oracle {
 
     // --- VMMs ---
 
-    /// Checks the creation of a VMM by a command.
+    /// Checks that a node prepares a VMM only under an epoch that it has not released.
     pub fn prepared(&mut self, fact: &Fact) {
         let released = self.released.get(&(fact.node, fact.boot, fact.vm)).copied();
         let fresh = released.is_none_or(|released| fact.epoch > released);
@@ -384,8 +386,8 @@ impl Oracle {
         self.check(fresh, || text);
     }
 
-    /// Checks the start of a guest under an epoch. `counter` stands for the guest's memory. `file` is the hash of the
-    /// state file, if the guest resumes from one.
+    /// Checks the start of a guest under an epoch. `counter` is the simulated guest's memory: the number of the last
+    /// disk record that it wrote. `file` is the hash of the state file, if the guest resumes from one.
     pub fn started(&mut self, process: ProcId, file: Option<[u8; 32]>, counter: u64) {
         let Some(fact) = self.vmms.get(&process).cloned() else { return };
         let (vm, epoch) = (fact.vm, fact.epoch);
@@ -399,8 +401,9 @@ impl Oracle {
             )
         });
         let began = self.began.get(&vm).copied().unwrap_or(Epoch(0));
-        // A boot may hang on the storage until the server revokes its locks. The guest then still starts but cannot
-        // write, which is allowed, as in `instruction`.
+        // A VMM that boots a guest may hang on the storage until the server revokes its locks, and a newer epoch may
+        // start meanwhile. The old guest then still starts. That is allowed, because its writes fail; `instruction`
+        // makes the same exception.
         let is_expelled =
             !fact.leased && self.storage.server(|server| server.was_expelled(process));
         if epoch < began && file.is_none() && is_expelled {
@@ -438,7 +441,8 @@ impl Oracle {
         self.handed_over.insert((vm, epoch));
     }
 
-    /// Checks that the claim no longer refers to a state file, because the guest changes its disks from now on.
+    /// Checks, when a guest starts, that the claim no longer records a handover. The guest changes its disks from now
+    /// on, so the handed-over state file must not be resumed.
     fn check_claim(&mut self, vm: VmId, epoch: Epoch) {
         let path = claim_path(vm);
         let claim = self.storage.server(|server| server.claims.get(&path).cloned());
@@ -458,7 +462,8 @@ impl Oracle {
         let (writes, expelled) = self.storage.server(|server| {
             (server.holds(process, &claim_path(vm)), server.was_expelled(process))
         });
-        // A guest may run for a moment after the server has revoked its locks, because its writes fail.
+        // After the server has revoked a VMM's locks, its guest may run for a moment. That is harmless, because its
+        // writes fail.
         if expelled && !fact.leased {
             return;
         }
@@ -523,9 +528,9 @@ impl Oracle {
         });
     }
 
-    /// Checks a lease grant against `promise`, the agent's report about its watchdog. If the watchdog is disarmed, the
-    /// committed state must not say otherwise, or a later leader would rely on it. The opposite mismatch is safe,
-    /// because it only delays failover.
+    /// Called when a node is granted a lease. `promise` is the agent's report about its watchdog. If the watchdog is
+    /// disarmed, the committed state must not say that it is armed, or a later leader would rely on it. The opposite
+    /// mismatch is safe, because it only delays failover.
     pub fn granted(&mut self, node: NodeId, boot: BootId, promise: &Promise) {
         let known = self.reference.nodes.get(&node).and_then(|node| node.watchdog.as_ref());
         let counted =
@@ -595,7 +600,8 @@ impl Oracle {
         });
     }
 
-    /// Checks a reply from the leader of `term` to a message that an agent sent at time `sent`.
+    /// Checks that the leader of `term` answered an agent's message only if no later term had begun when the agent sent
+    /// it, at time `sent`.
     pub fn counted(&mut self, node: NodeId, term: u64, sent: Nanos) {
         let newer = self.leaders.range(term + 1..).find(|(_, since)| **since < sent);
         if let Some((newer, _)) = newer {
@@ -627,7 +633,8 @@ fn step(
             Some(StepEvent::Failed { .. }) if file.epoch < old.epoch => Ok(()),
             _ => fail("sealed without a seal"),
         },
-        // Either the seal and the destination's new epoch were committed together, or that commit is being undone.
+        // A direct change of runner has two causes. `SealedFor` commits a migration's seal together with the
+        // destination's new epoch. `Failed` undoes that commit.
         (Runner(old), Runner(new)) if new.epoch > old.epoch => match event {
             Some(StepEvent::SealedFor { .. } | StepEvent::Failed { .. }) => Ok(()),
             _ => fail("migrated without a seal"),
@@ -684,14 +691,15 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
             _ => fail("reinstated"),
         },
         // A lost runner turns out to have sealed its VM, so the state file must have that runner's epoch. (If the VM
-        // resumes on that node instead, the next arm checks it.)
+        // resumes on that node instead, the next `(Revoked, Runner)` arm checks it.)
         (Revoked(old), Sealed { file, .. }) => match event {
             Some(StepEvent::Sealed { .. } | StepEvent::HeldWithState { .. })
                 if file.epoch == old.epoch =>
             {
                 Ok(())
             }
-            // When a guest resumes from the file, the oracle checks that no other guest has run since.
+            // The lost runner never resumed this file, so the file has an older epoch. When a guest later resumes from
+            // it, the oracle checks that no other guest has run since the seal.
             Some(StepEvent::HeldUnresumed { .. }) if file.epoch < old.epoch => Ok(()),
             _ => fail("sealed without its runner's seal"),
         },

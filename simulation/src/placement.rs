@@ -16,7 +16,7 @@ use crate::world::World;
 pub const GROUP: &str = "placement";
 pub const CASES: &[&str] = &["return", "follow", "enforce"];
 
-/// The migrations of a small group, or of a small drain, fall within this time.
+/// The migrations of a small affinity group, or of a small drain, finish within this time.
 const MIGRATIONS_MS: u64 = 6_000;
 
 /// Whether a scenario file uses something that the first release lacks.
@@ -32,7 +32,8 @@ pub fn needs_latest(cluster: &Cluster, events: &[Timed]) -> bool {
         || events.iter().any(is_new)
 }
 
-/// Adds placement requests if the seed has the latest cluster version. A crash hits the migrations of each request.
+/// Adds affinity rules, drains and node resumptions, if the seed has the latest cluster version. Most resumptions are
+/// followed by a crash, timed to hit the VMs' return migrations.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     if cluster.ownership_nodes == 0 {
         return;

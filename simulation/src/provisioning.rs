@@ -21,7 +21,7 @@ use crate::rng::Rng;
 use crate::wire::ApiCall;
 use crate::world::Shared;
 
-/// The name prefix of this administrator's VMs, which are never started.
+/// The name prefix of the VMs that this module creates. They are never started.
 const PREFIX: &str = "provisioned-";
 const NETWORKS: [&str; 2] = ["front", "back"];
 pub const VOLUME_BYTES: u64 = 1 << 20;
@@ -76,7 +76,7 @@ pub fn any_volume(state: &State, rng: &mut Rng) -> Option<String> {
     rng.pick(&Vec::from_iter(state.catalog.volumes.keys())).copied().cloned()
 }
 
-/// One of this administrator's VMs.
+/// Picks a random VM among those that this module has created.
 pub fn any_vm<'a>(state: &'a State, rng: &mut Rng) -> Option<&'a Vm> {
     let vms = Vec::from_iter(state.vms.values().filter(|vm| vm.spec.name.starts_with(PREFIX)));
     rng.pick(&vms).copied()

@@ -77,7 +77,7 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
         cluster.other_equipment.insert(node, equipment);
     }
     if rng.below(4) == 0 {
-        // Up to the maximum drift that the formulas allow.
+        // The clocks drift by up to 8 %, which the time-based fence proofs must tolerate.
         cluster.drift_ppm = i64::try_from(rng.below(80_000)).unwrap_or(0);
     }
     for _ in 0..rng.within(1, 4) {
@@ -106,8 +106,9 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
     }
 }
 
-/// Makes a third of the NFS servers fence by ownership. In those seeds, hosts lose the cluster network and the storage
-/// in quick succession, and often return during the failover of their VMs.
+/// Enables fencing by ownership (or sometimes CephFS eviction) in a third of the seeds that have a storage server. In
+/// those seeds, hosts lose the cluster network and the storage in quick succession, and often return during the
+/// failover of their VMs.
 fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "ownership");
     if cluster.storage == StorageKind::OneKernel || rng.below(3) != 0 {
@@ -116,7 +117,8 @@ fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (
     cluster.ownership_nodes = cluster.nodes - u64::from(rng.below(4) == 0);
     cluster.is_ceph =
         cluster.ownership_nodes == cluster.nodes && Rng::of(seed, "ceph").below(3) == 0;
-    // The leader's wait allows a drift of 10 % between two clocks.
+    // The leader's wait for a pause promise allows two clocks to differ by 10 %. Clocks may drift in opposite
+    // directions, so limit each to 4.5 %.
     cluster.drift_ppm = cluster.drift_ppm.min(45_000);
     for _ in 0..rng.within(1, 4) {
         let (node, for_ms) = (rng.within(1, cluster.nodes), rng.within(3_000, 10_000));
@@ -170,7 +172,8 @@ fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: 
             _ => Fault::KillAgent { node, for_ms },
         };
         events.push(Timed { at_ms: lost_ms, event: Event::Fault(loss) });
-        // By this time the node is marked unknown, so the source has to resume the VM itself.
+        // Lose the other nodes' replies at about the time when the destination is marked unknown, and the source has to
+        // resume the VM.
         let begin_ms = lost_ms + rng.within(1_300, 1_700);
         for node in (1..=cluster.nodes).filter(|other| *other != node) {
             let fault = Fault::LoseAnswers { node, for_ms: 1_000 };
@@ -207,7 +210,7 @@ fn slow_quorum(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u6
     let mut rng = Rng::of(seed, "slow quorum");
     for _ in 0..rng.below(2) {
         let at_ms = rng.within(times.0, times.1 - 12_000);
-        // Longer than the timeout of a proposal.
+        // Pause the other controllers for longer than the timeout of a proposal.
         let (quick, for_ms) = (rng.within(1, cluster.controllers), rng.within(10_200, 14_000));
         for id in (1..=cluster.controllers).filter(|id| *id != quick) {
             let for_ms = for_ms + rng.below(300);
@@ -244,7 +247,8 @@ fn failing_disks(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (
     }
 }
 
-/// Shrinks VMs or restores their size. Whatever happens to a VM, a resumed guest must keep its memory size.
+/// Adds requests that shrink a VM's memory or restore its original size. They test that a resumed guest keeps the
+/// memory size with which it was running.
 fn resizes(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, "resizes");
     for _ in 0..rng.below(4) {

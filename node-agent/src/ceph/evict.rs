@@ -24,7 +24,7 @@ use crate::wire;
 const CLIENTS_MAX: usize = 16;
 const VMS_MAX: usize = 4_096;
 const QUIET_MAX_MS: u64 = 600_000;
-/// The approximate number of rounds of reads in one watch.
+/// Roughly how many times a lost node's heartbeat and claims are read before the node counts as silent.
 const ROUNDS: u32 = 20;
 /// The most bytes that are read from a file. This exceeds the size of a heartbeat or a claim.
 const FILE_BYTES_MAX: u64 = 8_192;
@@ -59,7 +59,8 @@ impl Ceph {
         let mut prepared = None;
         if let Some(files) = files {
             let mut watch = Watch::new(self, &storage, files, quiet_ms);
-            // Keep watching until `ceph` is ready, so that the eviction never relies on an old observation.
+            // Keep watching the lost node until the `ceph` processes have connected, so that the eviction never relies
+            // on an old observation of its silence.
             loop {
                 let round = watch.round();
                 tokio::pin!(round);
@@ -154,7 +155,7 @@ impl<'a> Watch<'a> {
 
     /// Runs one round of the watch: reads every watched file, and writes to the probe file.
     async fn round(&mut self) -> Result<Silence, String> {
-        // Measure from the scheduled start, so that a delay of this node itself also counts as a stall.
+        // Time the round from when it was due, so that a delay on this node also counts as a stall.
         let begun = self.next_round;
         sleep_until(begun).await;
         let prompt = Duration::from_millis(self.quiet.prompt_ms());

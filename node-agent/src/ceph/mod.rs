@@ -32,7 +32,7 @@ const BLOCKLIST_S: u64 = 315_360_000;
 /// The interval between checks of the mounts.
 const INTERVAL: Duration = Duration::from_secs(5);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The interval between checks on a node that cannot evict.
+/// If this node was found unable to evict Ceph clients, it checks again after this time.
 const RECHECK: Duration = Duration::from_secs(30);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -176,7 +176,8 @@ impl Ceph {
         loop {
             self.refresh_clients().await;
             if let Some((storage, fsid)) = self.default_storage() {
-                // Create the probe file before a watch needs it.
+                // Create the probe file in advance, because watching a lost node before its eviction writes to that
+                // file.
                 let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.touch(&storage)).await;
                 let last = self.known().can_evict.clone();
                 if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)

@@ -14,7 +14,7 @@ use crate::storage::{self, StorageError};
 /// A checked `StorageRef`.
 pub(super) struct Storage {
     pub(super) path: PathBuf,
-    /// `None` for the default storage.
+    /// The marker that identifies the directory as this storage; `None` for the default storage.
     pub(super) marker: Option<String>,
 }
 

@@ -40,7 +40,7 @@ pub struct Job {
 
 #[derive(Serialize, Deserialize)]
 pub struct Ending {
-    /// As in `RunCommandReply`.
+    /// How the command ended, as in `RunCommandReply::state`.
     pub state: String,
     pub error: String,
     pub took_ms: u64,

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::records::{Ending, Job, Record};
 use crate::runtime_dir::read_tail;
 
-/// The hidden subcommand.
+/// The agent's hidden subcommand that runs one maintenance command.
 pub const SUBCOMMAND: &str = "run-host-command";
 /// The size limit of the output file. When it is exceeded, the older half of the output is dropped.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;

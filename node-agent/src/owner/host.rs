@@ -21,7 +21,7 @@ use crate::recovery::hardware;
 use crate::vmm::{CallError, Cancellation, LastRelease, Vmm, bounded};
 use crate::{launch, storage, wire};
 
-/// The timeout of a change to a running VM, which only touches its devices.
+/// The timeout of a VMM call that changes a running VM's devices, such as a hotplug.
 const CHANGE_MAX: Duration = Duration::from_secs(10);
 
 /// The I/O resources of one VM on this node.
@@ -248,8 +248,8 @@ impl Host for VmHost {
 
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
         let mut client = self.connection()?.client();
-        // Withdraw the VMM's permission to connect to the migration's destination. An earlier command normally does
-        // that, but that command is refused if the leader has changed meanwhile.
+        // Withdraw the VMM's permission to connect to the migration's destination. `Details::Connected` normally does
+        // that right after the attempt to connect, but it is refused if the leader has changed meanwhile.
         if matches!(verb, Verb::EndPreCopy)
             && let Err(failure) = grants::set_peer(self, None)
         {

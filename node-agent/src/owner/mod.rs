@@ -86,7 +86,7 @@ async fn serve(owner: &mut Owner, Message { command, reply }: Message) {
     match &result {
         // Not logged: a migration sends hundreds of these, and none changes a state.
         Ok(_) if matches!(order, AgentCommand::LoadAhead | AgentCommand::Acknowledge) => {}
-        // The leader polls a disk move many times a second, and the VMM logs its steps.
+        // Not logged either: the leader polls a disk move many times a second, and the VMM already logs its steps.
         Ok(_) if matches!(command.details, Details::MirrorDisk(_)) => {}
         Ok(_) => {
             tracing::info!(vm_id = %vm, %epoch, task, order = order.word(), "command completed")

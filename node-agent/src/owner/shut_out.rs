@@ -19,8 +19,8 @@ use crate::storage::StorageError;
 use crate::vmm::CallError;
 
 /// A claim is watched for at most twice `pause_ms` plus this margin. One `pause_ms` is not enough, because a slow read
-/// restarts the measurement of the holder's silence. The leader's timeout for Prepare covers that time and
-/// [`CHANGE_MAX`].
+/// restarts the measurement of the holder's silence. The leader's timeout for Prepare covers this whole watch plus
+/// [`CHANGE_MAX`], the timeout for changing the files' owner.
 const WATCH_EXTRA: Duration = Duration::from_secs(2);
 const CHANGE_MAX: Duration = Duration::from_secs(8);
 
@@ -66,7 +66,8 @@ pub(super) async fn if_quiet(
     };
     let Ok(Some(holder)) = watched.inspect_err(warn) else { return Ok(false) };
     let change = move || Ok(ownership::shut_out(&files.storages, &files.claim, &files.writable)?);
-    // An error must fail the Prepare: a change of owner that is still in progress would shut out the new VMM.
+    // An error or timeout must fail the Prepare. The change of owner may still be in progress, and would then shut out
+    // the new VMM too.
     within(CHANGE_MAX, &claim, change).await?;
     tracing::warn!(vm_id = %host.vm, epoch = %holder, "shut a silent runner out of the storage");
     Ok(true)
@@ -80,7 +81,8 @@ async fn quiet_holder(files: &Files, ours: Epoch, pause_ms: u32) -> Result<Optio
         let applies = ownership::applies(&storages, &claim, &writable);
         applies.map_err(|source| StorageError::Io { operation: "examine", path: claim, source })
     };
-    // If ownership does not apply, the new VMM locks whole files, and has to wait for the old locks anyway.
+    // If these files cannot be fenced by ownership, do not watch the claim. The new VMM then locks whole files, so it
+    // has to wait for the old runner's locks anyway.
     if !on_storage(&files.claim, applies).await? {
         return Ok(None);
     }
@@ -111,8 +113,9 @@ where
     }
 }
 
-/// Reads the claim. If the claim has a holder, this also does a test write. A storage that stalls the holder's writes
-/// then stalls this call too, so the stall is not mistaken for a dead holder.
+/// Reads the claim and, if it has a holder, also makes a test write to the storage. If the storage is stalling the
+/// holder's writes, it stalls the test write too. The caller therefore does not mistake a stalled storage for a dead
+/// holder.
 async fn look(root: &Path, claim: &Path) -> Result<Option<ObservedClaim>, Failure> {
     let (root, path) = (root.to_owned(), claim.to_owned());
     let look = move || {

@@ -97,8 +97,8 @@ impl<H: Host> Owner<H> {
         self.show_page(command.stamped().epoch).await?;
         let at_most = self.host.allow(START_MAX).saturating_add(command.lock_wait());
         match self.host.start(command, consume_state_file, at_most).await {
-            // Replace the code ABORTED. To the leader it means that the guest never ran, and only `give_up` has the
-            // proof for that.
+            // Do not pass on the VMM's ABORTED. The leader takes that code to mean that the guest never ran. Only
+            // `give_up` may return it, because only there has the agent proven that.
             Err(VmmError::Refused(Status { code: Code::Aborted, message })) => {
                 Err(Failure::failed(Code::FailedPrecondition, message))
             }

@@ -90,7 +90,7 @@ pub trait Host {
     /// Whether a VMM's directory exists for this VM, whether or not the process is running.
     fn has_vmm(&self) -> bool;
     fn has_process(&self) -> bool;
-    /// Creates the directory, starts the process, and has it create the VM.
+    /// Creates the VMM's directory, starts the VMM, and has it create the VM.
     async fn create(&mut self, command: &Self::Command, arbiter: Arbiter) -> Result<(), Failure>;
     /// Asks the VMM to stop. Returns false if there is no connection.
     async fn stop(&self, at_most: Duration) -> bool;
@@ -100,7 +100,7 @@ pub trait Host {
     async fn reap(&self, grace: Duration) -> Result<(), Failure>;
     /// Forgets a process that has exited, and returns its exit reason.
     fn forget_process(&mut self) -> String;
-    /// Removes the directory and the lease page.
+    /// Removes the VMM's directory and lease page.
     fn clean_up(&mut self);
 
     /// Queries the VMM's status. Returns `None` if the VMM does not answer.

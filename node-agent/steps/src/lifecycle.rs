@@ -71,7 +71,7 @@ impl<H: Host> Owner<H> {
     ) -> Option<Status> {
         let starts =
             matches!(order.order, AgentCommand::Activate { .. } | AgentCommand::ClaimBack { .. });
-        // A start that may succeed on a retry is not given up.
+        // Keep the VMM if a retry of the start may succeed.
         let passes = failure.unknown || failure.status.code == Code::Unavailable;
         if !starts || passes || !self.machine.give_up(order) {
             return None;

@@ -48,7 +48,8 @@ impl<H: Host> Owner<H> {
         if self.saved.is_due_before(self.machine.durable(), &action)
             && let Err(status) = self.save_floor().await
         {
-            // Nothing has been done yet, and nothing may be done until the floor is durable.
+            // The floor could not be persisted, and the command must not run before it is. The command has had no
+            // effect yet, so cancel it.
             self.cancel_admitted(order).await;
             return Err(status);
         }
@@ -103,7 +104,7 @@ impl<H: Host> Owner<H> {
         }
     }
 
-    /// Adds the guest's state to the error of a failed seal.
+    /// If a seal has failed and the guest is known to be still running here, adds that fact to the error message.
     fn explain(&self, order: &Stamped, mut status: Status) -> Status {
         let active = self.machine.current().is_some_and(|current| current.phase == Phase::Active);
         if order.order == AgentCommand::Seal && active && self.silence == 0 {
@@ -164,8 +165,8 @@ impl<H: Host> Owner<H> {
         })
     }
 
-    /// Saves the record and ignores errors. Use this only for changes that a later agent could recover from the VMM's
-    /// status.
+    /// Saves the VMM's record for a later agent, and ignores errors. Use this only for changes that a later agent could
+    /// also learn from the VMM's status.
     fn note_record(&mut self) {
         let _tried_again_after_the_next_status = self.save_record();
     }

@@ -343,7 +343,7 @@ impl Lab {
         *self.controller.grants.lock().unwrap() = vec![grant];
     }
 
-    /// A controller's connection to the agent, for its other services.
+    /// A connection to the agent with a controller's certificate, for calling services other than `Agent`.
     pub fn channel(&self) -> Channel {
         channel(self.agent_addr, &files(&self.ca, Role::Controller, 1, "c1"))
     }
@@ -452,7 +452,7 @@ pub fn order_of(vm: &str, epoch: u64, term: u64) -> Option<v1::Order> {
     Some(v1::Order { term, task: 3, vm_id: vm.into(), epoch, boot_id: boot_id(FIRST_BOOT) })
 }
 
-/// The first boot ID of a lab. Commands name it unless a test says otherwise.
+/// The boot ID with which a test's node starts. Commands carry this ID unless a test sets another.
 pub const FIRST_BOOT: u128 = 1;
 
 pub fn boot_id(boot: u128) -> String {

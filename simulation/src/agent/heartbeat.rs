@@ -20,7 +20,7 @@ const PERIOD: Nanos = SECOND;
 const STORAGE_MAX: Nanos = 5 * SECOND;
 /// The delay before a failed handover is tried again.
 const HANDOVER_RETRY_DELAY: Nanos = 10 * SECOND;
-/// In the product, a command that the node issues itself has no deadline.
+/// The timeout of a command that the node sends to itself. It is practically unlimited, because the product has none.
 const ANSWER_MAX: Nanos = 3_600 * SECOND;
 
 /// Writes heartbeats for as long as the agent runs, and hands VMs over when it has to.

@@ -295,7 +295,6 @@ impl Host for VmHost {
         });
         let body = self.body.insert(Body { record, process: None, loaded_file: None });
         agent.add_page(vm, epoch);
-        // A later agent finds the process by its socket, even if the record could not be written.
         let (node, boot) = (agent.node, agent.boot);
         let fact = Fact {
             vm,

@@ -220,7 +220,7 @@ impl Agent {
         HostId(self.node.0)
     }
 
-    /// Reads both clocks.
+    /// Reads both clocks that the lease uses: CLOCK_BOOTTIME and CLOCK_MONOTONIC_RAW.
     pub fn stamp(&self) -> Stamp {
         let (kernel, host) = (&self.world.kernel, self.host());
         Stamp { boot_ns: kernel.boottime(host), raw_ns: kernel.monotonic(host) }

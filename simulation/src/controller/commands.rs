@@ -47,7 +47,8 @@ impl Agents for Commands {
         let vm = self.vm()?;
         let details = Details::Prepare { memory_mib: vm.spec.memory_mib, disk: disk_of(vm), terms };
         self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await?;
-        // Return a constant, because the result only adds a line to the task's log.
+        // The result says whether the agent shut an earlier runner out. It only adds a line to the task's log, so the
+        // simulator always returns false.
         Ok(false)
     }
 

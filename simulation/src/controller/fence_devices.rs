@@ -18,7 +18,8 @@ use crate::world::Shared;
 
 /// The name of the simulated fence agent.
 const DEVICE: &str = "fence_sim";
-/// The timeout for an `off`. The next two limit one `status`, and the wait for a host to be reported as off.
+/// The timeout for an `off`. `STATUS_MAX` limits one `status`, and `CONFIRM_MS` the wait for a host to be reported as
+/// off.
 const OFF_MAX: Nanos = 40 * SECOND;
 const STATUS_MAX: Nanos = 10 * SECOND;
 const CONFIRM_MS: u64 = 5_000;

@@ -37,7 +37,7 @@ impl Hosts for Leadership {
     async fn run_command(&self, request: HostCommand<'_>) -> Result<CommandState, String> {
         self.reach(request.node)?;
         let state = maintain::run_command(&self.this.world, self.term, request);
-        // The reply can be lost.
+        // Check again after a delay that the node is reachable, so that a fault can lose the reply.
         self.this.sleep(20 * MS).await;
         self.reach(request.node).and(state)
     }

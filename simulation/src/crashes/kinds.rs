@@ -41,14 +41,14 @@ macro_rules! in_file {
 /// How the crash tests start a task of one kind.
 #[derive(Clone, Copy)]
 enum How {
-    /// By a scenario file. Every file gets its own crash test, so this case only checks that the file starts such a
-    /// task.
+    /// The task is started by a scenario file. Every such file gets its own crash test, so the case for this kind only
+    /// checks that the file does start a task of this kind.
     File(&'static str),
-    /// By requests that scenario files cannot express. They act on a running VM, and crashes are injected only during
-    /// the last request.
+    /// The task is started by requests that scenario files cannot express. They act on a running VM, and crashes are
+    /// injected only during the last request.
     Requests(&'static [fn(VmId) -> Change]),
     Rotation,
-    /// Each operation has its own case.
+    /// The task is long work. Each of its operations, such as a clone, has its own crash test (`work/kinds.rs`).
     ByOperation,
 }
 

@@ -242,8 +242,8 @@ fn step_name(state: &State, change: &Change) -> Option<String> {
     })
 }
 
-/// The step name for a commit of work that has no recorded steps. Only the leader's own commits count: the same change
-/// from a client just prepares the scenario.
+/// The step name for a commit of an operation that does not record its steps in a task. Use this only for the leader's
+/// own commits: when a client sends the same change, it is part of the scenario's setup.
 fn own_step_name(change: &Change) -> Option<String> {
     match change {
         Change::Catalog(change) => Some(variant(change)),

@@ -48,7 +48,7 @@ pub struct Entry {
     pub by: Option<u64>,
 }
 
-/// A state that covers the log up to an index.
+/// A snapshot of the replicated state, which replaces the log entries up to `index`.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     index: u64,
@@ -521,7 +521,8 @@ impl Raft {
                 raft.commit_to(commit);
             }
         };
-        // Entries accepted earlier may not be synced yet.
+        // Acknowledge only synced entries. Even if this message changed nothing, entries from an earlier one may not be
+        // synced yet.
         let rests_on_disk = changed || !self.disk.borrow().under_way.is_empty();
         if rests_on_disk { self.persist(acknowledge) } else { acknowledge(self) }
     }
