@@ -1,4 +1,5 @@
-//! Writes the descriptors of the replicated data, which the programs do not contain.
+//! Writes the Protocol Buffers descriptors of the replicated data for the tests, because the programs do not embed
+//! them.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let directory = "../../controller/encoding/proto";

@@ -173,7 +173,8 @@ fn is_help(word: &str) -> bool {
     matches!(word, "-h" | "--help")
 }
 
-/// Builds `bellwether-lab`, unless it was built together with everything else.
+/// Builds `bellwether-lab` if it is missing. In the release profile it always runs cargo, because building the release
+/// packages, unlike the others, does not also build the lab.
 fn build_lab(profile: Profile) -> Result<()> {
     if profile.directory().join("bellwether-lab").is_file() && profile != Profile::Release {
         Ok(())

@@ -24,7 +24,7 @@ const PACKAGES: [&str; 2] = ["hypervisor", "node-agent"];
 /// The test module that is skipped. Its leases last a tenth of a second, which is too short for an emulated host. The
 /// lab's scenarios that use `under lease` cover leases instead.
 const IN_REAL_TIME: &str = "fencing";
-/// Programs that these tests start.
+/// The programs that the tests of `PACKAGES` start.
 const PROGRAMS: [&str; 3] = ["bellwether-vmm", "bellwether-agent", "examples/stand_in_vmm"];
 const GUEST: &str = "demo/guest/target/release/bellwether-guest";
 const FIRMWARE: &str = "/usr/share/seabios";
@@ -51,7 +51,7 @@ pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     for name in PROGRAMS {
         stage.strip(&target_dir(true).join(name))?;
     }
-    // The tests read files beside their source, all of which are small.
+    // Copy each package's whole directory, because tests read files next to their source. Those files are all small.
     for name in PACKAGES {
         stage.copy(&root().join(name))?;
     }

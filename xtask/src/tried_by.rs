@@ -1,4 +1,4 @@
-//! Checks that every test and scenario exists that the failure model's coverage tables name.
+//! Checks that the coverage tables in the failure model name only tests and scenarios that exist.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::command::root;
 
 const PAGE: &str = "docs/dev/fault-coverage.md";
-/// The heading of the first coverage table. The two tables are the rest of the page.
+/// The heading of the first coverage table in the failure model. The two coverage tables fill the rest of that page.
 const SECTION: &str = "## Coverage";
 
 #[test]

@@ -15,8 +15,8 @@ const READ: u64 = 1;
 const TRANSFER: u64 = 2;
 const ANY_PORT: u64 = 3;
 const STEPS_MAX: usize = 32;
-/// The start of the memory that is compared with the model, which extends to the end of RAM. Addresses in an input are
-/// relative to this one.
+/// The start of the memory range that is compared with the model. The range extends to the end of RAM. Addresses in an
+/// input are relative to this start.
 const WATCHED: u64 = RAM - 0x2000;
 const TRANSFER_BYTES_MAX: u32 = 1 << 20;
 

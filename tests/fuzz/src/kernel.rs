@@ -86,7 +86,7 @@ impl Target for Kernels {
                 boot_params + RAMDISK_IMAGE
             }
             Err(error @ BootError::Memory { .. }) => panic!("the checks have missed this: {error}"),
-            // These errors can occur while a segment is being copied.
+            // These errors can occur while a segment is being copied, so guest memory may already have been written.
             Err(BootError::Truncated { .. } | BootError::Read { .. }) => return false,
             Err(error) => {
                 assert_eq!(self.ram.resident_bytes().unwrap(), 0, "{error}");

@@ -124,7 +124,8 @@ fn disk(input: &mut Input<'_>) -> bool {
     }
     match Store::new(disk).load() {
         Ok(Some(found)) => assert!(found == state),
-        // Zeros in both headers mean a new TPM.
+        // `Ok(None)` is possible too: if the damage has zeroed the headers of both copies, the disk looks like that of
+        // a new TPM.
         Ok(None) | Err(StoreError::Damaged(_) | StoreError::Version { .. }) => {
             assert_eq!(is_damaged, [true; 2]);
             return false;

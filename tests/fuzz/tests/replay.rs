@@ -12,7 +12,7 @@ use std::{fs, panic};
 
 use bellwether_test_support::own_network::in_a_network_of_its_own;
 
-/// A panic in a device's thread or in a task would not fail the test by itself.
+/// Set by the panic hook, because a panic in a device's thread or in a task would not fail the test by itself.
 static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
 
 fn replay(name: &str) {

@@ -1,5 +1,5 @@
-//! Each command of each released program keeps its arguments and options, as its help shows them.
-//! An option may be hidden since, if the program still accepts it.
+//! Checks that each command of each released program still has the arguments and options that its released help shows.
+//! Today's help may hide an option, provided that the program still accepts it.
 
 use std::process::Command;
 
@@ -18,7 +18,8 @@ fn entries(help: &str) -> Vec<String> {
             entries.push(format!("{text} "));
             is_open = true;
         } else if let Some(entry) = entries.last_mut().filter(|_| is_open) {
-            // Two spaces end an entry's head.
+            // The first two consecutive spaces separate an entry's names and value from its description. Add that
+            // separator if the entry has none yet.
             let gap = if entry.contains("  ") { "" } else { " " };
             entry.push_str(&format!("{gap}{text} "));
         }
@@ -44,11 +45,11 @@ fn facts(command: &str, help: &str) -> Facts {
         }
         let listed = |key| note(text, key).into_iter().flat_map(|list| list.split(", "));
         names.extend(listed("alias").chain(listed("aliases")).map(String::from));
-        // An argument may become optional.
+        // Drop the brackets, so that a required `<NAME>` may become an optional `[NAME]` without changing the fact.
         let mut details = vec![format!("takes `{}`", value.replace(['<', '>', '[', ']'], ""))];
         details.extend(listed("possible values").map(|it| format!("accepts {it}")));
         details.extend(note(text, "env").map(|it| format!("reads {it}")));
-        // A default of several words is prose.
+        // A default of several words is a description rather than a value, so it is not compared.
         let default = note(text, "default").and_then(|it| it.split(';').next());
         details
             .extend(default.filter(|it| !it.contains(' ')).map(|it| format!("defaults to {it}")));

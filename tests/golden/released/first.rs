@@ -19,7 +19,8 @@ use tempfile::TempDir;
 
 use crate::unpack;
 
-/// A copy of the files of the first node and of the storage, and the state that its controller starts with.
+/// A copy of the files of the cluster's first node and of the shared storage. `state` is the replicated state with
+/// which that node's controller starts.
 struct Cluster {
     copy: TempDir,
     state: Arc<State>,
@@ -44,7 +45,8 @@ impl Cluster {
         self.state.vms.values().find(|vm| vm.spec.name == name).unwrap()
     }
 
-    /// Loads an identity as of the time of the last event, so that the certificates never expire.
+    /// Loads an identity, and validates its certificates at the time of the cluster's last event. The test therefore
+    /// keeps passing after the stored certificates have expired.
     fn identity(&self, directory: &str) -> IdentityFiles {
         let then = UNIX_EPOCH + Duration::from_millis(self.state.events.back().unwrap().at);
         IdentityFiles::load_at(&self.path(directory), then).unwrap()
@@ -111,7 +113,7 @@ async fn claims_records_and_lease_pages_name_the_runners() {
     assert!(record.may_have_run && record.epoch == web.epoch, "{record:?}");
     assert_eq!(LeasePage::open(&home.lease_page()).unwrap().read().unwrap().epoch, web.epoch.0);
     assert!(runtime.term(cluster.state.cluster.as_ref().unwrap().id).unwrap() > 0);
-    // The VM was stopped on this node.
+    // The VM `snap` was stopped on this node, so the node's floor for it is the VM's last epoch.
     let snap = cluster.vm("snap");
     assert_eq!(runtime.floor(snap.id).unwrap().released.unwrap().epoch, snap.epoch);
 }

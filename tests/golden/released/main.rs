@@ -14,8 +14,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// The facts that a client may rely on in an interface, one sentence each. A change of type replaces one fact with
-/// another.
+/// The properties of an interface that a client may rely on, each written as one sentence (a fact). If a field's type
+/// changes, its old sentence disappears from the set and a new one appears.
 type Facts = BTreeSet<String>;
 
 fn assert_kept(released: &Facts, ours: &Facts) {

@@ -76,7 +76,8 @@ fn without_event_texts(mut state: State) -> Vec<String> {
     format!("{state:#?}").lines().map(String::from).collect()
 }
 
-/// The release has written the state that it reached as a snapshot, by `bellwether-controller recover`.
+/// Replaying each site's log must give the same state as in the earlier release. That release saved its state as a
+/// snapshot, `recovered.redb`, when `bellwether-controller recover` was run.
 #[test]
 fn each_log_leads_to_the_state_that_the_release_reached() {
     let sites = Sites::unpack();
@@ -117,8 +118,9 @@ fn the_databases_hold_what_the_released_bell_listed() {
     }
 }
 
-/// The policy was set for `db`, `web`, `old` and `gone`. Then `gone` was deleted, `old` was renamed, and a new VM took
-/// its name. The release backs up that new VM, so the upgrade must not stop that.
+/// The backup policy was set for the VMs `db`, `web`, `old` and `gone`. Then `gone` was deleted, `old` was renamed, and
+/// a new VM took the name `old`. The earlier release backs up that new VM, so the policy must still cover it after the
+/// upgrade.
 #[test]
 fn the_upgrade_binds_policies_and_filters_to_the_vms_that_they_selected() {
     let sites = Sites::unpack();
@@ -172,11 +174,13 @@ fn every_backup_is_listed_verified_and_read() {
     }
 }
 
-/// Marks record their disk's inode and timestamp, which differ in a copy. Returns the marks with the copy's values.
+/// Adapts the contents of a `.marks` file (changed-block tracking) to a copy of its disk. The file records the disk's
+/// inode, size and modification time, so these are replaced with the copy's values.
 fn marks_for_copy(marks: &[u8], disk_name: &str, copy: &fs::Metadata) -> Vec<u8> {
     let (magic, body) = (&marks[..8], &marks[16..marks.len() - 8]);
     let name_at = body.windows(disk_name.len()).position(|it| it == disk_name.as_bytes()).unwrap();
-    // One byte says that there is a version. Its seconds are signed, so their encoding doubles them.
+    // The disk's name is followed by one byte that says `Some`, and then by the file's inode, size and modification
+    // time as varints. The seconds are a signed number, so zigzag encoding doubles their value.
     let (head, mut rest) = body.split_at(name_at + disk_name.len() + 1);
     let mut body = head.to_vec();
     for number in [copy.ino(), copy.len(), 2 * copy.mtime() as u64, copy.mtime_nsec() as u64] {

@@ -93,7 +93,7 @@ pub fn console(directory: &Path, host: &str) -> Result<i32> {
     eprintln_line(&format!("console of {host}; Ctrl-] detaches"));
     let _raw = RawTerminal::enter()?;
     thread::spawn(move || {
-        // When the input ends, shutting the socket down also ends the reader.
+        // At the end of the input, `type_on` shuts the socket down. That also ends the read loop below.
         let _ = type_on(typed);
     });
     let mut screen = std::io::stdout();

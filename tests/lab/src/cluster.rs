@@ -227,7 +227,8 @@ const JOURNAL_SECTORS: u64 = 4096;
 /// The script that sets up SAN LUNs in the hosts.
 const LUN: &str = "/usr/lib/lab/lun";
 
-/// Creates a LUN whose last sector is unused, and attaches it to all nodes. Returns its device path there.
+/// Creates a LUN, and attaches it to all nodes. Returns its device path there. The LUN is a little larger than the
+/// guest's journal, because the LUN script makes its test writes to the last sector.
 fn create_lun(lab: &Lab, name: &str, paths: &str) -> Result<String> {
     let bytes = ((JOURNAL_SECTORS + 8) * 512).to_string();
     lab.exec_ok(STORAGE, &[LUN, "export", name, &bytes, paths], COMMAND)?;
@@ -314,8 +315,8 @@ pub fn remove_second_storage(lab: &mut Lab) -> Result<()> {
     lab.exec_ok(&from, &["rm", "-r", &format!("{STORAGE_PATH}/{SECOND}")], COMMAND).map(drop)
 }
 
-/// The path of a VM's disk on the storage host. The cluster is asked for it only if the disk can have moved. All other
-/// disks can therefore be checked while the cluster is down.
+/// The path of a VM's disk on the storage host. The cluster is asked for the path only if there is a second storage to
+/// which the disk may have moved. Otherwise the path is fixed, so the disk can be checked while the cluster is down.
 fn exported_disk(lab: &mut Lab, name: &str) -> Result<String> {
     if !has_second_storage(lab)? {
         return Ok(format!("{EXPORT}/{name}.raw"));
@@ -349,7 +350,8 @@ pub fn delete_vms(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// Removes a stopped VM and its disks. The released `bell` does not support managed disks.
+/// Removes a stopped VM and its disks. `--delete-disks` is passed only if the VM has managed disks, because the earlier
+/// release's `bell` does not support them.
 fn delete_vm(lab: &mut Lab, name: &str, has_managed_disks: bool) -> Result<()> {
     let from = any_well(lab)?;
     let mut words = vec!["vm", "delete", name, "--yes"];

@@ -306,7 +306,8 @@ mod tests {
         to.0.set_read_timeout(Some(std::time::Duration::from_secs(5))).unwrap();
     }
 
-    /// Reads frames up to the text `last`. Returns true if any earlier one was not a greeting.
+    /// Reads frames up to the one with the text `last`. Returns true if any earlier frame had a text other than
+    /// `hello`.
     fn drain(card: &mut TestNic, last: &[u8]) -> bool {
         let mut other = false;
         loop {

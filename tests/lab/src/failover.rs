@@ -25,7 +25,7 @@ pub struct Failover {
     pub started: Option<f64>,
     /// When the agent reported that the guest runs.
     pub running: Option<f64>,
-    /// When the new guest printed its first tick.
+    /// When the new guest printed its first `tick` line.
     pub ticked: Option<f64>,
 }
 
@@ -50,7 +50,7 @@ pub fn measure(
         let line = log.iter().rev().find(|line| contains(line, text));
         line.and_then(|line| since_fault(&line["at_ms"]))
     };
-    // The last release's controller words this event differently, so both wordings are accepted.
+    // The previous release's controller words the event for an unreachable node differently, so accept both wordings.
     let mut later = events.iter().filter(|event| since_fault(&event["at_ms"]) >= Some(0.0));
     let lost = later.find(|event| {
         contains(event, "is unreachable; it may") || contains(event, "is not heard from")
@@ -76,7 +76,7 @@ pub fn measure(
     })
 }
 
-/// The last of these faults before the task began.
+/// Returns the time of the last fault that was injected before the task was created.
 pub fn cause(task: &Value, faults: &[Duration], timeline: &Timeline) -> Option<Duration> {
     let began_ms = task["created_at_ms"].as_u64()?.checked_sub(timeline.began_ms())?;
     faults.iter().rev().find(|at| **at <= Duration::from_millis(began_ms)).copied()

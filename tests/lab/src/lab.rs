@@ -232,7 +232,8 @@ impl Lab {
         self.host(host)?.monitor.set_watchdog_resets(resets)
     }
 
-    /// Runs a watchdog drill on a host, as an administrator does, and waits for the next boot.
+    /// Tests a host's watchdog as an administrator does, with `bellwether-fencer drill`, which lets the watchdog reset
+    /// the host. Waits for the next boot.
     pub fn drill(&mut self, host: &str) -> Result<()> {
         self.note(&format!("fire drill of {host}"));
         let channel = self.host(host)?.channel.clone();
@@ -269,7 +270,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Sets a host's clock to the lab's, because its hardware clock has a resolution of one second.
+    /// Sets a host's clock to the lab's. The host's hardware clock is not precise enough, with its resolution of one
+    /// second.
     pub fn set_clock(&self, host: &str) -> Result<()> {
         let now = self.timeline.wall_ms();
         let at = format!("@{}.{:03}", now / 1000, now % 1000);
@@ -342,7 +344,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Reconnects every cable, and powers on or thaws every host.
+    /// Reconnects every cable, and powers on or unfreezes every host.
     pub fn heal_all(&mut self) -> Result<()> {
         self.fabric.heal_all();
         self.cuts.clear();

@@ -116,7 +116,7 @@ fn find_host<'a>(channels: &'a HostChannels, host: &str) -> Result<&'a (Channel,
         .with_context(|| format!("the lab has no host `{host}`; `lab list` shows them"))
 }
 
-/// An error as the outcome of a command.
+/// Converts an error into the outcome of a failed command.
 pub fn refused(error: &anyhow::Error) -> Outcome {
     Outcome { code: 1, stderr: format!("error: {error:#}\n"), ..Outcome::default() }
 }

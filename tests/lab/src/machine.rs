@@ -256,7 +256,7 @@ impl Drop for Machine {
     }
 }
 
-/// The socket of a machine.
+/// The path of a machine's socket `name`.
 pub fn socket(directory: &Path, host: &str, name: &str) -> PathBuf {
     directory.join(format!("{host}.{name}"))
 }

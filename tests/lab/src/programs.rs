@@ -25,7 +25,8 @@ const PREPARE: &str = "
     test -c /dev/kvm
 ";
 const PREPARATION: Duration = Duration::from_secs(60);
-/// The timeout for a program with all its tests. Emulated CPUs are slow, so it only catches a hang.
+/// The timeout for a test program with all its tests, meant only to catch a hang. It is long because emulated CPUs are
+/// slow.
 const LONGEST: Duration = Duration::from_secs(1800);
 /// The prefix with which tests report that a guest lost data or ran twice.
 const BROKEN_PROMISE: &str = "broken promise: ";
@@ -50,7 +51,7 @@ pub struct Ended {
     pub text: String,
 }
 
-/// The host, with the programs' disk.
+/// The lab host that runs test programs. They are on a disk that is attached to it.
 pub struct TestHost {
     lab: Lab,
 }

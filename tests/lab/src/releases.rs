@@ -24,7 +24,8 @@ pub fn begin_with_released(lab: &Lab) -> Result<bool> {
     lab.nodes().iter().try_for_each(begin).map(|()| true)
 }
 
-/// Replaces a daemon and restarts it, as its package does. An agent starts the VMM from its own directory.
+/// Replaces a daemon and restarts it, as its package does. Replacing the agent also switches the VMM, because an agent
+/// runs the VMM that is in the same directory as its own executable.
 pub fn install(lab: &Lab, release: &str, daemon: &str, host: &str) -> Result<()> {
     let unit = format!("bellwether-{daemon}");
     let script = format!(

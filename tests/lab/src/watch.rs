@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::timeline::Timeline;
 
-/// If a guest has been silent for longer than this, its next tick is written to the timeline.
+/// If a guest has been silent for longer than this, its next `tick` line is written to the lab's log (the timeline).
 const NOTED_SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Default)]
@@ -30,10 +30,10 @@ pub struct Vm {
     pub acknowledged: u64,
     /// Lines that begin with FATAL.
     pub fatal: Vec<String>,
-    /// Lines about failed requests.
+    /// The number of `ioerror` lines, with which the guest reports failed disk requests.
     pub io_errors: u64,
     last_tick: Option<Duration>,
-    /// The longest time between two ticks of any incarnation, and when it ended.
+    /// The longest time between two `tick` lines of the guest, across all incarnations, and when that gap ended.
     pub longest_silence: Duration,
     pub silence_ended: Duration,
 }
@@ -72,7 +72,7 @@ impl Watch {
             timeline
                 .note(host, &format!("guest {short}.{epoch}: `{line}` follows `{before}` late"));
         }
-        // Ticks and records each come ten times a second, so they are only counted, not logged.
+        // `tick` and `journal` lines each come ten times a second, so they are only counted, not logged.
         if !line.starts_with("tick ")
             && !line.starts_with("journal ")
             && !line.starts_with("pattern ")

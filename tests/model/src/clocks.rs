@@ -11,13 +11,17 @@ use crate::marks::Mark;
 use crate::model::Protocol;
 use crate::state::{Answer, Node, Phase, Place, Renewal, State, Step, VMS_MAX, Vm, Vmm};
 
-/// How long a guest may still write, counted from the timestamp of its node's lease request: `L/(1-d) + stop + drain`,
-/// for the lease L and the clock drift d.
+/// How long a guest may still write, counted from the timestamp of its node's lease request: `L/(1-d) + stop + drain`.
+/// L is the lease duration and d the clock drift. `stop` is the time that the VMM may take to pause the guest, and
+/// `drain` the time for its in-flight I/O to complete.
 const LEASE_TICKS: u8 = 2;
 /// How long the watchdog may take to reset the host, counted from the timestamp of the lease request:
-/// `P/(1-d) + Twd*(1+e) + reset`, for the pet period P and the watchdog's period Twd.
+/// `P/(1-d) + Twd*(1+e) + reset`. The fencer pets the watchdog until the last lease renewal is P old, and d is the
+/// clock drift. Twd is the watchdog's timeout, e the fraction by which it may fire late, and `reset` the time from its
+/// expiry to the host's last write.
 const RESET_TICKS: u8 = 3;
-/// The shortest time that the leader waits, `W/(1+d)`. It must be at least the larger of the two bounds above.
+/// The shortest real time that the leader waits for a silent node to stop its VMs: `W/(1+d)`, for the configured wait W
+/// and the clock drift d. It must be at least as long as both `LEASE_TICKS` and `RESET_TICKS`.
 const WAIT_TICKS: u8 = 3;
 
 impl Protocol {
@@ -151,8 +155,8 @@ impl Protocol {
     }
 }
 
-/// Ages a renewal by one tick. A request or grant that is older than the lease is dropped, because it can neither pet
-/// the watchdog nor extend a deadline.
+/// Ages a renewal by one tick. A lease request or its reply is dropped once it is older than the lease duration,
+/// because it can then neither keep the watchdog from firing nor extend a deadline.
 fn older(renewal: Renewal) -> Renewal {
     match renewal {
         Renewal::Asked { age } if age + 1 < LEASE_TICKS => Renewal::Asked { age: age + 1 },

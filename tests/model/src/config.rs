@@ -122,7 +122,7 @@ pub struct Config {
     /// How many tasks an operator may start: migrations, saves and stops.
     pub tasks_max: u8,
     pub faults_max: u8,
-    /// Whether those tasks are migrations over the network.
+    /// Whether the tasks that an operator starts are all migrations over the network.
     pub direct: bool,
     pub faults: &'static [FaultKind],
     /// Which invariants are checked, by their names.

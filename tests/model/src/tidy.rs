@@ -112,8 +112,8 @@ impl Protocol {
     }
 }
 
-/// Removes a node's lease unless a guest is running or starting there. From a grant in flight, removes the entries for
-/// all other guests.
+/// Removes a node's lease unless a guest is running or starting there. A lease reply that is in flight keeps only its
+/// entries for such guests.
 fn tidy_lease(s: &mut State, id: NodeId) {
     let begun = |vm: &Vm| {
         vm.vmm(id).filter(|vmm| !matches!(vmm.phase, Phase::Idle | Phase::Ended)).map(|it| it.epoch)

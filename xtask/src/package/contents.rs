@@ -15,7 +15,7 @@ pub enum Source {
     File(&'static str),
     /// A script of the repository.
     Script(&'static str),
-    /// The manual page of a program, of this section.
+    /// The manual page of a program: the program's name, and the number of the manual section.
     Manual(&'static str, u8),
     /// The output of a program.
     Output(&'static str, &'static [&'static str]),

@@ -25,7 +25,7 @@ const BUFFER: u64 = 0x1000;
 
 pub struct Rings(GuestRam);
 
-/// Resets the chip, and hands it these descriptors in a ring at address 0.
+/// Builds a seed input that resets the chip, and hands it these descriptors in a ring at address 0.
 fn ring(base_register: u64, control: [u64; 2], descriptors: &[[u64; 2]]) -> Seed {
     let bytes: Vec<u8> = descriptors.concat().into_iter().flat_map(u64::to_le_bytes).collect();
     let tail = [base_register + 0x18, descriptors.len() as u64];

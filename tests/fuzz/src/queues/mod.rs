@@ -41,7 +41,7 @@ pub trait Subject {
     /// The queues whose requests never wait for the host. The first of these queues must answer a request of 16 zero
     /// bytes.
     const PROMPT: &[usize];
-    /// One queue for each of the device's threads.
+    /// The queues to notify in order to wake the device: one queue for each of the device's threads.
     const DOORBELLS: &[usize] = &[0];
     const MAY_ZERO: bool = false;
 
@@ -58,7 +58,7 @@ pub trait Subject {
     }
     /// Checks a reply to a driver that has followed the specification.
     fn check_answer(&self, _queue: usize, _answer: &[u8]) {}
-    /// Checks the host's side, and resets it.
+    /// Called at the end of an input. Checks the device's backend on the host, and resets that backend.
     fn finish(&self) {}
 }
 
@@ -148,7 +148,7 @@ impl<S: Subject> Queues<S> {
         driver.lapse(self.subject.prepare(queue, &mut payload));
         let (room, cuts, is_indirect) =
             (input.below(BUFFER_BYTES_MAX), input.below(160), input.below(2) == 1);
-        // Use many descriptors or many copies. Both at once would only be slow.
+        // Either split the request into many descriptors, or submit many copies of it. Doing both would only be slow.
         for _ in 0..=input.below(COPIES_MAX / (cuts + 1) + 1) {
             driver.offer(&Request { queue, payload: &payload, room, cuts, is_indirect });
         }
@@ -225,8 +225,8 @@ fn restore<D: VirtioDevice + SavedDevice>(
     let (Ok(transport), Ok(device)) = (decode::<VirtioPciV1>(transport), decode(device)) else {
         return false;
     };
-    // Skip this if the saved state has fewer queues than the device. The device would otherwise lose those queues for
-    // all later inputs.
+    // `make_way` reduces the device to the number of queues in the saved state. Skip it if that number is lower, or the
+    // device would lack those queues for all later fuzz inputs.
     if transport.queues.len() >= unit.device.queue_sizes().len() {
         unit.transport.make_way(&transport).unwrap();
     }

@@ -124,7 +124,7 @@ impl Console {
     }
 }
 
-/// The only bytes that the host sends to the terminal and to the agent.
+/// The only bytes that the host sends: `TYPED` to the terminal's port, and `ASKED` to the guest agent's port.
 const TYPED: u8 = b't';
 const ASKED: u8 = b'a';
 

@@ -28,7 +28,7 @@ const MAKE_BRIDGE: &str = "
     ip link set eth2 master br0
     ip link set br0 up
 ";
-/// Starts the peer with an empty log.
+/// A command that starts the peer, which is the other end of the Debian guest's TCP connection, with an empty log.
 const START_PEER: &str = "ip address replace 10.72.0.100/24 dev eth2 && systemctl restart lab-peer";
 
 /// Imports the image onto the shared storage, and starts a VM that boots from it. Returns the VM's id.

@@ -7,7 +7,7 @@ use bellwether_test_support::wait::retry_every;
 
 use super::Runner;
 
-/// The timeout of a command. It is long because `bell vm create --image` copies a disk, and only catches a hang.
+/// The timeout of a command, meant only to catch a hang. It is long because `bell vm create --image` copies a disk.
 const TIMEOUT: Duration = Duration::from_secs(900);
 /// The pause between two tries. It leaves an emulated host's CPU free for the guest.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(4);

@@ -12,7 +12,7 @@ use crate::cluster::{self, STORAGE_PATH, any_well, bell_json, bell_within};
 use crate::debian::Variant;
 use crate::lab::STORAGE;
 
-/// The timeout of a step. It is long because emulated CPUs do all the work, and only catches a hang.
+/// The timeout of a step, meant only to catch a hang. It is long because emulated CPUs do all the work.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 /// The offset of the partition in a disk that `tests/linux/disk.sh` makes.
 const PARTITION_OFFSET: u64 = 1 << 20;

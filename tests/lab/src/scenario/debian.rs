@@ -9,8 +9,8 @@ use super::run::{DiskCheck, OwnVm};
 use crate::cluster::retry;
 use crate::debian::{self, Disk, Variant, peer::Log};
 
-/// The timeout of a boot. It is long because firmware, GRUB, kernel and systemd run under nested emulation, and only
-/// catches a hang.
+/// The timeout of a boot, meant only to catch a hang. It is long because firmware, GRUB, kernel and systemd run under
+/// nested emulation.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of new records that prove that data flows in both directions. The first may have been in flight already,
 /// but the guest sends each further one only after the previous one is acknowledged.
@@ -25,7 +25,8 @@ impl Runner<'_> {
         let id = debian::create_vm(self.lab, vm, variant)?;
         self.vms.insert(vm.to_owned(), OwnVm { id, boots: 0 });
         self.debian_vm = Some(vm.to_owned());
-        // Listening to the console costs the hosts less than polling the peer.
+        // Wait for the guest's console output first, because that puts less load on the hosts than polling the peer's
+        // log.
         self.await_tick(vm, BOOT_TIMEOUT)?;
         self.await_log("its first record", BOOT_TIMEOUT, |log| log.acknowledged().next().is_some())
             .map(drop)

@@ -14,8 +14,8 @@ use crate::cluster::{self, retry};
 use crate::lab::{Lab, STORAGE};
 use crate::releases;
 
-/// How long a guest that ticks every 200 ms must be quiet to count as silent. Hosts that share a CPU occasionally
-/// stall for a second.
+/// How long a guest must be quiet to count as silent. It prints a `tick` line every 200 ms, but hosts that share a CPU
+/// occasionally stall for a second.
 const SILENCE: Duration = Duration::from_secs(8);
 
 impl Runner<'_> {
@@ -156,7 +156,7 @@ impl Runner<'_> {
         }
     }
 
-    /// Checks that the cluster reports the VM as running, and that the guest ticks.
+    /// Checks that the cluster reports the VM as running, and that the guest prints its periodic `tick` lines.
     fn runs(
         &mut self,
         vm: &str,

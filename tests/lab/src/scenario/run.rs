@@ -39,7 +39,7 @@ pub struct Timing {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VmReport {
     pub vm: String,
-    /// The longest time without a tick since the first fault.
+    /// The longest time for which the guest printed no `tick` line, since the first fault.
     pub longest_silence_s: f64,
     pub boots: usize,
     pub records: u64,
@@ -154,8 +154,8 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Heals all faults, waits until every VM ticks again, and checks their disks. The disks are checked even if a VM
-    /// does not tick, because a second writer may be the cause.
+    /// Heals all faults, waits until every guest prints `tick` lines again, and checks the VMs' disks. The disks are
+    /// checked even if a guest stays silent, because a second writer may be the cause.
     fn settle(&mut self, reports: &mut Vec<VmReport>, failovers: &mut Vec<Failover>) -> Result<()> {
         let vms: Vec<String> = self.vms.keys().cloned().collect();
         let healed = self.heal(&vms);

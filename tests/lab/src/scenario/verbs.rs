@@ -161,7 +161,8 @@ impl Runner<'_> {
         self.lab.exec_ok(STORAGE, &[REVOKE, &address], COMMAND).map(drop)
     }
 
-    /// Runs a watchdog drill that must not reset the host, and checks that the command reports the failure.
+    /// Runs `bellwether-fencer drill`, which tests that the watchdog resets the host. Here the reset must not happen,
+    /// and the command must report that failure.
     fn drill_fails(&mut self, host: &str) -> Result<()> {
         let outcome = self.lab.exec(host, &["bellwether-fencer", "drill", "--yes"], "", COMMAND)?;
         ensure!(
@@ -220,7 +221,8 @@ impl Runner<'_> {
         let units: Vec<String> =
             programs.iter().map(|program| format!("bellwether-{program}")).collect();
         let units = units.join(" ");
-        // Unmasking reloads systemd, which takes seconds here.
+        // Skip the unmasking if all units are already active. It reloads systemd, which takes seconds on an emulated
+        // host.
         let start = format!(
             "[ $(systemctl is-active {units} | grep -cx active) = {} ] || \
              {{ systemctl unmask --runtime --quiet {units}; systemctl start {units}; }}",

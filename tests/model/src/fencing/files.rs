@@ -112,7 +112,8 @@ impl State {
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Step(usize),
-    /// The runner does not use fencing by ownership, because its software release or its mount does not support that.
+    /// The runner opens the files as root, because its software release or its mount does not support fencing by
+    /// ownership.
     PrepareAsRoot(usize),
     /// The runner exits, hands over or is evicted, or its lease at the server expires.
     Leave(usize),
@@ -234,8 +235,8 @@ impl System for Files {
         (0..state.proven).any(writes).then_some(ONE_WRITER)
     }
 
-    /// Recovery may rely only on the last runner's steps. The first runner stays frozen with its locks, and the second
-    /// may have died while it was changing the files' owners.
+    /// Progress must be possible through the last runner's steps alone. The first runner stays frozen with its locks,
+    /// and the second may have died while it was changing the files' owners.
     fn helps(&self, action: Action) -> bool {
         matches!(action, Action::Step(LAST))
     }

@@ -69,8 +69,8 @@ enum Fencer {
         read_tick: u64,
         is_written: bool,
     },
-    /// The fencer has decided to shut the runner out. It may change the files' owner at any later time, whatever has
-    /// happened since the decision.
+    /// The node that watches the claim has decided to shut the runner out. It may change the owner of the claim and the
+    /// disks at any later time, whatever has happened since the decision.
     Decided,
 }
 
@@ -144,7 +144,7 @@ impl Promised {
         }
     }
 
-    /// Returns the fencer's state after it has read the claim in this tick.
+    /// Returns the state of the node that watches the claim, after it has read the claim in this tick.
     fn read(&self, fencer: Fencer, tick: u64) -> Fencer {
         let watching = |watch| Fencer::Watching { watch, read_tick: tick, is_written: false };
         match fencer {
@@ -212,8 +212,8 @@ impl Promised {
         Some(())
     }
 
-    /// The fencer's state as a key for comparing states. It uses ages, because absolute times would make the state
-    /// space infinite.
+    /// The state of the node that watches the claim, as a key for comparing states. It uses ages, because absolute
+    /// times would make the state space infinite.
     fn fencer_key(&self, state: &State) -> [u64; 3] {
         let Fencer::Watching { watch, read_tick, is_written } = state.fencer else {
             return [u64::MAX, u64::from(matches!(state.fencer, Fencer::Decided)), 0];
@@ -289,7 +289,7 @@ impl System for Promised {
         }
     }
 
-    /// Recovery may not rely on the runner: it stays silent, and must be replaced without its help.
+    /// The failover must be able to finish without any help from the old runner, which stays silent.
     fn helps(&self, action: Action) -> bool {
         use Action::{Abandon, Elect, HandOver, Reinstate, Renew, Stall, Write};
         !matches!(action, Stall | Renew | Write | HandOver | Reinstate | Abandon | Elect)

@@ -10,7 +10,7 @@ pub struct World {
     pub held: [Option<(u8, Message)>; 2],
     pub switchovers: u8,
     pub faults: u8,
-    /// An operator has let both sites run the VM, and they have not agreed since.
+    /// An operator's action has allowed both sites to run the VM, and the sites have not agreed on one owner since.
     pub is_forced: bool,
     pub was_stopped: bool,
     pub broken: Option<&'static str>,
@@ -20,7 +20,8 @@ pub struct World {
 pub struct Side {
     pub number: Number,
     pub stage: Stage,
-    /// Whether the disk, and the prepared point, contain everything that the newest generation's guest has written.
+    /// Whether the site's disk contains everything that the newest generation's guest has written. The next field says
+    /// the same of the recovery point that the site has received for a switchover.
     pub is_disk_current: bool,
     pub is_prepared_current: bool,
     /// Whether the sealed memory matches the disk.
@@ -41,7 +42,7 @@ pub enum Stage {
     },
 }
 
-/// The final point of a switchover.
+/// The last recovery point of a switchover, which the owner site reads after it has stopped or sealed the VM.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Point {
     pub generation: u8,

@@ -15,7 +15,7 @@ struct Ownership {
     table: Table,
 }
 
-/// One action at the site `at`.
+/// The context for applying one action at the site `at`.
 struct Turn<'a> {
     system: &'a mut Ownership,
     world: World,

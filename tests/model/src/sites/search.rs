@@ -22,10 +22,10 @@ pub(crate) trait System {
     fn next(&mut self, state: &Self::State, action: Self::Action) -> Option<Self::State>;
     /// The property that a state breaks.
     fn broken(&self, state: &Self::State) -> Option<&'static str>;
-    /// Whether recovery may depend on this action.
+    /// Whether the search may use this action when it checks that every state can reach a settled state ([`RECOVERS`]).
     fn helps(&self, action: Self::Action) -> bool;
     fn is_at_rest(&self, state: &Self::State) -> bool;
-    /// The outcome that a state shows, for the coverage tests.
+    /// A label for the outcome that this state represents, if any. Tests check that the expected outcomes are reached.
     fn outcome(&self, state: &Self::State) -> Option<&'static str>;
     fn describe(&self, state: &Self::State) -> String;
 }
@@ -37,14 +37,14 @@ pub struct Findings {
     pub took: Duration,
     pub outcomes: BTreeSet<&'static str>,
     pub broken: Option<&'static str>,
-    /// A shortest path to the state that breaks it: each action, and the state after it.
+    /// A shortest path to a state that violates the property in `broken`: each action, and the state after it.
     pub trace: Vec<(String, String)>,
 }
 
 struct Node<S: System> {
     state: S::State,
     parent: Option<(usize, S::Action)>,
-    /// The graph nodes that lead to this one through an action on which recovery may depend (see [`System::helps`]).
+    /// The graph nodes that lead to this one through an action that [`System::helps`] accepts.
     sources: Vec<usize>,
 }
 

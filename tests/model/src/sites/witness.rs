@@ -14,8 +14,8 @@ use super::{ONE_RUNNER, cluster_id};
 
 const LEASE_TICKS: u64 = 3;
 const TICK_MS: u64 = EXPIRY_MS / LEASE_TICKS;
-/// The time that the owner's VMs need to stop. It is one tick on the owner's clock, so that the guest stops at the last
-/// moment that the replica allows for.
+/// The time that the replica site allows for the owner site's VMs to stop after the site lease has expired. It
+/// corresponds to one tick on the owner's slower clock, so the modelled guest stops at the last permitted moment.
 const FENCE_MS: u64 = TICK_MS * 8 / 9;
 /// The tick at which the model starts. It is late enough that a timer which began at 0 has expired.
 const FIRST_TICK: u64 = 10;
@@ -30,7 +30,8 @@ pub enum Flaw {
     WitnessIgnoresElection,
     NoVote,
     NoFenceWait,
-    /// The replica grants the owner another lease while its own failover may still be committed.
+    /// The replica site gives up its failover and grants the owner another lease, although the failover that it has
+    /// already proposed may still be committed.
     NoBarrier,
 }
 
@@ -271,7 +272,8 @@ impl System for Witnessed {
     fn next(&mut self, state: &State, action: Action) -> Option<State> {
         let mut state = *state;
         self.step(&mut state, action)?;
-        // The owner grants VM leases until the end of this tick, and the guest then runs for one more tick.
+        // While its site lease lasts, the owner site grants VM leases until the end of this tick. The guest can then
+        // run for one more tick.
         if state.lease.lasts(1, self.owner_ms(state.tick)) {
             state.stopped_tick = state.tick + 2;
         }
@@ -283,7 +285,7 @@ impl System for Witnessed {
         both_run.then_some(ONE_RUNNER)
     }
 
-    /// Recovery may not rely on the owner: it stays silent, and the replica has to take over.
+    /// The failover must be able to finish without any help from the owner site, which stays silent.
     fn helps(&self, action: Action) -> bool {
         use Action::{Ask, ElectAtReplica, ElectAtWitness, GiveUp};
         !matches!(action, Ask(_) | GiveUp | ElectAtReplica | ElectAtWitness)

@@ -50,7 +50,7 @@ pub struct Boot<'a> {
 }
 
 impl Boot<'_> {
-    /// The caller may add arguments, and then passes the command to [`Qemu::start`].
+    /// Builds the QEMU command. The caller may add arguments, and then passes the command to [`Qemu::start`].
     pub fn command(&self) -> io::Result<Command> {
         let mut command = Command::new(program()?);
         command.args(["-machine", self.machine.options(), "-accel", "kvm"]);
