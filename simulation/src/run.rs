@@ -290,7 +290,8 @@ fn stale_files(world: &Shared) -> Vec<(VmId, String)> {
             Some(Place::Sealed { file, .. }) => file.path.display().to_string() == path,
             _ => false,
         };
-        // Skip a VM that is waiting for another VM, because it cannot be restarted now.
+        // Skip a VM that is down because it depends on a stopped VM. Only a restart would delete its stale files, and
+        // it cannot be restarted now.
         let idle = |vm: &VmId| state.vms.get(vm).is_some_and(|vm| waits(state, vm));
         files.into_iter().filter(|(vm, path)| !named(vm, path) && !idle(vm)).collect()
     })
@@ -409,7 +410,8 @@ fn leftovers(world: &Shared, oracle: &crate::oracle::Oracle) -> Option<String> {
     }
     let gone = world.storage.server(|server| {
         let mut files = server.states.values();
-        // A recovery does not delete the files of VMs that it does not know, so leftovers are expected after one.
+        // A recovery from a lost quorum does not delete the files of VMs that the recovered state lacks, so leftovers
+        // are expected after such a recovery.
         files.find(|file| !state.vms.contains_key(&file.vm) && state.recovery.term == 0).cloned()
     });
     gone.map(|file| format!("a state file of a VM that was deleted: {file:?}"))

@@ -109,7 +109,7 @@ impl Watchdog {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FenceDeviceBehaviour {
     Works,
-    /// It reports a failure, and does nothing.
+    /// The device reports a failure, and does nothing.
     Fails,
     /// The device does not answer in time. The host may or may not be off.
     Hangs,

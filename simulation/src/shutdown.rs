@@ -38,7 +38,8 @@ const GUEST_TIMEOUT_MS: u64 = 8_000;
 /// How long a host waits for its VMs.
 const LEAVE_TIMEOUT_MS: u64 = 60_000;
 const POLL_INTERVAL_MS: u64 = 500;
-/// The first steps of a shutdown or start fall within this time.
+/// The first steps of a cluster's shutdown or start happen within this time of the request. Crashes are injected during
+/// that time.
 const STEPS_MS: u64 = 5_000;
 
 pub fn stop(mode: ShutdownMode) -> Change {
@@ -136,8 +137,8 @@ pub fn why_not_converged(state: &State) -> Option<String> {
     (!is_over).then(|| format!("a shutdown is not over: {shutdown:?}"))
 }
 
-/// Counts a committed command for coverage. Checks that a host's planned shutdown starts no VM, and is not counted as a
-/// loss of the node.
+/// Counts a committed command for coverage. Checks that no VM starts while the cluster is shut down, and that a planned
+/// shutdown is not counted as a loss of a node.
 pub fn check(world: &World, applied: &Applied<'_>) {
     let Some(Command { at, change }) = applied.entry.command.as_deref() else { return };
     let state = applied.after;

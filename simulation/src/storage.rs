@@ -72,8 +72,8 @@ struct Lock {
     host: HostId,
     boot: BootId,
     stamp: u64,
-    /// Whether this is the lock of fencing by ownership: it covers one byte, which stands for the file's owner. Other
-    /// locks cover the whole file.
+    /// Whether the lock's holder uses fencing by ownership. Such a lock covers only one byte, which stands for the
+    /// file's owner. Other locks cover the whole file.
     is_by_owner: bool,
 }
 
@@ -316,7 +316,8 @@ impl Storage {
         promise.wait().await
     }
 
-    /// Tries once to lock a file. Returns the lock's stamp, or `None` if another process holds the lock.
+    /// Tries once to lock a file. Returns a number that identifies the lock (its stamp), or `None` if another process
+    /// holds the lock.
     pub async fn lock(
         &self,
         process: ProcId,
@@ -576,7 +577,8 @@ impl Server {
             }
             self.expel(held.host);
         }
-        // Only a lock on the claim ends a revocation. A lock on the target of a disk move does not.
+        // A process stops counting as revoked only when it locks the claim again. Locking the target file of a disk
+        // move is not enough.
         if path.ends_with(".claim") {
             self.expelled.remove(&ours.process);
         }

@@ -38,7 +38,7 @@ pub fn plan(world: &Shared) {
 
 impl World {
     fn installed_on(&self, host: u64) -> u32 {
-        // The first release cannot fence by ownership.
+        // The first release cannot fence by ownership, so a cluster that uses ownership begins with the latest release.
         let is_new = self.cluster.ownership_nodes > 0 || self.cluster.is_latest;
         let is_new = is_new && self.cluster.installs.is_empty();
         let initial = if is_new { version::LATEST } else { version::FIRST };

@@ -29,7 +29,8 @@ fn recovery_finds_changes_the_survivor_missed_and_restarts_no_guest() {
         Request::Stop { vm: "stopped".into() },
     ];
     scenario.events = requests.map(|it| Timed { at_ms: 2_000, event: Event::Request(it) }).into();
-    // Only the storage can tell node 4 of the recovery, and the lost controllers reach it first.
+    // Cut node 4 off from the surviving controller. The node can then learn of the recovery only from the storage, and
+    // the lost controllers contact it before the survivor does.
     let cut = Fault::Cut { from: 1, to: 4, both: true, for_ms: 25_000 };
     scenario.events.push(Timed { at_ms: 15_000, event: Event::Fault(cut) });
     scenario.heal_at_ms = 70_000;

@@ -38,8 +38,8 @@ impl Agent {
         }
     }
 
-    /// Reads the notice that a recovery leaves on the storage. Without a new notice it does no I/O, so that the timing
-    /// of other runs is unchanged.
+    /// Reads the notice that a recovery leaves on the storage. If there is no new notice, this does no simulated I/O,
+    /// so that it does not change the timing of runs without a recovery.
     pub async fn read_notice(&self) {
         let term = self.world.recovery.borrow().on_storage;
         if term > self.recovery_term() && self.on_storage(|_| ()).await.is_ok() {

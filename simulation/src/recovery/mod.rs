@@ -43,7 +43,8 @@ pub struct Recovery {
     survivor: Option<u64>,
     /// The controllers that cannot start at present.
     down: Vec<u64>,
-    /// The recovery's term as the notice on the storage has it. `known` has the term that each agent has recorded.
+    /// The term in the notice that the recovery has left on the storage. `known` has the recovery term that each agent
+    /// has recorded.
     on_storage: u64,
     known: BTreeMap<NodeId, u64>,
     /// The specification that each VMM was built from.
@@ -59,7 +60,8 @@ impl Recovery {
         self.survivor == Some(controller)
     }
 
-    /// Whether the lost controllers may still take an administrator's requests.
+    /// Whether the lost controllers have returned and run beside the recovered one. They may then still accept an
+    /// administrator's requests.
     pub fn has_two_clusters(&self) -> bool {
         self.survivor.is_some() && self.down.is_empty()
     }
@@ -156,7 +158,8 @@ fn recover(world: &Shared, id: u64, image: &Image) {
 }
 
 impl World {
-    /// Records an entry that a controller has applied. Returns true for a lost controller, whose log does not count.
+    /// Records a log entry that a controller has applied. Returns true if that controller is one of those lost with the
+    /// quorum, whose logs do not count.
     pub(crate) fn is_lost_entry(&self, applied: &Applied<'_>) -> bool {
         let mut recovery = self.recovery.borrow_mut();
         if !recovery.is_planned {

@@ -57,7 +57,8 @@ pub const CASES: &[&str] = &[
 const FIRST_PIN: &str = "ca-0";
 /// The cluster's key for state files. In this model it stands for all the secrets of a CA.
 const STATE_KEY: &str = "state key";
-/// A phase takes at least as long as the leader's pause between two rounds.
+/// The leader's pause between two rounds of checking the members' certificates. Each phase of a rotation therefore
+/// takes at least this long.
 const PHASE_MS: u64 = 250;
 
 /// The state of a world's CAs and of its members' files.
@@ -213,7 +214,7 @@ fn current_pin(state: &State) -> &str {
     if state.authorities.pin.is_empty() { FIRST_PIN } else { &state.authorities.pin }
 }
 
-/// Tracks the rotation's phase in the committed state.
+/// Handles a newly committed state. If the rotation has entered a new phase, logs that and schedules a fault for it.
 pub(crate) fn applied(world: &Shared, state: &State) {
     let now = stage(state);
     let before = world.with_identities(|it| std::mem::replace(&mut it.stage, now));

@@ -278,7 +278,7 @@ impl Reader {
 const KEYWORDS: &str = "a line begins with title, nodes, node, controllers, storage, cluster, handover-after, seed, vm, \
      at, until, expect or log";
 
-/// The time at which an event is over, if it ever ends.
+/// The time at which an event is over. For a fault that never ends, the time at which it begins.
 fn ends_at(timed: &Timed) -> u64 {
     let for_ms = match &timed.event {
         Event::Fault(fault) => lasts(fault),

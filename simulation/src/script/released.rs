@@ -12,8 +12,8 @@ pub fn is_released_log(log: &[String]) -> bool {
     log.first().is_some_and(|line| line.ends_with(" leads"))
 }
 
-/// Whether this log has a maintenance that release 0.2 recorded. That release began a host's command before the last
-/// migration had ended, so all later times differ from those of this version.
+/// Whether release 0.2 recorded this log, and the log includes a rolling maintenance. That release began a host's
+/// maintenance command before the last migration had ended, so all later times differ from those of this version.
 pub fn has_released_maintenance(log: &[String]) -> bool {
     log.iter().any(|line| line.contains("s  host     ") && !line.ends_with(", and has no VMs"))
 }

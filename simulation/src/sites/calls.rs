@@ -26,8 +26,8 @@ pub enum Call {
         vms: BTreeMap<VmId, ReplicaVm>,
     },
     Sync(Reports),
-    /// A whole replication stream, which carries one recovery point. `attempt` is nonzero only for the final point of a
-    /// switchover.
+    /// Models a whole replication stream as one call, which carries one recovery point. `attempt` is nonzero only for
+    /// the last recovery point of a switchover.
     Point {
         generation: u64,
         term: u64,
@@ -135,8 +135,8 @@ impl Lead {
         steps::commit_point(self, opened, attempt, || Ok(encode(point))).await
     }
 
-    /// Selects the VMs that are new to the replica. Sometimes fails at random if one of them is in no recovery point
-    /// yet.
+    /// Returns those of `vms` that are new to the replica. If one of them is not in any recovery point yet, this
+    /// sometimes fails with a simulated lack of space.
     fn new_members(
         &self,
         own: &Replication,

@@ -16,7 +16,7 @@ use crate::search::caught;
 
 const EAST: usize = 0;
 const WEST: usize = 1;
-/// Long enough for the witness to vote, and for the VM to start at the other site.
+/// How long an outage lasts. It is long enough for the witness to vote, and for the VM to start at the other site.
 const OUTAGE_MS: u64 = 60_000;
 
 pub fn cases() -> Vec<Case> {

@@ -22,7 +22,7 @@ use super::pair::{PointVm, decode, encode};
 use crate::kernel::MS;
 use crate::wire::Code;
 
-/// The interval between points: normally, and during a switchover.
+/// The interval between recovery points. `SWITCHING_INTERVAL` replaces it during a switchover.
 const POINT_INTERVAL: Duration = Duration::from_millis(500);
 const SWITCHING_INTERVAL: Duration = Duration::from_millis(100);
 

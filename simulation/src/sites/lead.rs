@@ -60,7 +60,8 @@ pub fn lead_of(world: &World, term: u64) -> Option<Rc<Lead>> {
     pair.sites[index].leads.borrow().get(&term).cloned()
 }
 
-/// Removes from `grants` the VMs that have automatic failover, unless this site holds its lease on them.
+/// Removes from `grants` (the VM leases to renew) each VM that has automatic failover between sites, unless this site
+/// holds the witness's lease for it.
 pub fn withhold_grants(world: &World, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
     let count = grants.len();
     match lead_of(world, term) {

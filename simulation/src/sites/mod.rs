@@ -1,4 +1,5 @@
-//! Two whole clusters that replicate one VM, and a witness. Without a witness, a second VM is added to the group.
+//! Two whole clusters that replicate one VM, optionally with a witness. In runs without a witness, a second VM later
+//! joins the consistency group.
 //!
 //! Each site is an ordinary [`World`] with its own scheduler. The two worlds take turns to advance by [`STEP`]. Every
 //! message between them takes at least that long, so neither can see the other's future.

@@ -88,7 +88,8 @@ impl Oracle {
             _ => return,
         };
         site.note(case);
-        // Skip replications with automatic failover, because there the witness would confirm the old owner site.
+        // Skip replications with automatic failover, because for those the witness would confirm that the old site is
+        // still the owner.
         if is_new && own.automatic.is_none() && pair.sites[1 - index].was_down.get() {
             self.taken_in_outage.insert(own.generation);
             site.note("taken over in an outage");

@@ -44,14 +44,15 @@ pub struct Site {
     /// Whether all hosts have lost power, and no leader has yet marked the site's ownership as unconfirmed (`Doubt`).
     pub was_down: Cell<bool>,
     pub files: Cell<Files>,
-    /// The last point that began to arrive.
+    /// The newest recovery point that has begun to arrive at this site.
     begun: Cell<Sent>,
 }
 
 /// Identifies a recovery point by its generation, its sender's term, and its index. Points arrive in this order.
 pub type Sent = (u64, u64, usize);
 
-/// The replica's files. As in the product, they record their generation, so that a deposed leader cannot change them.
+/// The replica's files. As in the product, they record the replication's generation, so that a deposed leader cannot
+/// change them.
 #[derive(Clone, Copy, Default)]
 pub struct Files {
     pub generation: u64,

@@ -1,4 +1,5 @@
-//! The third site: one replicated state without a log, whose leader can change.
+//! The witness site. It is modelled as a single copy of the replicated state, without a Raft log. Changes of its leader
+//! are simulated.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;

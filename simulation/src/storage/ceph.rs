@@ -1,5 +1,6 @@
-//! CephFS: watching a node's writes, and evicting its client. An eviction sets the runner's locks aside, as a change of
-//! a file's owner does. The oracle therefore checks that the evicted guest has stopped before the next one starts.
+//! CephFS: watching a node's writes, and evicting its client. An eviction moves the runner's locks to the list
+//! `shut_out`, as a change of a file's owner does. The oracle therefore makes the same check in both cases: the old
+//! guest must have stopped before the next one starts.
 
 use bellwether_types::{BootId, NodeId};
 

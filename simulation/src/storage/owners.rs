@@ -1,6 +1,6 @@
 //! Fencing by ownership. The product opens a file, locks it and checks its owner in three steps; this model does all
-//! three at once. So the server needs no uids, and a change of owner just sets the lock aside. `tests/model` explores
-//! what can happen between the three steps.
+//! three at once. The simulated server therefore needs no uids: a change of owner just moves the old runner's lock to
+//! the list `shut_out`. `tests/model` explores what can happen between the three steps.
 
 use bellwether_claim::record::{self, Slot};
 
@@ -42,7 +42,8 @@ impl Server {
         self.shut_out.iter().any(|(_, lock)| lock.process == process)
     }
 
-    /// If `ours` locks the whole file, it conflicts with a lock taken under an earlier owner. Returns that lock's host.
+    /// Returns the host of a lock on `path` that was taken under an earlier owner of the file, if it conflicts with
+    /// `ours`. It conflicts only if `ours` locks the whole file.
     pub(super) fn earlier_owner_in_the_way(&self, path: &str, ours: &Lock) -> Option<HostId> {
         let found = self.shut_out.iter().find(|(of, _)| of == path && !ours.is_by_owner);
         found.map(|(_, lock)| lock.host)

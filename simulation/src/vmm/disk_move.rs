@@ -24,8 +24,8 @@ struct Moving {
     /// The stamps that identify two locks: the one on the target, and the one on the claim when the target was locked.
     stamps: (u64, u64),
     copied_at: Nanos,
-    /// Whether the guest's writes are blocked. If this is set between two commands, the copy has been reported as
-    /// ready.
+    /// Whether the guest's writes are blocked. They stay blocked after a command only if that command reported the copy
+    /// as ready.
     is_held: bool,
 }
 

@@ -78,8 +78,8 @@ pub(super) async fn guest(this: This) {
         let state = &this.state;
         this.gate.until(|| state.borrow().holds.is_empty().then_some(())).await;
         this.takes(GUEST_PACE / 2, GUEST_PACE * 3 / 2).await;
-        // A frozen guest may wake up after its lease deadline. Enforce the lease first, so that this does not count as
-        // running.
+        // If the host was frozen, the guest may wake up after its lease deadline. Enforce the lease first, so that the
+        // oracle does not count that wake-up as the guest running.
         this.enforce();
         if !this.state.borrow().holds.is_empty() {
             continue;

@@ -85,7 +85,7 @@ struct State {
     written_ns: Nanos,
     /// Whether the server has refused a write under these locks.
     is_revoked: bool,
-    /// The guest's memory: the last acknowledged number.
+    /// The number of the last record whose write was acknowledged. This number stands for the guest's memory.
     counter: u64,
     /// A flush has failed: nothing is acknowledged any more.
     broken: bool,
@@ -108,7 +108,8 @@ struct Vmm {
     state: RefCell<State>,
     gate: Signal,
     stopping: Cell<bool>,
-    /// For the oracle: whether an operator has paused the guest and not resumed it. A pause before a migration counts.
+    /// For the oracle: whether an operator has paused the guest and not resumed it. This is also set if the VM was
+    /// already paused when it migrated to this VMM.
     must_not_run: Cell<bool>,
     driver_busy: Cell<bool>,
     claim_busy: Cell<bool>,
@@ -434,8 +435,8 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// Whether the committed state says that the VM is paused and migrating. The oracle relies on this rather than on
-    /// the start command.
+    /// Whether the committed state says that the VM is paused and migrating. The oracle takes this from the state
+    /// instead of trusting the start command that the VMM receives.
     fn migrates_paused(&self) -> bool {
         self.world.committed(|state| {
             let vm = state.vms.get(&self.vm).filter(|vm| vm.paused);

@@ -42,7 +42,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
     use Uses::{Nothing, Plan, ReadsDisks, ReplacesDisks, Repository, Vm};
     let job = |uses, parts: &'static [Part]| Some((uses, parts));
     let all = each_kind!(Operation {
-        // `Copy` has no job of its own. Cluster version 2 uses it as the operation of all the other kinds of copies.
+        // `Copy` has no job of its own. At cluster version 2, every kind of copy is recorded as this operation.
         Copy => None,
         Create => job(Nothing, &[Volume, Copy, Provision]),
         CreateDisk => job(Nothing, &[Volume, Copy, Finish]),

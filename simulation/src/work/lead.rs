@@ -145,8 +145,8 @@ impl Lead {
         done
     }
 
-    /// The path of the job's volume. If a job repeats the step that records its volume, it gets a second volume, as in
-    /// the product.
+    /// The path of the job's volume. If the path is not recorded yet, it is derived from the leader's term. A new
+    /// leader that repeats the recording step therefore creates a second volume, as in the product.
     fn volume_path(&self, task: &Task) -> String {
         let known = task.value(VOLUME_STEP).and_then(|value| String::from_utf8(value).ok());
         let (key, term) = (task.read(|work| work.key.clone()), self.log.leadership.term);

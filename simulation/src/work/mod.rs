@@ -134,7 +134,7 @@ async fn administer(world: Shared, version: u32) {
             0 => faults::inject(&world, &Fault::KillLeader { for_ms: rng.within(200, 3_000) }),
             1..=6 => cancel(&world, |count| rng.index(count)).await,
             7..=9 => {
-                // The product's code has to run in the leader's process.
+                // `disconnect` spawns a task in the leader's process, because the product's code has to run there.
                 if let Some((task, lead)) = last.take().zip(world.work_lead()) {
                     lead.disconnect(task);
                 }

@@ -89,8 +89,8 @@ impl Oracle {
         let own = state.catalog.volumes.iter().filter(|(path, _)| path.starts_with(&prefix));
         let own = Vec::from_iter(own.map(|(_, volume)| volume.state));
         require(own.len() <= 1, id, "has recorded two volumes")?;
-        // Cluster version 2 records no result. So if the leader is lost, a task fails even though its last commit
-        // succeeded.
+        // At cluster version 2, a task's result is not recorded. If the leader is lost, a task can therefore fail even
+        // though its last commit succeeded. So only check that a successful task has no incomplete volume.
         let Some((_, parts)) = kind_of(work.operation) else {
             let is_whole = own.iter().all(|it| *it == VolumeState::Ready);
             require(!is_done || is_whole, id, "is done without its volume")?;
@@ -121,7 +121,7 @@ fn check_exclusions(id: TaskId, new: &Work, state: &State) -> Result<(), String>
         let both = [uses(new), uses(other)];
         let on_disks =
             |it: &Option<Uses>| matches!(it, Some(Uses::ReadsDisks | Uses::ReplacesDisks));
-        // Once committed, a restore only watches its VM, and no longer uses the disks.
+        // Once a restore is committed, its task only watches the restored VM, and no longer uses the disks.
         let is_over = other.operation == Operation::RestoreBackup && other.is_committed;
         other.key != new.key
             && !is_over

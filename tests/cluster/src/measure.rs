@@ -49,7 +49,8 @@ pub fn available_mib() -> Result<u64> {
 /// each tick, so a guest that wakes in step with the ticks is charged more than its whole process has run.
 pub fn processor_s(root: &Path) -> f64 {
     let programs: Vec<u32> = processes_of(root).iter().map(|found| found.pid).collect();
-    // An exiting VMM has no command line while its memory is freed, so it is recognised by its parent.
+    // An exiting VMM has no command line while its memory is being freed, so `processes_of` misses it. Recognise it by
+    // its parent instead.
     let is_ours = |stat: &Stat| programs.contains(&stat.pid) || programs.contains(&stat.parent);
     let family = || -> Vec<u32> {
         pids().filter_map(Stat::read).filter(is_ours).map(|stat| stat.pid).collect()

@@ -13,8 +13,8 @@ use anyhow::{Context, Result};
 use bellwether_schedule::be_on_time;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The interval at which the monitor threads wake. If a vCPU sleeps only briefly, its host polls instead of idling.
-/// More frequent wake-ups would therefore use up this machine's CPU quota.
+/// The interval at which the monitor threads wake. If this machine is a VM and its vCPUs sleep only briefly, its host
+/// polls for them instead of idling. More frequent wake-ups would therefore use up this machine's CPU quota.
 const WAKE_INTERVAL: Duration = Duration::from_millis(2);
 /// The shortest delay that counts as a stall. Ordinary scheduling delays are shorter.
 const SHORTEST: Duration = Duration::from_millis(1);

@@ -14,8 +14,8 @@ use bellwether_cluster_tests::{Cases, Options};
 /// blocks.
 const FEW_BYTES: u64 = 3 << 20;
 /// The limit that replaces [`FEW_BYTES`] after a crash. The backup then also reads every 4 MiB region that is marked as
-/// changed: one for the journal, and at most two for the last change. With so few marked regions, the tracker never
-/// switches to larger ones.
+/// changed: one for the guest's journal, and at most two for the last change. With so few regions marked, changed-block
+/// tracking never switches to larger regions.
 const AFTER_A_CRASH_BYTES: u64 = FEW_BYTES + 3 * (4 << 20);
 
 #[tokio::test]

@@ -56,7 +56,7 @@ async fn stalls_and_is_cancelled(site: &Site, web: &Subject) -> Result<()> {
     site.back_up_exactly(web).await?.expect("file-system", "tracked")
 }
 
-/// The VM migrates during its backup, so the leader takes a new point on the destination node.
+/// The VM migrates during its backup, so the leader has its disks captured again on the destination node.
 async fn migrates(site: &Site, web: &Subject) -> Result<()> {
     web.change(site, 5).await?;
     let (before, cut) = (web.read()?, site.cluster.failpoints()?.hold("mover-cut")?);

@@ -66,7 +66,8 @@ async fn old_kernel(site: &Site) -> Result<()> {
     same_bytes(&fs::read(kernel_of("other").await?)?, &original)
 }
 
-/// An unreadable manifest causes a warning, because it may belong to a backup that is newer than the chosen one.
+/// Checks that listing and restoring backups warn about an unreadable manifest. That manifest may belong to a backup
+/// that is newer than the one that `--latest` chooses.
 async fn warns(site: &Site) -> Result<()> {
     let manifest = site.repository().join("backups/00000000000000ff");
     fs::write(&manifest, [7; 200])?;

@@ -115,7 +115,7 @@ impl Ceph {
             name: "east",
             storage: StorageKind::Below(self.dir.join(SHARED)),
             agent_wrapper: ["unshare", "--mount", "sh", "-c", &bind, "sh"].map(String::from).into(),
-            // Ceph shares the CPUs with three nodes.
+            // Allow a longer silence, because the Ceph daemons share the CPUs with three nodes.
             timing: vec![("suspect_after_ms", 3_000)],
             ..Options::default()
         }

@@ -17,7 +17,8 @@ use futures::future::try_join_all;
 
 const SOON: Duration = Duration::from_secs(60);
 const SWAPS: usize = 10;
-/// Both VMs have NICs on a bridge, so the test needs its own network namespace.
+/// The name with which the test reruns itself in its own network namespace. It needs one because its VMs have NICs on a
+/// bridge.
 const TEST: &str = "vms_change_places_and_a_node_is_emptied";
 
 #[test]

@@ -50,7 +50,8 @@ async fn guest_saved_for_a_day_resumes_with_the_correct_time() -> Result<()> {
         admin.task_done(admin.save(VM).await?, SOON).await?;
         cluster.nodes().iter().try_for_each(|node| node.set_clock(seconds))?;
         admin.task_done(admin.restore(VM, "").await?, SOON).await?;
-        // The first tick that the guest prints after the restore may date from before the save.
+        // Wait for more output, because the first tick that the guest prints after the restore may date from before the
+        // save.
         watch.verifies_again(SOON).await?;
         let gap = watch.largest_gap(mark).context("the guest never stood still")?;
         ensure!((passed..passed + SOON).contains(&gap.inside), "{seconds} s: {gap:?}");

@@ -78,7 +78,7 @@ impl Console {
     }
 }
 
-/// No tick is missing or repeated. The last line may be incomplete.
+/// Checks that no number is missing or repeated in the guest's `tick` lines. The last line may be incomplete.
 fn check_ticks<'a>(lines: impl Iterator<Item = &'a str>) -> Result<()> {
     let number = |line: &str| line.strip_prefix("tick ")?.split_once(' ')?.0.parse::<u64>().ok();
     let ticks: Vec<u64> = lines.filter_map(number).collect();

@@ -31,8 +31,8 @@ async fn replication_follows_changes_at_both_sites() -> Result<()> {
     pair.runs_at(WEST, &web).await?;
     west.cluster.admin().settled("data", &["running"], SOON).await?;
 
-    // East still has its disk from when it ran this VM. After West moves its disk, East's replica must keep using the
-    // old one.
+    // East still has the disk file from when it ran this VM. After West moves the VM's disk to another storage, East's
+    // replica must keep using that file.
     let fast = west.cluster.root().join("fast");
     std::fs::create_dir(&fast)?;
     west.bell(&format!("storage add fast --path {}", fast.display())).await?;

@@ -66,7 +66,7 @@ async fn drill(pair: &mut Pair, plan: &str) -> Result<()> {
     let schedule = format!("drill = \"0 {} * * *\"\ntime_zone = \"UTC\"\n", hour % 24);
     pair.apply_plan(WEST, &format!("{schedule}{plan}")).await?;
     pair.cluster(WEST).nodes()[0].set_clock(hour * 3600 - now_s + 1)?;
-    // A controller reads the time of day when it starts.
+    // Restart the controller, because it reads the time of day at startup and would otherwise miss the clock change.
     let node = pair.sites[WEST].cluster.node(1);
     node.kill_controller();
     node.start_controller()?;

@@ -173,8 +173,8 @@ async fn a_restart_of_the_leader_alone_is_no_outage_of_its_site() -> Result<()> 
         let raft = "[raft]\nheartbeat_ms = 100\nelection_ms_min = 500\nelection_ms_max = 600\n";
         fs::write(&settings, fs::read_to_string(&settings)? + raft)?;
         node.start_controller()?;
-        // Wait for a task to succeed. That shows that the leader has decided whether its site was down, because it runs
-        // no task before then.
+        // The new leader runs no task until it has decided whether its whole site was down. So wait for a task to
+        // succeed, which shows that the decision has been made.
         wait_for("a stop", SOON, async || {
             pair.sites[EAST].bell("vm stop web --yes").await.map(Some)
         })

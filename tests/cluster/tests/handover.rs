@@ -127,7 +127,7 @@ async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     for node in 1..=3 {
         cluster.admin().node_is(&format!("node{node}"), "unknown", SOON).await?;
     }
-    // Twice as long as an isolated node would wait.
+    // Watch the guest for twice as long as an isolated node would wait before handing its VMs over.
     let until = tokio::time::Instant::now() + Duration::from_secs(6);
     while tokio::time::Instant::now() < until {
         watch.ticks_on(SOON).await?;
@@ -142,7 +142,8 @@ async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     comes_back(cluster, watch, home).await
 }
 
-/// Without the handover record the state file is unusable, so the guest boots as after any crash.
+/// The VMM dies after sealing the VM, but before the handover is recorded in the claim. Without that record the state
+/// file is unusable, so the guest boots as after any crash.
 async fn vmm_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let boots = watch.record().boots();
     let sealed = cluster.failpoints()?.hold("agent.hand-over.before")?;

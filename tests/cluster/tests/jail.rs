@@ -106,7 +106,7 @@ async fn own_files(cluster: &Cluster, watch: &Watch) -> Result<()> {
     bell.refused(&["vm", "start", "other", "--on", "node1"], REFUSED, &[OWN_FILES]).await?;
     cluster.remove("other").await?;
 
-    // Copying a stopped VM's disk also checks the file again.
+    // A disk file can be replaced by a symlink in the same way, so cloning a stopped VM must check the file again too.
     let disk = storage.join("swapped.raw");
     fs::write(&disk, [0; 4096])?;
     let option = format!("path={},format=raw", text(&disk));

@@ -69,7 +69,8 @@ async fn at_every_point(victim: Victim) -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// Without a state file, the guest keeps its memory unless the one VMM that has it is killed.
+/// A migration over the network has no state file. The guest must still keep its memory, unless the only VMM that holds
+/// that memory is killed.
 #[tokio::test]
 async fn kill_anybody_in_a_migration_over_the_network() -> Result<()> {
     use Victim::{DestinationAgent, DestinationVmm, Leader, SourceAgent, SourceVmm};
@@ -99,8 +100,9 @@ async fn kill_anybody_in_a_migration_over_the_network() -> Result<()> {
     matrix.cluster.finish()
 }
 
-/// Whether killing `victim` at `point` tests anything new. Between the end of one step and the start of the next, only
-/// the leader acts, by committing. For any other victim those two failpoints are therefore equivalent.
+/// Whether killing `victim` at the failpoint `point` tests anything new. Between one step's `.after` failpoint and the
+/// next step's `.before`, only the leader acts, by committing. For any other victim those two failpoints are
+/// equivalent, so only `.before` is tested.
 fn differs(point: &str, victim: Victim) -> bool {
     victim == Victim::Leader || point.ends_with(".before") || Some(&point) == POINTS.last()
 }

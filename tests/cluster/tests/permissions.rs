@@ -193,7 +193,7 @@ fn verdict(
     }
 }
 
-/// Returns `None` if the caller is throttled.
+/// Calls an RPC over gRPC, and returns the result of its permission check, or `None` if the caller is throttled.
 async fn over_grpc(
     channel: &Channel,
     operation: &Operation,

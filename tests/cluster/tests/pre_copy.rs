@@ -91,7 +91,8 @@ async fn rules_say_whether_and_how() -> Result<()> {
         ensure!(plan["effort"]["sampled"].is_null(), "the guest was slowed for nothing: {plan}");
     }
 
-    // However little the guest dirties on a busy machine, no round can meet a downtime target of 1 ms.
+    // On a busy machine the guest may dirty very little memory. Use a downtime target of 1 ms, which no pre-copy round
+    // can meet even then.
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "64"]).await?;
     cluster.bell().text(&["vm", "set", VM, "--pre-copy", "give-up", "--downtime-ms", "1"]).await?;
     let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;

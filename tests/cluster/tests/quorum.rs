@@ -8,7 +8,7 @@ use bellwether_cluster_tests::process::{freeze, processes_of, thaw};
 use bellwether_cluster_tests::{Cluster, Options, wait_for};
 
 const SOON: Duration = Duration::from_secs(40);
-/// Several lease periods, counted in ticks of the guest.
+/// The number of the guest's ticks in 5 s, which spans several lease periods.
 const TICKS: usize = 5_000 / 10;
 
 #[tokio::test]

@@ -101,8 +101,8 @@ async fn disk_names(site: &Site) -> Result<()> {
     site.refused("disk rename a-root-replaced a-root", "already exists").await?;
     ensure!(site.bell("disk rename a-root boot").await?["used_by"] == json!(["a"]));
 
-    // A request to delete a disk names it by path too. If another disk has taken the name meanwhile, that disk must not
-    // be deleted.
+    // A request to delete a disk can give the disk's path as well as its name. If another disk has taken the name
+    // meanwhile, that other disk must not be deleted.
     let chosen = site.bell("disk create scratch --size 1M").await?["path"].take();
     site.bell("disk rename scratch chosen").await?;
     site.bell("disk create scratch --size 1M").await?;

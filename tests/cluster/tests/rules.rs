@@ -27,7 +27,7 @@ async fn rules_hold_and_decisions_are_forecast_and_explained() -> Result<()> {
     cluster.finish()
 }
 
-/// The rule is set while both VMs run, and applies to the next migration.
+/// Sets an anti-affinity rule while both VMs run, and checks that it applies to the next migration.
 async fn kept_apart(cluster: &Cluster) -> Result<()> {
     let bell = cluster.bell();
     for vm in ["web", "db"] {
@@ -89,8 +89,8 @@ async fn too_many_restarts(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the forecast for a node's loss matches what happens when the node is lost. The cluster must explain both
-/// afterwards.
+/// Checks that `bell what-if` predicts the node to which a VM fails over when its own node is lost. Afterwards, `bell
+/// explain` must give the reasons for the VM's placement and for the failover task.
 async fn forecast(cluster: &mut Cluster) -> Result<()> {
     let home = cluster.home_of("web").await?;
     let name = cluster.admin().vm("web").await?.node;

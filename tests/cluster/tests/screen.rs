@@ -116,14 +116,14 @@ async fn keys(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Returns the JPEG file, or nothing if the viewer was refused.
+/// Takes a screenshot with `vncsnapshot`. Returns the JPEG file's contents, or `None` if the viewer was refused.
 async fn vncsnapshot(
     dir: &Path,
     server: &str,
     password: &str,
     encoding: &str,
 ) -> Result<Option<Vec<u8>>> {
-    // A password file is encrypted with a key that all viewers share.
+    // VNC viewers expect the password file to be encrypted with this fixed DES key.
     let mut stored: [u8; 8] = password.as_bytes().try_into()?;
     let key = [23, 82, 107, 6, 35, 78, 88, 7].map(u8::reverse_bits);
     des::Des::new(&key.into()).encrypt_block((&mut stored).into());

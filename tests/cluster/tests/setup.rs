@@ -230,7 +230,7 @@ async fn only_the_same_host_can_finish_a_join_in_both_roles() -> Result<()> {
     site.setup().await?;
     let line = site.join_line("", 2).await?;
     site.interrupt(&line, 2, Signal::INT).await?;
-    // Another host with the token claims the same name and address.
+    // Act as another host that has the same token, name and address, and tries to join as a controller.
     let controller_half = words(&line)[1].split(':').nth(5).context("no host token")?;
     let hidden = site.root.join("hidden");
     std::fs::rename(site.dir(2), &hidden)?;

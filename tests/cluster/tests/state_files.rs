@@ -69,7 +69,8 @@ impl<'a> Saved<'a> {
         Ok(Self { cluster, watch, file, good, other, home, boots })
     }
 
-    /// Damages the file, and expects the restore to be refused with one of these words.
+    /// Damages the state file with `spoil`, and checks that the restore is refused. The error must contain one of the
+    /// alternatives in `words`, which are separated by `|`.
     async fn refused(&self, spoil: fn(&Path) -> Result<()>, words: &str) -> Result<()> {
         spoil(&self.file)?;
         let refused = self.try_restore(words).await;
@@ -122,7 +123,8 @@ impl<'a> Saved<'a> {
     }
 }
 
-/// The storage may be missing only temporarily, so the VM stays saved and can be restored once its file is back.
+/// Checks that a VM whose state file is missing stays saved, and can be restored once the file is back. The storage may
+/// be unavailable only temporarily.
 async fn missing(cluster: &Cluster) -> Result<()> {
     let vm = cluster.admin().vm("beta").await?;
     let file = PathBuf::from(vm.state_file.context("beta is saved")?.path);
@@ -232,8 +234,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
         *line == bellwether_cluster_tests::lines::Line::Filled
     };
     watch.await_line_since(0, "the guest to fill its memory", SOON, filled).await?;
-    // Turn pre-copy off, so that all memory is loaded on demand. The pages of later pre-copy rounds are read when the
-    // file is first loaded, so damage there would be found at once.
+    // Turn pre-copy off, so that all memory is loaded on demand. Pages that later pre-copy rounds have written are
+    // instead read at the start of the restore, so damage to them would be found at once.
     cluster.bell().text(&["vm", "set", "gamma", "--pre-copy", "never"]).await?;
     let path = save(cluster, "gamma").await?;
     let file = open(&path)?;
@@ -251,8 +253,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     let task = cluster.admin().task_ended(task, SOON).await?;
     await_damage_report(cluster, &task).await?;
     watch.check().context("the guest saw the damage")?;
-    // The VM counts as running until the damage is found, so wait for that. The disk is intact, but an operator has to
-    // confirm the loss of the memory.
+    // The VM counts as running until the damage is found, so wait until it is paused or saved. Its disk is intact, but
+    // before it can boot again an operator has to confirm the loss of its memory.
     cluster.admin().settled("gamma", &["paused", "saved"], SOON).await?;
     let bell = cluster.bell();
     bell.text(&["vm", "stop", "gamma", "--yes"]).await.context("give the memory up")?;

@@ -36,9 +36,11 @@ async fn site_with_vm(nodes: usize) -> Result<(Site, Vec<u8>)> {
     Ok((site, contents))
 }
 
-/// Runs a command, and kills the leader after every step of its task. Returns its result, and the number of kills.
+/// Runs a command, and kills the leader after every step of its task. Returns the command's result, and the number of
+/// kills.
 ///
-/// No file of a disk that was complete at a kill may be written again, unless `replaces_disks`.
+/// Also checks that no disk file that was already complete at a kill is written again afterwards. That check is skipped
+/// if `replaces_disks` is set.
 async fn through_kills(
     site: &mut Site,
     line: &str,
@@ -137,7 +139,8 @@ async fn a_revert_continues_its_own_copy_and_no_other(
     let hold = site.cluster.failpoints()?.hold("copy.begun")?;
     let revert = site.bell("vm checkpoint restore web clean --yes --detach").await?;
     hold.wait_reached(SOON).await?;
-    // The node copies while the leader is held. Keep the file open, so that no other file can get its inode.
+    // The node copies the disk while the leader is held at the failpoint. Keep the copy open, so that no other file can
+    // reuse its inode number.
     let (index, copy) = wait_for("the first copy", SOON, async || {
         let index = staged.iter().position(|it| fs::read(it).is_ok_and(|data| data == contents));
         Ok(index.and_then(|index| Some((index, fs::File::open(&staged[index]).ok()?))))

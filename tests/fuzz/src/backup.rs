@@ -24,7 +24,7 @@ const FILES_MAX: usize = 3;
 
 pub struct Backups {
     repository: Repository,
-    /// The backup whose manifest is replaced, and the other one.
+    /// The manifests of the repository's two backups. The fuzz input replaces the first one.
     golden: [Manifest; 2],
     directory: TempDir,
 }
@@ -107,8 +107,8 @@ impl Target for Backups {
         let reader = self.repository.reader(&other.files[0]).unwrap();
         assert_eq!(reader.read_at(0, 10).unwrap(), b"bellwether");
         let _may_be_absent = fs::remove_dir_all(self.directory.path().join("condemned"));
-        // Count every index as accepted, because even a well-formed index fails the verification if it contradicts its
-        // pack.
+        // Count every index object as accepted. A failed check does not show that the parser rejected it, because a
+        // well-formed index also fails if it contradicts the pack file that it describes.
         is_accepted || is_index
     }
 }

@@ -55,8 +55,8 @@ impl FaultyDir {
         rustix::process::geteuid().is_root() && device.is_ok()
     }
 
-    /// Mounts the file system, and replaces the empty directory `dir` with a symlink to it. Unlike a mount point, a
-    /// symlink can be removed by a test.
+    /// Mounts the FUSE file system beside the empty directory `dir`, and replaces `dir` with a symlink to the mount
+    /// point. The symlink is needed because a test cannot remove a mount point.
     pub fn put_before(dir: &Path) -> Result<Self> {
         let (behind, front) = (dir.with_extension("behind"), dir.with_extension("front"));
         std::fs::rename(dir, &behind).context("rename the backing directory")?;

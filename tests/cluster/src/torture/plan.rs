@@ -82,7 +82,8 @@ impl Round {
             Fault::Kill(Victim::SourceVmm) | Fault::TornTail => {
                 matches!(self.step.keeper, MemoryHolder::Source | MemoryHolder::Both)
             }
-            // If the leader is not held at the failpoint, the migration may finish before the fault.
+            // With a delay (`after`), the leader is not held at the failpoint. The migration may then finish before the
+            // kill, which leaves the memory only at the destination.
             Fault::Kill(Victim::DestinationVmm) => {
                 self.step.keeper == MemoryHolder::Destination || self.after.is_some()
             }

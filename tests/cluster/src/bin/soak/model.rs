@@ -111,7 +111,7 @@ pub struct Backup {
     pub id: Option<String>,
     /// The VM as it was when the backup was taken.
     pub vm: Vm,
-    /// The VM's present name, or the one under which it was deleted.
+    /// The VM's current name. For a deleted VM, the name that it had when it was deleted.
     pub last_name: String,
     /// Whether the VM has left the backup's site since the backup. If so, that site may not know the VM's latest name.
     pub has_travelled: bool,

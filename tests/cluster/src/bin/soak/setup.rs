@@ -28,7 +28,7 @@ pub const RECOVERY_KEY: &str = "recovery.key";
 /// The environment variable that is set when this program re-executes itself. Its value says whether the bridge exists.
 const INSIDE: &str = "BELLWETHER_SOAK_HAS_BRIDGE";
 /// The script that sets up the network namespace. Agents look for the bridge in /sys, so /sys must show this namespace.
-/// Only its network part is replaced, because the jail needs the cgroups there.
+/// Only the network directories of /sys are replaced, because the jail needs the cgroups in /sys/fs.
 const OWN_NETWORK: &str = "PATH=$PATH:/usr/sbin; mount -t sysfs none /mnt; \
     mount --bind /mnt/class/net /sys/class/net; \
     mount --bind /mnt/devices/virtual/net /sys/devices/virtual/net; umount /mnt; \

@@ -79,7 +79,7 @@ async fn queries(soak: &mut Soak) -> Result<()> {
     if soak.bell(vm.site, "disk show --help").await?.code == 0 {
         show_volumes(soak, &vm).await?;
     }
-    // Validation exits with 1 at a site that cannot protect its VMs.
+    // Validate only if all VMs can be protected, because `cluster validate` otherwise exits with 1.
     if vm.site == EAST && soak.model.vms.iter().all(|vm| vm.can_run()) {
         soak.command(EAST, "cluster validate").await?;
     }

@@ -72,7 +72,7 @@ async fn replace_host(soak: &mut Soak) -> Result<()> {
     soak.verify(WEST, Scope::BothSites).await
 }
 
-/// Changes a host's address, and then changes it back, because the link between the sites points to the old address.
+/// Changes a host's address. Then changes it back, because the link between the sites points to the old address.
 async fn change_address(soak: &mut Soak) -> Result<()> {
     require(soak.may_kill)?;
     let number = soak.rng.one_of(2..=3)?;
@@ -118,7 +118,7 @@ async fn restore_controller(soak: &mut Soak) -> Result<()> {
     recover(soak, WEST).await
 }
 
-/// Moves West's default storage to another directory and back again, because the leak check looks in the original
+/// Moves West's default storage to another directory. Then moves it back, because the leak check looks in the original
 /// directory.
 async fn move_storage(soak: &mut Soak) -> Result<()> {
     let is_off = |vm: &Vm| vm.is_stopped() && vm.checkpoints.iter().all(|it| it.vm.is_stopped());

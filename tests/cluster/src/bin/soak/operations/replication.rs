@@ -71,7 +71,7 @@ async fn enable_group(soak: &mut Soak) -> Result<()> {
 }
 
 async fn add_to_group(soak: &mut Soak) -> Result<()> {
-    // Consistency groups rarely arise by chance, so create one if this operation is overdue.
+    // Consistency groups rarely arise by chance. If the run is far advanced and there is no group, create one.
     if soak.performed >= OVERDUE_AFTER && soak.model.vms.iter().all(|vm| vm.group().is_none()) {
         enable_group(soak).await?;
     }
@@ -175,8 +175,8 @@ pub async fn disable_for(soak: &mut Soak, vm: &Vm) -> Result<()> {
     soak.verify(vm.site, SCOPE).await
 }
 
-/// Deletes a VM's stopped copy at the other site. If that copy has checkpoints, disabling the replication does not
-/// delete it.
+/// Deletes a VM's stopped copy at the other site. Disabling the replication leaves that copy behind if it has
+/// checkpoints.
 async fn delete_standby(soak: &mut Soak, vm: &Vm) -> Result<()> {
     let (site, id) = (vm.other_site(), vm.id.as_deref().unwrap_or_default());
     let listed = soak.query(site, "vm list").await?;

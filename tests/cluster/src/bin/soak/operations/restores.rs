@@ -35,7 +35,8 @@ fn inherit_quarantine(model: &Model, backup: &Backup, vm: &mut Vm) {
         vm.settings
             .extend(source.map(|it| (QUARANTINE_ALLOW, it.settings[QUARANTINE_ALLOW].clone())));
     }
-    // If the original has moved to the other site, this site knows only its old state, so make no prediction.
+    // If the original VM has moved to the other site, this site knows only its old state. The model then does not
+    // predict the quarantine settings, except that a quarantine found above still applies.
     if last.is_none() {
         vm.settings.remove(QUARANTINE_ALLOW);
         if !vm.is_quarantined() {

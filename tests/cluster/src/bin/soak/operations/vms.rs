@@ -112,8 +112,8 @@ async fn set(soak: &mut Soak) -> Result<()> {
             changed.settings.insert(pointer, settings::parse(value));
         }
     }
-    // Avoid a VM that has both an affinity and an anti-affinity group. No two VMs can share both, so a copy of that VM
-    // would lose one of them.
+    // Avoid giving a VM both an affinity group and an anti-affinity group. No two VMs can share both, so a copy of that
+    // VM would lose one of the groups.
     let has_both = [AFFINITY, ANTI_AFFINITY].iter().all(|it| changed.settings[it] != json!({}));
     require(line.contains("--") && !has_both)?;
     soak.step(vm.site, line).uninterrupted().changes_vm(&vm, |vm| *vm = changed).await
@@ -152,7 +152,7 @@ async fn set_start_order(soak: &mut Soak) -> Result<()> {
 
 async fn use_screen(soak: &mut Soak) -> Result<()> {
     let has_screen = |vm: &Vm| vm.is_pc && vm.is_running();
-    // Running VMs with a screen rarely arise by chance, so create one if this operation is overdue.
+    // Running VMs with a screen rarely arise by chance. If the run is far advanced and there is none, create one.
     if soak.performed >= OVERDUE_AFTER && !soak.model.vms.iter().any(has_screen) {
         create_vm(soak, true).await?;
         let vm = soak.model.vms.last().context("no VM was created")?.clone();
@@ -229,7 +229,7 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
         let ova = text(&waited["result"]["volume"]["name"]);
         check_export_listed(soak, vm.site, ova, true).await?;
         if soak.rng.one_in(3) {
-            // The download below then writes a new export.
+            // Delete the export, so that the download below has to write a new one.
             let delete = format!("vm export --delete {ova} --yes");
             soak.step(vm.site, delete).uninterrupted().changes_nothing().await?;
             check_export_listed(soak, vm.site, ova, false).await?;
@@ -237,7 +237,7 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
             export = format!("{export} --from {ova}");
         }
     }
-    // An interrupted download leaves its OVA on the storage for a day.
+    // Do not interrupt the download, because that would leave its OVA on the storage for a day.
     let export = format!("{export} --to {}", file.display());
     soak.step(vm.site, export).uninterrupted().changes_nothing().await?;
 
