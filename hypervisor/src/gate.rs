@@ -93,7 +93,7 @@ pub struct Gate {
 pub struct Pass<'a> {
     gate: &'a Gate,
     who: Entrant,
-    /// The gate's `opening` count at the time of entry.
+    /// How many times the gate had opened when this guard entered it.
     pub opening: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Runs the guest services ([`bellwether_guest_agent`]) for this VMM's machine, on the API's thread.
+//! Runs the services that use the guest agent ([`bellwether_guest_agent`]) for this VMM's machine, on the API's thread.
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -12,10 +12,11 @@ use crate::gate::Hold;
 use crate::kvm::GuestEnd;
 use crate::machine::Machine;
 
-/// Delays the first poll, so that a guest that has just migrated can catch up with its own work.
+/// Delays the first poll of the guest agent, so that a guest that has just migrated can catch up with its own work.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(100);
 
-/// Waits for the guest to start, and then runs the guest services. Returns when a missing heartbeat ends the VM.
+/// Waits for the guest to start, and then runs the services that use the guest agent. Returns when a missing heartbeat
+/// ends the VM.
 pub async fn serve(handle: Handle) {
     handle.started.notified().await;
     tokio::time::sleep(FIRST_POLL_DELAY).await;

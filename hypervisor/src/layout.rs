@@ -42,10 +42,10 @@ pub const PAGE_TABLES: u64 = 0xa000;
 pub const START_INFO: u64 = 0x6000;
 pub const MODULES: u64 = 0x6800;
 pub const MEMORY_MAP: u64 = 0x7000;
-/// The kernel's command line, in both protocols.
+/// The kernel's command line, for both PVH and Linux's 64-bit boot protocol.
 pub const CMDLINE: u64 = 0x8000;
 
-/// Conventional memory ends here; legacy devices would follow.
+/// The end of conventional memory. On a physical PC, legacy BIOS data and devices lie above it.
 pub const LOW_END: u64 = 0x9_fc00;
 /// The BIOS area, which guests also scan for the RSDP.
 pub const ACPI_START: u64 = 0xe_0000;
@@ -56,7 +56,7 @@ pub const BIOS_AREA_END: u64 = 0x10_0000;
 /// A kernel's segments start here or above.
 pub const HIGH_START: u64 = 0x10_0000;
 
-/// BARs: one window of this size for each PCI slot.
+/// The address range for PCI BARs. Each PCI slot gets `PCI_SLOT_BYTES` of it.
 pub const PCI_WINDOW_START: u64 = HOLE_START;
 pub const PCI_WINDOW_END: u64 = 0xfec0_0000;
 pub const PCI_SLOT_BYTES: u64 = 0x1_0000;
@@ -121,7 +121,8 @@ pub fn is_pluggable(machine: MachineType, slot: usize) -> bool {
     (disks..disks + DISKS_MAX).contains(&slot) || (SLOT_NICS..SLOT_PORTS).contains(&slot)
 }
 
-/// Ports of the ACPI fixed hardware. The sleep port is at the same address as in other VMMs.
+/// Ports of the ACPI fixed hardware. The control port, to which a guest writes its sleep state, is at the same address
+/// as in other VMMs.
 pub const PM1_EVENT_PORT: u16 = 0x600;
 pub const PM1_CONTROL_PORT: u16 = 0x604;
 /// The status and enable registers of ACPI's general-purpose events (GPEs), and the GPE for hotplug.
@@ -133,7 +134,7 @@ pub const SERIAL_PORT: u16 = 0x3f8;
 pub const SERIAL_IRQ: u32 = 4;
 pub const SCI_IRQ: u32 = 9;
 
-/// On `pc-1` the PM timer follows the control register, and the general events follow the timer.
+/// On `pc-1` the PM timer's port comes after the PM1 control register, and the GPE registers come after the timer.
 pub const PM_TIMER_PORT: u16 = 0x608;
 pub const PC_GENERAL_EVENT_PORT: u16 = 0x60c;
 /// The general-purpose event that announces a restore on `pc-1`, which does not use [`GENERATION_IRQ`].

@@ -3,8 +3,8 @@
 //! A thread sleeps on an absolute CLOCK_BOOTTIME timer until the deadline, and each disk submission checks
 //! [`LeaseGuard::permits`]. Neither depends on the agent, the driver or the network.
 //!
-//! [`judge`] interprets the lease page: an expired lease pauses the guest (`lease`) until a new grant, and an epoch
-//! higher than this VMM's pauses it permanently (`superseded`).
+//! [`judge`] interprets the lease page. An expired lease pauses the guest until the lease is renewed (status reason
+//! `lease`). An epoch higher than this VMM's pauses the guest permanently (`superseded`).
 //!
 //! If the storage can shut this runner out, the runner also keeps a pause [`promise`]. It pauses the guest
 //! (`storage-silent`) while there is neither a lease nor a recent write to the claim.
@@ -28,7 +28,7 @@ use rustix::time::{
 use crate::clock;
 use crate::gate::{Gate, Hold};
 
-/// The polling interval for the lease page while the lease is not valid, to notice a late grant.
+/// The polling interval for the lease page while the lease is not valid, to notice a late renewal.
 const EXPIRED_POLL: Duration = Duration::from_millis(20);
 /// The interval at which the lease page is polled for a higher epoch while there is no deadline. Attempts to reacquire
 /// released locks use the same interval.
@@ -54,7 +54,7 @@ pub struct LeaseGuard {
     is_notified: AtomicBool,
 }
 
-/// Wakes the owner of the locks.
+/// A callback that asks the driver to check whether the locks must be released or reacquired.
 pub type Changed = Box<dyn Fn() + Send + Sync>;
 
 impl LeaseGuard {

@@ -78,14 +78,14 @@ pub enum MachineError {
     Host { what: &'static str, source: io::Error },
 }
 
-/// Where the serial output goes, besides the console's ring.
+/// Where the serial output goes, besides the console's ring buffer.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum SerialOutput {
     #[default]
     RingOnly,
     /// Appended to a file.
     File(PathBuf),
-    /// The VMM's own standard output; given by the command line only.
+    /// The VMM's own standard output. Only the command line can select this.
     Stdout,
 }
 

@@ -28,12 +28,12 @@ use crate::devices::block::{
 use crate::gate::Hold;
 use crate::units::Plugs;
 
-/// Offsets and lengths are multiples of this.
+/// The offset and length of each access to the NVRAM disk must be multiples of this.
 pub const BLOCK_BYTES: usize = 4096;
-/// The size of each area.
+/// The size of each half of the NVRAM disk: one for the UEFI variables, and one for the TPM's state.
 pub const AREA_BYTES: u64 = NVRAM_BYTES / 2;
 
-/// A half of the disk.
+/// One half of the NVRAM disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Area {
     Uefi = 0,
@@ -118,7 +118,8 @@ impl Nvram {
 
     fn run(&self, access: &mut Access<'_>) -> io::Result<()> {
         let gate = self.faults.gate();
-        // Before the first start, only the driver calls this, and it holds the locks.
+        // Before the guest's first start, only the driver calls this, and it holds the locks. So the `NotStarted` hold
+        // can be ignored.
         let despite = (!gate.has_opened()).then_some(Hold::NotStarted);
         while let Some(pass) = gate.try_enter(despite) {
             let block = (self.find)().ok_or_else(absent)?;

@@ -34,7 +34,7 @@ pub struct Silence {
 struct State {
     /// CLOCK_BOOTTIME at the start of the last successful write.
     last_write_ns: u64,
-    /// How long after that write the guest may keep running without another successful write.
+    /// How long after `last_write_ns` the guest may keep running without another successful write.
     longest: Duration,
     /// The server's lease as last reported.
     lease: Duration,
@@ -80,7 +80,7 @@ impl Silence {
         then(state.judge());
     }
 
-    /// Like `record_write`, without recording a write.
+    /// Passes the current [`ServerContact`] to the callback `then`, which runs under the lock, and also returns it.
     pub fn check(&self, then: impl FnOnce(ServerContact)) -> ServerContact {
         let state = self.lock();
         let contact = state.judge();
@@ -88,8 +88,8 @@ impl Silence {
         contact
     }
 
-    /// Whether the claim was written recently enough to start a guest. A guest is paused some time after the last
-    /// write, and at least half of that time must remain.
+    /// Whether the claim was written recently enough to start a guest. Each successful write lets the guest run for a
+    /// limited time, and at least half of that time must remain.
     pub fn is_fresh(&self) -> bool {
         let state = self.lock();
         matches!(state.judge(), ServerContact::For(left) if left >= state.longest / 2)

@@ -145,7 +145,8 @@ impl StatusCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the view, and updates the data for the exit record.
+    /// Changes the cached status, and notifies waiters. Also updates the VM ID, epoch and state that the exit file will
+    /// contain.
     pub fn update(&self, change: impl FnOnce(&mut View)) {
         let mut view = self.view();
         change(&mut view);

@@ -50,7 +50,8 @@ impl VcpuThrottle {
     fn engage(&self) {
         self.engaged_at_ns.store(clock::boottime_ns(), Ordering::Relaxed);
         *self.lock() = true;
-        // A vCPU that has just returned from `pass` may miss this kick. It is stopped in the next period.
+        // A vCPU that has just returned from `pass` may miss this kick. It is then stopped in the next throttling
+        // cycle.
         if let Some(kick) = self.kick.get() {
             kick();
         }
@@ -125,7 +126,7 @@ mod tests {
         }));
         let given_up = Arc::new(StopSignal::default());
         let _held = ThrottleGuard::start(Arc::clone(&throttle), 50, Arc::clone(&given_up)).unwrap();
-        // Each delayed `pass` waits for at most half a period.
+        // The throttle is at 50%, so each call of `pass` blocks for at most half a period.
         let (begun, mut longest) = (Instant::now(), Duration::ZERO);
         while kicks.load(Ordering::Relaxed) < 4 || longest < THROTTLE_PERIOD / 4 {
             let entering = Instant::now();

@@ -74,7 +74,7 @@ impl Vcpus {
         let _first = threads.set(handles);
         gate.set_kick(kicker(&slots, Arc::clone(&threads)));
         throttle.set_kick(kicker(&slots, threads));
-        // This reads files, so do it now rather than during a migration's downtime.
+        // `available_parallelism` reads files, so call it now rather than during a migration's downtime.
         let processors = thread::available_parallelism().map_or(1, usize::from);
         let crew = (slots.len() / VCPUS_PER_THREAD_MIN).clamp(1, processors);
         Ok(Self { slots, crew, throttle, exits })

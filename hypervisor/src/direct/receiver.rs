@@ -69,8 +69,8 @@ impl Incoming {
         Ok(Self { port, ticket, stop, bytes, result, thread: Some(thread) })
     }
 
-    /// Waits for the remaining state, which the source sends after it has paused the guest. There is no timeout as long
-    /// as memory keeps arriving.
+    /// Waits for the remaining state, which the source sends after it has paused the guest. Times out only if no memory
+    /// arrives for `PAUSED_STALL_MAX`.
     pub fn finish(&self, is_cancelled: impl Fn() -> bool) -> Result<Received, DirectError> {
         let (mut bytes, mut progress_at) = (self.bytes.load(Ordering::Relaxed), Instant::now());
         while !is_cancelled() && progress_at.elapsed() < PAUSED_STALL_MAX {

@@ -41,7 +41,7 @@ fn host(what: &'static str) -> impl Fn(io::Error) -> VmmError {
 
 impl Driver {
     /// Takes a checkpoint, and returns when the guest has resumed. A repeated call reports the progress of the disk
-    /// copy. A call with another generation aborts an incomplete checkpoint.
+    /// copy. A call for another checkpoint, identified by its `generation`, aborts an incomplete one.
     pub(super) fn checkpoint(&mut self, options: &CheckpointOptions) -> Result<Taken, VmmError> {
         self.next(Verb::Checkpoint)?;
         if self.taking.as_ref().is_none_or(|it| it.generation != options.generation) {

@@ -56,7 +56,7 @@ impl Driver {
         self.spent = Some(machine.send_remainder(warm, sealed.file.hash));
     }
 
-    /// Writes a state file for a VM that was sealed without one, for a migration over the network. Any node can then
+    /// Writes a state file for a VM that a migration over the network has sealed without a file. Any node can then
     /// resume the VM.
     pub(super) fn store_sealed(&mut self, sealed: Sealed) -> Result<Sealed, VmmError> {
         let machine = Arc::clone(self.machine()?);

@@ -25,7 +25,7 @@ use crate::locks::LockError;
 use crate::machine::MachineError;
 use crate::units::DiskUnit;
 
-/// Number of ended moves to remember, so that a delayed request does not restart one.
+/// Number of ended disk moves to remember, so that a delayed request does not restart one.
 const ENDED_MAX: usize = 256;
 /// The maximum time that a command waits for the target's storage.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ pub struct MoveProgress {
 #[derive(Default)]
 pub(super) struct Moves {
     current: Option<Moving>,
-    /// The target path of each ended move, and the reason why it ended.
+    /// The target path of each ended disk move, and the reason why it ended.
     ended: VecDeque<(PathBuf, String)>,
 }
 
@@ -73,8 +73,8 @@ impl Moves {
         self.current.as_ref().is_some_and(|it| it.mirror.stage() == Stage::Promised)
     }
 
-    /// Releases the lock on the move's target file. The cluster may already have made that file the VM's disk without
-    /// telling this VMM, so the next runner must be able to lock it.
+    /// Releases the lock on the disk move's target file. The cluster may already have made that file the VM's disk
+    /// without telling this VMM, so the next runner must be able to lock it.
     pub fn unlock_target(&mut self) {
         self.current.iter_mut().for_each(|it| it.target.unlock());
     }
@@ -149,10 +149,11 @@ impl Driver {
         Ok(())
     }
 
-    /// Switches the guest to the target. The guest is paused while the device is replaced, and does not notice.
+    /// Switches the guest to the disk move's target file. The guest is paused while the device is replaced, and does
+    /// not notice.
     pub(crate) fn switch_disk(&mut self, to: &Path) -> Result<(), VmmError> {
-        // `Verb::Plug` is refused while a move waits for `switch` or `abort`. So check `Verb::Pause` instead, which is
-        // valid in the same phases.
+        // `Verb::Plug` is refused while a disk move waits for `switch` or `abort`. So check `Verb::Pause` instead,
+        // which is valid in the same phases.
         self.next(Verb::Pause)?;
         if self.machine()?.plugs.devices().has_disk(to) {
             return Ok(());
@@ -194,7 +195,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Aborts the move, so that the guest keeps using the source file. This also succeeds if the copy has not started.
+    /// Aborts the disk move, so that the guest keeps using the source file. This also succeeds if the copy has not
+    /// started.
     pub(crate) fn abort_move(&mut self, to: &Path) -> Result<(), VmmError> {
         if self.machine()?.plugs.devices().has_disk(to) {
             return Err(MoveError::Switched(to.to_owned()).into());
@@ -208,7 +210,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Ends a move, unless the cluster may already have switched to its target.
+    /// Ends a disk move, unless the cluster may already have switched to its target file.
     pub(super) fn interrupt_move(&mut self, why: &str) {
         if !self.moves.is_undecided() {
             self.drop_move(why);

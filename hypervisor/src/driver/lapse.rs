@@ -63,7 +63,8 @@ impl Driver {
             machine.gate.release(Hold::Unlocked);
             return;
         }
-        // The next holder of the locks may write to the disks, which would corrupt any running copy.
+        // The next holder of the locks may write to the disks, which would corrupt any checkpoint, disk move or point
+        // that is still reading them.
         self.end_copies("the VM has lost its locks");
         self.moves.unlock_target();
         self.unlocked = self.locks.take().map(|locks| locks.epoch());

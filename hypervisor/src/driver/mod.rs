@@ -66,8 +66,8 @@ pub struct Driver {
     commands: Sender<Command>,
     /// Set when a stop is requested, to interrupt a wait for locks.
     cancel: Arc<AtomicBool>,
-    /// Set when a load is requested, so that a running prefetch ends early. The source has already paused the guest at
-    /// that point.
+    /// Set when a load is requested, so that a running prefetch ends early. By then the migration's source has paused
+    /// the guest, so any delay adds to the downtime.
     load_waits: Arc<AtomicBool>,
     started: Arc<Notify>,
     phase: Phase,
@@ -186,15 +186,16 @@ impl Driver {
         be_prompt();
         let ended = commands.iter().find_map(|command| self.serve(command));
         let reason = ended.unwrap_or_else(|| self.stop(VmmReason::Stopped.code()));
-        // Finish the log after the locks are released, so that it adds nothing to the downtime of a migration.
+        // Finish the console log after the locks are released, so that this adds nothing to the downtime of a
+        // migration.
         if let Some(log) = self.console_log.take() {
             log.finish(LAST_OUTPUT_TIMEOUT);
         }
         reason
     }
 
-    /// Starts the guest services, the console log and the disk file monitor once the guest runs. The guest does not
-    /// depend on them, so a failure is only logged.
+    /// Once the guest runs, starts the guest agent's services, the console log, the disk file monitor and the periodic
+    /// saving of changed-block tracking. The guest does not depend on them, so a failure is only logged.
     fn start_periodic_jobs(&mut self, epoch: u64) {
         let (Some(machine), Phase::Running) = (&self.machine, self.phase) else { return };
         self.started.notify_one();
@@ -357,8 +358,8 @@ impl Driver {
     }
 
     /// Closes the state file once memory has been restored, because a removed file keeps its space while it is open.
-    /// Closing frees the file's index, which takes 20 ms for a large file. So it is deferred while the guest waits to
-    /// start.
+    /// Closing also frees the in-memory index of the file's pages, which takes 20 ms for a large file. So a loaded
+    /// guest that has not started yet keeps the file open, and its start is not delayed.
     fn close_source(&self) {
         if !self.source.is_complete || self.phase == Phase::Loaded {
             return;

@@ -1,11 +1,11 @@
 //! The thread that owns the target of a disk move until the guest switches to it (ADR 0048).
 //!
 //! Any operation on a hung storage blocks, even an unlock or a close. So only this thread touches the target, and the
-//! driver waits for it for a limited time.
+//! driver waits for the thread for a limited time.
 //!
 //! ```text
-//!   open, lock, copy --promised--> probe direct I/O --> run commands --HandOver--> the driver has the file
-//!          \--failed--> unlock, close <--the driver drops its handle---/
+//!   open, lock, copy --reported ready--> probe direct I/O --> run commands --HandOver--> the driver has the file
+//!          \--failed--> unlock, close <-------the driver drops its handle---/
 //! ```
 
 use std::io;
@@ -55,7 +55,8 @@ impl Target {
         Ok(Self { orders, locking: None, closed, thread })
     }
 
-    /// Makes sure that the complete copy is locked. `None` if the thread has not replied in time.
+    /// Asks the target's thread to make sure that the completely copied file is locked. `None` if the thread has not
+    /// replied in time.
     pub fn lock(&mut self, timeout: Duration) -> Option<Locked> {
         let locking = self.locking.take().unwrap_or_else(|| {
             let (reply, locking) = channel();

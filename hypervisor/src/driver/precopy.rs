@@ -77,7 +77,8 @@ impl Driver {
         Ok(Some(job.finish(CANCEL_POLL_INTERVAL, || self.cancel.load(Ordering::SeqCst))?))
     }
 
-    /// The identity (VM, epoch and generation) for a new state file.
+    /// The identity for a new state file: the VM, the epoch, and the number of the save within that epoch
+    /// (`generation`).
     pub(super) fn save_identity(&self, generation: u64) -> Result<Identity, VmmError> {
         let epoch = Epoch(self.locks.as_ref().map_or(0, Locks::epoch));
         let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;

@@ -170,8 +170,8 @@ impl Driver {
         if let Some(locks) = self.locks.as_mut().filter(|_| has_others) {
             locks.follow(&machine).inspect_err(|_| self.is_spoiled = true)?;
         }
-        // Check the disks now, even if the locks are not held yet. At this point the source of a migration can still
-        // resume its guest.
+        // Check the disks now, even if the locks are not held yet. If this check fails during a migration, the source
+        // can still resume its guest.
         let unchanged = check_unchanged(&machine, &loaded.disk_files, &file.path);
         unchanged.inspect_err(|_| self.is_spoiled = true)?;
         self.source.disk_files = loaded.disk_files;
@@ -260,12 +260,12 @@ impl Driver {
         let machine = Arc::clone(self.machine()?);
         if paused {
             machine.gate.hold(Hold::Administrator);
-            // We do not know how long the guest was paused, so request that its clock be set when it resumes.
+            // The guest will stay paused for an unknown time, so request that its clock be set when it resumes.
             machine.guest.restored(Duration::MAX);
         }
         machine.gate.release(Hold::NotStarted);
-        // After a failed migration, the source resumes its own guest. An administrator may have paused that guest
-        // earlier, even if `paused` is false.
+        // The hold may be set even if `paused` is false. After a failed migration the source resumes its own guest,
+        // which an administrator may have paused earlier.
         let running_at_ns = if machine.gate.is_held(Hold::Administrator) {
             0
         } else {

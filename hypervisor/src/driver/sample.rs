@@ -16,13 +16,13 @@ use super::{Driver, Reply, VmmError};
 use crate::lifecycle::Phase;
 use crate::machine::{Machine, MachineError};
 
-/// The length of a sample.
+/// How long one measurement of the dirty rate takes.
 const SAMPLE_DURATION: Duration = Duration::from_secs(1);
 /// A dirty page is counted once per interval, which mimics the short final rounds of a pre-copy. If a page were counted
 /// only once per sample, a guest that rapidly rewrites the same pages would appear idle.
 const INTERVAL: Duration = Duration::from_millis(25);
 
-/// A running or finished sample.
+/// A running or finished measurement of the dirty rate.
 pub(super) struct Sample {
     /// Set by the driver to cancel the sample, and by the sample's thread before it replies.
     over: Arc<StopSignal>,
@@ -30,7 +30,7 @@ pub(super) struct Sample {
 }
 
 impl Driver {
-    /// Starts a sample on a separate thread, which sends the reply.
+    /// Starts to measure the dirty rate on a separate thread, which sends the reply.
     pub(crate) fn sample(&mut self, reply: Reply<DirtyRate>) {
         let machine = match self.measurable() {
             Ok(machine) => machine,
@@ -49,7 +49,7 @@ impl Driver {
         }
     }
 
-    /// Cancels a sample and waits until dirty logging is off. The wait does not depend on any storage.
+    /// Cancels a dirty rate sample and waits until dirty logging is off. The wait does not depend on any storage.
     pub(super) fn end_sample(&mut self) {
         if let Some(Sample { over, thread }) = self.sample.take() {
             over.set();

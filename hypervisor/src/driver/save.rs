@@ -103,7 +103,8 @@ impl Driver {
         Ok(())
     }
 
-    /// If the VM was already saved with this `generation`, returns the result of that save again.
+    /// If the VM was already saved with this `generation` (the number of a save within its epoch), returns the result
+    /// of that save again.
     fn sealed_as(&self, generation: u64) -> Result<Sealed, VmmError> {
         let sealed = self.status_cache.view().sealed.clone().ok_or(VmmError::NoMachine)?;
         if sealed.generation == generation {

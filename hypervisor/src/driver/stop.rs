@@ -49,7 +49,8 @@ impl Driver {
         // Only freeing memory remains, which needs no raised priority.
         be_ordinary();
         self.source.going = None;
-        // Skip turning off dirty logging. The kernel frees the log with the VM at no extra cost.
+        // Leak the pre-copy's resources, because dropping them would turn off dirty logging, which is slow. The kernel
+        // frees the dirty log with the VM at no extra cost.
         std::mem::forget(self.spent.take());
         reason.to_owned()
     }

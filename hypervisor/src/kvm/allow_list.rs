@@ -60,8 +60,8 @@ struct Group {
     features: &'static str,
 }
 
-/// Feature bits that [`FEATURES`] does not name. They cannot simply be added there, because the replicated state
-/// machine selects features by the names in that table.
+/// Feature bits that [`FEATURES`] does not name. The replicated state machine selects features by the names in
+/// [`FEATURES`], so adding these there could change its decisions.
 #[rustfmt::skip]
 const MORE_FEATURES: &[(Word, u8, &str)] = &[
     (Leaf1Ecx, 5, "vmx"), (Leaf7Ebx, 6, "fdp_excptn_only"), (Leaf7Ebx, 13, "zero_fcs_fds"),

@@ -22,7 +22,7 @@ use super::{KvmError, call};
 /// How the log is cleared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protection {
-    /// Explicitly by the copier, page by page.
+    /// The thread that copies memory clears each page's bit explicitly.
     Manual,
     /// By KVM, whenever the log is read.
     OnRead,
@@ -48,7 +48,8 @@ impl Vm {
         self.start_dirty_log_with(if manual { offered & wanted } else { 0 })
     }
 
-    /// Enables the dirty log as on a host without manual protection.
+    /// Enables the dirty log in the mode in which reading it also clears it, as on a host without
+    /// `KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2`.
     pub fn start_dirty_log_on_read(&self) -> Result<KvmDirtyLog, KvmError> {
         self.start_dirty_log_with(0)
     }

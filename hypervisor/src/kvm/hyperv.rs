@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{KvmError, Vcpu, call, msr};
 
-/// The required KVM capabilities. The direct mode of the synthetic timers is required too, but has no capability. The
-/// last entry stands in for it, because that entry was added in Linux 5.0.
+/// The required KVM capabilities. The direct mode of the synthetic timers is required too, but no capability reports
+/// it. `KVM_CAP_HYPERV_CPUID` stands in for it: that capability shows that the kernel is Linux 5.0 or later.
 const REQUIRED: [(u32, &str); 6] = [
     (KVM_CAP_HYPERV, "KVM_CAP_HYPERV"),
     (KVM_CAP_HYPERV_VAPIC, "KVM_CAP_HYPERV_VAPIC"),
@@ -163,9 +163,9 @@ impl HypervV1 {
 }
 
 impl Vcpu {
-    /// Enables the synthetic interrupt controller (SynIC). With this version of the capability, KVM clears the message
-    /// and event pages when the guest enables them, as Hyper-V does with its overlay pages. KVM does not clear them in
-    /// a restore.
+    /// Enables the synthetic interrupt controller (SynIC). With `KVM_CAP_HYPERV_SYNIC`, unlike its second version, KVM
+    /// clears the message and event pages when the guest enables them, as Hyper-V does. KVM does not clear them in a
+    /// restore.
     pub fn enable_synic(&self) -> Result<(), KvmError> {
         let cap = kvm_enable_cap { cap: KVM_CAP_HYPERV_SYNIC, ..Default::default() };
         self.fd.enable_cap(&cap).map_err(call("enable Hyper-V's interrupt controller"))

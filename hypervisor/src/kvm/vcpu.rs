@@ -1,4 +1,4 @@
-//! One vCPU and its run loop's single step.
+//! One vCPU, and one iteration of its run loop.
 
 use std::sync::Arc;
 

@@ -28,7 +28,7 @@ pub struct VcpuStateV1 {
     pub mp_state: kvm_mp_state,
     pub regs: kvm_regs,
     pub sregs: kvm_sregs,
-    /// The PAE page-directory pointers, where the host reports them and the guest uses them.
+    /// The PAE page-directory pointers. `None` unless the host reports them and the guest uses them.
     pub pdptrs: Option<[u64; 4]>,
     pub xsave: Vec<u8>,
     pub xcrs: kvm_xcrs,
@@ -59,8 +59,9 @@ impl VcpuStateV1 {
 
     /// Whether the APIC timer is in TSC-deadline mode, but has neither a deadline nor a pending interrupt.
     ///
-    /// Older VMM versions saved the APIC before the MSRs. If the timer expired between those two reads, their state
-    /// files lack it, and the guest would wait for it forever. An extra interrupt is harmless.
+    /// Older VMM versions saved the APIC before the MSRs. If the timer expired between those two reads, the state file
+    /// has neither the deadline nor the interrupt, and the guest would wait for the timer forever. The restore
+    /// therefore fires the timer; an extra interrupt is harmless.
     fn may_have_lost_its_timer(&self) -> bool {
         // Offsets of APIC registers, and the mask and mode bits of the timer (Intel SDM 3, 12.5).
         const ISR: usize = 0x100;
@@ -271,9 +272,9 @@ impl Vcpu {
 
 /// Returns the special registers to restore. For a 32-bit guest with paging on AMD, clears the TSS busy flag.
 ///
-/// AMD-V keeps no such flag, but KVM adds one when the register is read. An emulated AMD-V aborts if the flag is
-/// restored for a 32-bit guest. Intel's VMX requires the flag. That is no conflict, because a guest never moves to a
-/// CPU of another vendor.
+/// AMD-V keeps no such flag, but KVM adds one when the task register is read. On a host whose AMD-V is itself emulated,
+/// the emulation aborts if the flag is restored for a 32-bit guest. Intel's VMX requires the flag, but clearing it on
+/// AMD is safe, because a guest never migrates to a CPU of another vendor.
 fn sregs_to_restore(state: &VcpuStateV1) -> kvm_sregs {
     const TSS_BUSY: u8 = 2;
     const CR0_PAGING: u64 = 1 << 31;

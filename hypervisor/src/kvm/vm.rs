@@ -44,8 +44,8 @@ impl Vm {
         let own_pages = layout::kvm_pages(ram.memory());
         fd.set_identity_map_address(own_pages).map_err(call("set the identity map"))?;
         fd.set_tss_address(own_pages as usize + 0x1000).map_err(call("set the TSS address"))?;
-        // Map the memory first. Once the VM has a device, adding a slot waits for an SRCU grace period of several
-        // ticks.
+        // Map the memory first. Once the VM has an in-kernel device, adding a memory slot waits for an SRCU grace
+        // period, which lasts several kernel timer ticks.
         let slots = Arc::new(Slots::map(&fd, ram, 0)?);
         let _shared = shared.map(|shared| Slots::map(&fd, shared, slots.count())).transpose()?;
         fd.create_irq_chip().map_err(call("create the interrupt controllers"))?;

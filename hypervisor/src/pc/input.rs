@@ -84,7 +84,8 @@ impl Input {
         let mut last = self.last_pointer.lock().unwrap_or_else(PoisonError::into_inner);
         let before = last.replace(Pointer { x, y, buttons });
         let before = before.unwrap_or(Pointer { x, y, buttons: 0 });
-        // A viewer sends each step of the wheel as a press and a release.
+        // A screen viewer sends each step of the mouse wheel as a button press and a release, so only new presses
+        // count.
         let is_new = |bit: u32| i8::from(buttons & !before.buttons & bit != 0);
         let is_down = |bit: u32| u8::from(buttons & bit != 0);
         let report = Report {

@@ -67,7 +67,7 @@ impl Budget {
         self.failure.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Waits for the failure. Only one task may wait.
+    /// Waits until the point fails, and returns the error. Only one task may wait.
     pub async fn failure(&self) -> PointError {
         loop {
             match self.check() {

@@ -124,8 +124,8 @@ impl Point {
         Ok((Self { options, disks, budget, gate, buffer }, pause))
     }
 
-    /// Syncs the disks and their changed-block tracking, so that the point's tracking tokens survive a crash. Returns
-    /// the blocks to read from each disk.
+    /// Syncs the disks and their changed-block tracking, so that a later backup can ask for the changes since this
+    /// point even after a crash. Returns the blocks to read from each disk.
     pub fn offer(&self) -> Result<Vec<Bitmap>, PointError> {
         let wanted = self.disks.iter().map(|it| it.narrow(&self.options)).collect();
         for disk in self.disks.iter().map(PointDisk::disk) {
@@ -169,7 +169,7 @@ impl Point {
     }
 }
 
-/// Does the I/O for creating a point in advance, while the guest still runs.
+/// Does the I/O that a point needs before the guest is paused, such as creating the scratch file.
 fn prepare(
     disk: &Disk,
     vm: VmId,

@@ -50,16 +50,16 @@ pub struct Options {
     pub packed: bool,
     /// Whether the directory also needs free space for a copy of the disks.
     pub with_disks: bool,
-    /// Whether the destination is at another site, and much slower than the storage.
+    /// Whether the destination is at another site, so that sending to it is much slower than writing to the storage.
     pub is_distant: bool,
     /// The VMM that gets the memory over the network, instead of a file.
     pub destination: Option<Target>,
 }
 
 impl Options {
-    /// Whether a request with the options `other` can join this running pre-copy. For a transfer over the network, the
-    /// limits need not match. The transfer cannot restart with new limits, because a destination accepts only one
-    /// connection.
+    /// Whether a request with the options `other` can join this running pre-copy. For a transfer over the network, only
+    /// the generation and the destination must match. That transfer cannot restart with other options, because a
+    /// destination accepts only one connection.
     pub fn serves(&self, other: &Self) -> bool {
         match self.destination {
             Some(_) => {
@@ -145,7 +145,7 @@ pub struct UnsealedPreCopy {
 pub struct SpentResources {
     pub buffers: Buffers,
     pub outgoing: Option<Box<Outgoing>>,
-    // Dropped last, because the next pre-copy can start as soon as the log is released.
+    // Dropped last, because the next pre-copy can start as soon as the dirty log is released.
     pub log: KvmDirtyLog,
 }
 
@@ -218,8 +218,8 @@ impl Job {
         let (result_sender, result) = sync_channel(1);
         let watchers = Arc::clone(&watched);
         let work = move || {
-            // Connect to the destination before waiting for memory, because it allows only a short time for the TLS
-            // handshake.
+            // Connect to the destination first, because it allows only a short time for the TLS handshake. Only then
+            // wait for any memory restore to complete.
             let outcome = run.greet(identity).and_then(|()| run.await_memory(loading));
             let outcome = outcome.and_then(|()| run.run());
             if let Err(error) = &outcome {
@@ -260,7 +260,7 @@ impl Job {
         }
     }
 
-    /// The error for callers that come after the first. The first caller has already taken the job's result.
+    /// The error for a caller that asks for the job's result after another caller has taken it.
     fn ended(&self) -> JobError {
         match self.watched.now().phase {
             Phase::Ended(why) => JobError::Ended(why),
@@ -345,7 +345,8 @@ impl Run {
             self.decide(verdict)?;
             self.wait_ready(rate.as_ref())?;
             self.last_rounds(verdict == RoundDecision::Converged)?;
-            // Check again, because the dirty rate may have risen since the pre-copy was declared ready.
+            // Check the downtime budget again, because the dirty rate may have risen since the pre-copy was declared
+            // ready.
             if self.convergence.exceeds_budget(self.residue()) {
                 self.accept_longer_outage()?;
             }

@@ -125,7 +125,7 @@ impl TestVm {
     async fn check_dirty_log(&self) -> Result<()> {
         let log = self.machine.vm.start_dirty_log()?;
         let take = || take_dirty(&self.machine.ram, &log, &StopSignal::default());
-        // All pages may count as dirty at first.
+        // Discard the first result, because all pages may start out as dirty.
         take()?;
         self.wait_for_ticks().await?;
         let is_logged = take()?.pages().any(|page| page == image::COUNTER_ADDRESS / PAGE_SIZE);

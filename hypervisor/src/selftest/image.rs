@@ -4,7 +4,8 @@
 //! register and one in memory, and writes the low byte of both to the serial port. A restore that
 //! loses registers, memory or the timer therefore shows in the output.
 
-/// Where the memory counter is. No code shares its page, so only the guest's writes dirty it.
+/// The guest address of the counter that each timer interrupt increments in memory. No code shares its page, so only
+/// the guest's writes dirty that page.
 pub const COUNTER_ADDRESS: u64 = 0x20_0000;
 pub const MEMORY_MIB: u64 = 4;
 /// Bytes of serial output for each interrupt.
@@ -13,7 +14,7 @@ pub const TICK_BYTES: usize = 2;
 /// The file offset and the guest address of everything after the real-mode part.
 const BODY: usize = 0x400;
 const LOAD_ADDRESS: u32 = 0x10_0000;
-/// Offsets in the body. The operand of `lidt` is at offset 0.
+/// Offsets from `BODY`, the part of the file that is loaded at `LOAD_ADDRESS`. The operand of `lidt` is at offset 0.
 const ENTRY: usize = 0x200;
 const HANDLER: usize = 0x300;
 const IDT: usize = 0x400;

@@ -100,8 +100,9 @@ impl DiskFilesV1 {
         if now == saved || now.is_accepted_for(state_file)? {
             return Ok(None);
         }
-        // Do not compare a read-only image outside the shared storage, because each host may have its own copy. In a
-        // migration over the network the state file does not exist, so its directory identifies the storage.
+        // Do not compare a read-only image outside the shared storage, because each host may have its own copy. The
+        // shared storage is the file system that holds the state file. A migration over the network has no such file,
+        // so the file's directory is used instead.
         let storage =
             || fs::stat(state_file).or_else(|error| fs::stat(state_file.parent().ok_or(error)?));
         if disk.is_read_only() && disk.file().metadata()?.dev() != storage()?.device {

@@ -7,7 +7,7 @@
 //! | offset | size | field |
 //! |---|---|---|
 //! | 0 | 8 | magic `BWADOPT\n` |
-//! | 8 | 8 | the name of the adopting cluster's key |
+//! | 8 | 8 | the ID of the adopting cluster's key |
 //! | 16 | 16 | a salt: 8 random bytes, and a keyed hash of them and the VM's ID |
 //! | 32 | 32 | the file's key, XORed with a hash of the cluster's key and that salt |
 

@@ -31,14 +31,14 @@ pub struct Expect {
     pub vm_id: VmId,
     /// The epoch of the runner that sealed the file.
     pub epoch: Epoch,
-    /// The generation, if known. The hash identifies the file even without it.
+    /// The number of the save within its epoch, if known. The hash identifies the file even without it.
     pub generation: Option<u64>,
     /// Blake3 of the sealed header.
     pub hash: [u8; 32],
 }
 
-/// Tables that were read or announced before the file was sealed. A table is reused if the sealed file has the same
-/// checksum for it. Everything else is read from the file.
+/// Tables that the reader already has from before the file was sealed. A table is reused if the sealed file has the
+/// same checksum for it. Everything else is read from the file.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     pub chunks: Arc<ChunkTable>,
@@ -175,7 +175,7 @@ impl StateFile {
         }))
     }
 
-    /// The sealed table of the later rounds' segments.
+    /// The sealed table of the segments, which hold the pages that pre-copy rounds after round 0 wrote again.
     pub fn segments(&self) -> &SegmentTable {
         self.rounds.table()
     }
@@ -191,7 +191,7 @@ impl StateFile {
         Arc::ptr_eq(&self.chunks, chunks)
     }
 
-    /// The newest version of a page, if it is in a later round.
+    /// The newest version of a page, if a pre-copy round after round 0 wrote the page again.
     pub fn newest(&self, page: u64) -> Option<&PageVersion> {
         self.rounds.newest(page)
     }
@@ -276,7 +276,7 @@ impl StateFile {
         self.read_newest(pages.filter_map(|(page, bytes)| Some((self.rounds.newest(page)?, bytes))))
     }
 
-    /// Whether a later round has any page of a chunk.
+    /// Whether a pre-copy round after round 0 wrote any page of a chunk again.
     pub fn is_in_rounds(&self, chunk: u64) -> bool {
         self.layout.pages(chunk).is_some_and(|pages| self.rounds.has_any(pages))
     }

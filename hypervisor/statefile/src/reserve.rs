@@ -16,14 +16,14 @@ const CHECKS_PER_RESERVE: u64 = 8;
 /// Keeps the writes to one file from using the free space that is reserved for disks.
 #[derive(Debug)]
 pub struct SpaceReserve {
-    /// The size of the reserve in bytes, or 0 if the storage does not report its size.
+    /// The bytes of free space that are reserved for disks, or 0 if the storage does not report its size.
     kept: u64,
-    /// Bytes written since the last check.
+    /// Bytes written since free space was last checked.
     unseen: AtomicU64,
 }
 
 impl SpaceReserve {
-    /// The reserve of the file system that holds this file.
+    /// The free space that is reserved for disks on the file system that holds this file.
     pub fn of(file: &File) -> Self {
         let size =
             rustix::fs::fstatvfs(file).map_or(0, |fs| fs.f_blocks.saturating_mul(fs.f_frsize));
@@ -86,7 +86,8 @@ mod tests {
         let text = refused.to_string();
         assert!(text.starts_with("No space left: the last ") && text.contains("disks of VMs"));
         assert!(text.ends_with(&format!("up to {} are to be written", 1u64 << 43)), "{text}");
-        // Small writes add up: each is a 32nd of the reserve, so every fourth one triggers a check, which fails.
+        // Small writes add up. Free space is checked after each eighth of the reserve, and each write here is a 32nd of
+        // it. So every fourth write triggers a check, which fails.
         let room = room(1 << 60);
         let steps = (0..64).filter(|_| room.take(&file, 1 << 55).is_err()).count();
         assert_eq!(steps, 64 / 4);

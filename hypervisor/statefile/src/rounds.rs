@@ -1,4 +1,5 @@
-//! The index of a file's later pre-copy rounds, which maps a page to its newest version.
+//! The index of the pages that pre-copy wrote again after its first round (round 0). It maps a page to its newest
+//! version.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -21,7 +22,7 @@ const READERS: usize = 4;
 /// The minimum number of headers that justifies another thread.
 const HEADS_PER_READER: usize = 8;
 
-/// A segment whose header has been read and verified.
+/// A segment (a batch of pages that a later pre-copy round wrote again) whose header has been read and verified.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Segment {
     pub at: SegmentRef,
@@ -107,13 +108,13 @@ impl Rounds {
         Some(self.segments.get(segment)?.at.round)
     }
 
-    /// The newest version of a page, if a later round has one.
+    /// The newest version of a page, if a pre-copy round after round 0 wrote the page again.
     pub(crate) fn newest(&self, page: u64) -> Option<&PageVersion> {
         let (segment, place) = self.place(page)?;
         self.segments.get(segment)?.pages.get(place)
     }
 
-    /// Whether a later round has any of these pages.
+    /// Whether a pre-copy round after round 0 wrote any of these pages again.
     pub(crate) fn has_any(&self, pages: Range<u64>) -> bool {
         self.newest.has_any(pages)
     }

@@ -136,7 +136,8 @@ impl Record {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Table {
     pub(crate) devices: Vec<Record>,
-    /// The segment table of a file with later rounds.
+    /// In a file with several pre-copy rounds, the record of the table that locates the rewritten pages (the segment
+    /// table).
     pub(crate) rounds: Option<Record>,
     /// The record of the table with the second half of each chunk's authentication tag, in an encrypted file.
     pub(crate) tags: Option<Record>,

@@ -42,7 +42,7 @@ const PCI_CLASS: u32 = 0x07_8000;
 /// Flags with which the device signals its thread.
 #[derive(Default)]
 struct Shared {
-    /// A new driver has started, so all existing connections must be dropped.
+    /// The guest's driver has activated the device again, so all existing connections must be dropped.
     is_new: AtomicBool,
     /// The guest must be sent a transport reset, because the peers of its connections stayed on another host.
     owes_reset: AtomicBool,

@@ -56,7 +56,7 @@ pub struct Switch {
     /// The connection that last sent a packet to the guest, for round-robin scheduling.
     last: Key,
     next_port: u32,
-    /// A client may be waiting to be accepted, because the connection limit was reached.
+    /// Whether a client may still be waiting to be accepted, because we stopped accepting at the connection limit.
     has_callers: bool,
     now: u64,
     looked_ns: u64,
@@ -123,7 +123,7 @@ impl Switch {
                 LISTENER_KEY => self.has_callers = true,
                 (NO_PORT, number) => {
                     self.decide(number);
-                    // A client that has closed its end will never finish its line.
+                    // A client that has closed its end will never finish its `CONNECT` line.
                     if flags.contains(EventFlags::RDHUP) {
                         self.undecided.remove(&number);
                     }

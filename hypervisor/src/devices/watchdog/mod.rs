@@ -6,9 +6,9 @@
 //! paused, saved, migrating         |- - - - - |      |- - -|
 //! ```
 //!
-//! The timer runs only while the guest can reload it: not while the gate is closed, and not until all restored
-//! memory is loaded. Time is counted in steps, each capped at its nominal length, so a stall of the VMM or the host
-//! does not trigger the watchdog.
+//! The timer runs only while the guest can reload it: not while the gate is closed, and not until all restored memory
+//! is loaded. The watchdog's thread wakes at least once per `STEP`, and counts at most one `STEP` each time, however
+//! long it has really slept. So a stall of the VMM or the host does not trigger the watchdog.
 
 mod saved;
 mod timer;
@@ -85,7 +85,7 @@ impl Watchdog {
     }
 
     pub fn restore(&self, saved: &WatchdogV1) -> Result<(), SavedError> {
-        // Start from a new configuration space, because the current guest may have locked the register.
+        // Start from a new configuration space, because the guest may have made the current lock register read-only.
         let mut config = new_config();
         config.restore(&saved.config).map_err(mismatch::<WatchdogV1>)?;
         let mut state = self.lock();
@@ -107,7 +107,7 @@ impl Watchdog {
         }
     }
 
-    /// Waits until the timer is running, then for at most one step. Returns true if the watchdog has expired.
+    /// Waits until the timer is running, and then sleeps for at most `STEP`. Returns true if the watchdog has expired.
     fn wait(&self) -> bool {
         let is_idle = |state: &mut State| state.timer.left_ns().is_none();
         let state = self.changed.wait_while(self.lock(), is_idle);

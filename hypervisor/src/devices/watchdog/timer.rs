@@ -61,10 +61,10 @@ pub struct CountdownV1 {
 pub struct TimerV1 {
     /// The duration of each stage, in ticks.
     pub preloads: [u32; 2],
-    /// The number of steps of the unlock sequence that have been written.
+    /// How many steps of the unlock sequence (0x80, then 0x86, to the reload register) the guest has written.
     pub unlocked: u8,
     pub is_on: bool,
-    /// The timer has expired while its output was disabled.
+    /// The timer has expired while it was configured not to stop the VM (its output was disabled).
     pub has_run_out: bool,
     pub countdown: Option<CountdownV1>,
 }

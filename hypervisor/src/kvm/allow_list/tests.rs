@@ -162,7 +162,7 @@ fn every_guest_has_arat_and_its_own_cache_topology() {
     }
 }
 
-/// The planner and a loading VMM both call `Processor::refusal` on the CPU that a host reports.
+/// Checks with `Processor::refusal`, which both the planner and a loading VMM call on the CPU that a host reports.
 #[test]
 fn host_accepts_guests_that_booted_without_the_allow_list() {
     for (server, feature) in

@@ -9,8 +9,7 @@ use crate::precopy::progress::Phase;
 /// If at most this much dirty memory remains, no further round is needed. Even on a slow link, sending it takes less
 /// time than a round trip.
 const SMALL_BYTES: u64 = 128 << 10;
-/// A round counts as making no progress if the dirty memory after it exceeds this many tenths of the lowest amount so
-/// far.
+/// A round makes progress only if it shrinks the dirty memory to at most 9/10 of the lowest amount so far.
 const PROGRESS_TENTHS: u64 = 9;
 const STALLED_MAX: u32 = 2;
 
