@@ -156,7 +156,7 @@ async fn a_disk_is_resized_online_and_keeps_its_size_after_a_restore() {
     };
     let refused = vmm.client.adjust(resize(4 * MIB)).await;
     assert_refused(refused, Code::FailedPrecondition, &["disk.raw", "can only grow"]);
-    // The destination opens the disk before the disk is resized.
+    // The migration's destination opens the disk before the source resizes it. The migration must still succeed.
     let mut target = Vmm::created(directory.path(), &config).await;
     vmm.client.adjust(resize(16 * MIB)).await.unwrap();
     assert_eq!(std::fs::metadata(&path).unwrap().len(), 16 * MIB);

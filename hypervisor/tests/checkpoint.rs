@@ -170,7 +170,8 @@ async fn memory_and_disk_are_consistent_despite_concurrent_writes() {
     let file = taken.file.unwrap();
     for epoch in [2, 3] {
         let first = busy.go_back(&file, epoch).await;
-        // The numbers may be off by one: the guest submits a record before it reports the previous one.
+        // The two record numbers may differ by one, because the guest submits a journal record before it reports the
+        // previous one.
         assert!(
             (last - 1..=last + 1).contains(&first),
             "the disk ends with {last}, memory continues with {first}"

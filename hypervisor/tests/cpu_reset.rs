@@ -43,7 +43,8 @@ async fn every_vcpu_has_fast_strings_and_only_allowed_leaves_however_it_boots() 
 /// the cluster places VMs by that report. The guest's next VMM must accept the feature too.
 #[tokio::test]
 async fn a_host_reports_and_accepts_a_feature_that_new_guests_do_not_get() {
-    /// `kvm_async_pf_vmexit`: every KVM has it, and it serves only nested guests.
+    /// The CPU feature `kvm_async_pf_vmexit`. Every KVM supports it, but it is useful only for nested virtualisation,
+    /// so new guests do not get it.
     const HIDDEN: u32 = 1 << 10;
     let (directory, host) = (tempfile::tempdir().unwrap(), host_processor());
     assert_ne!(host.features.word(Word::KvmEax) & HIDDEN, 0);

@@ -339,8 +339,8 @@ fn nothing_is_submitted_without_permission() {
         }));
         device.start(&driver);
         for round in 1..30 {
-            // Each request needs at least one permission check, so the permission runs out before all requests are
-            // done. That happens while the first batch is being submitted, or while part of that batch is in flight.
+            // Allow only this many more I/O submissions. Each request needs at least one, so they run out before all
+            // requests are done: while the first batch is being submitted, or while part of that batch is in flight.
             leave.store(30 + round, Ordering::SeqCst);
             for slot in 0..SLOTS {
                 fill(&driver, slot, BYTES / SECTOR, round << 8 | u64::from(slot));

@@ -126,8 +126,8 @@ fn guests_of_earlier_builds_go_on() {
     });
 }
 
-/// A VMM without a key still writes format version 1 if it does no pre-copy. So future golden files will have that
-/// version too.
+/// Format version 1 is still in use: a VMM writes it if it has no key and does no pre-copy. So golden files that are
+/// saved in the future will have that version too.
 #[test]
 fn the_golden_files_include_format_version_1() {
     let directory = tempdir().unwrap();

@@ -301,6 +301,6 @@ fn a_rate_limited_disk_waits_outside_the_gate() {
         // delays.
         assert!(device.gate.wait_disks_idle(Duration::from_millis(200)));
     }
-    // The burst allows five requests at once, and then one every 10 ms.
+    // The limit allows a burst of five requests, and then one every 10 ms. So 25 requests take about 200 ms.
     assert!(begun.elapsed() >= Duration::from_millis(180), "{:?}", begun.elapsed());
 }

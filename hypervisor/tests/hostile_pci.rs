@@ -240,7 +240,8 @@ fn an_unplugged_device_cannot_be_activated_again() {
     let device = Device::new();
     device.prepare();
     device.transport.retire().unwrap();
-    // A vCPU may be about to access these registers when the device is unplugged.
+    // A vCPU may still access the device's registers just after the device is unplugged. Those writes must have no
+    // effect.
     device.transport.config_write(BAR, &0xe000_0000u32.to_le_bytes());
     device.put(STATUS, 15, 1);
     assert_eq!((device.status(), device.transport.is_active()), (0, false));

@@ -72,8 +72,8 @@ fn a_flush_reports_a_lost_write_that_another_sync_saw_first() {
     disk.file().write_all_at(&[2; 512], 0).unwrap();
     device.fail();
     assert!(matches!(disk.sync(), Err(SyncError::Failed(_))));
-    // A guest flush that is already in flight misses the failure that the sync above recorded. So the kernel must
-    // report the error on the guest's own descriptor too.
+    // `sync` uses a separate descriptor, and has recorded the failure. A guest flush that is already in flight would
+    // not see that record. So the kernel must also report the error on the descriptor that serves the guest's I/O.
     disk.file().sync_data().unwrap_err();
     assert!(matches!(disk.sync(), Err(SyncError::Lost)));
 }

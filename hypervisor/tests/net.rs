@@ -301,7 +301,8 @@ fn a_jumbo_frame_arrives_whole_or_not_at_all() {
         jumbo.resize(12 + 14 + 9000, 1);
         let byte =
             |at: usize| nic.ram.memory().read_obj::<u8>(GuestAddress(DATA + at as u64)).unwrap();
-        // Sends a jumbo frame and a small one. Returns the mark of the first that arrives.
+        // Sends a jumbo frame (payload byte 1) and a small one (payload byte 2). Returns the payload byte of the first
+        // frame that the NIC delivers.
         let receive = |buffer_bytes| {
             peer.send(&jumbo).unwrap();
             peer.send(&packet(mac(1), 2)).unwrap();
@@ -398,7 +399,7 @@ fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
     });
 }
 
-/// The features for the control queue and guest announcements, and the two status bits.
+/// The feature bits for the control queue and guest announcements. `UP` and `ANNOUNCE` are bits of the NIC's status.
 const CAN_ANNOUNCE: u64 = 1 << 32 | 1 << 17 | 1 << 21;
 const UP: u16 = 1;
 const ANNOUNCE: u16 = 2;
@@ -442,8 +443,8 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
     });
 }
 
-/// A restored NIC must not gain a control queue that its driver has never seen. Without that queue, the guest cannot be
-/// asked to announce its MAC address.
+/// If the saved NIC had no control queue, the restored NIC must not have one either, because its driver has never seen
+/// it. The NIC must then not offer guest announcements, which need that queue.
 #[test]
 fn a_card_shows_no_more_queues_than_its_driver_knows() {
     in_a_network_of_its_own("a_card_shows_no_more_queues_than_its_driver_knows", || {

@@ -155,7 +155,7 @@ async fn a_failed_hotplug_is_reported_and_leaves_nothing_behind() {
     assert!(plugged.problems[0].contains("slot 17"), "{:?}", plugged.problems);
 }
 
-/// Firmware that finds nothing to boot waits forever, and never enables hotplug events.
+/// The guest here is only the firmware. It finds nothing to boot, waits forever, and never enables hotplug events.
 #[tokio::test]
 async fn devices_stay_unchanged_if_the_guest_ignores_hotplug() {
     let directory = tempdir().unwrap();
@@ -173,7 +173,7 @@ async fn devices_stay_unchanged_if_the_guest_ignores_hotplug() {
             plugged.problems
         );
     }
-    // The second disk was never locked.
+    // The failed hotplug has not locked the second disk, so another VMM can use it.
     Vmm::running(directory.path(), &Config::new().with_disk(&second), 1).await;
 }
 

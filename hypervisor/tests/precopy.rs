@@ -378,7 +378,7 @@ async fn a_kill_during_a_pre_copy_leaves_at_most_an_unsealed_file() {
         };
         let inspected = bellwether_statefile::StateFile::inspect(&path);
         assert!(inspected.is_err() || !inspected.unwrap().header.sealed, "{}", path.display());
-        // The next attempt with the same name replaces the file.
+        // A new pre-copy with the same epoch and generation uses the same file name, and replaces the leftover file.
         let mut again = Vmm::running(busy.directory.path(), &busy.config, 1).await;
         again.console().await.number("journal").await;
         busy.vmm = again;

@@ -91,7 +91,8 @@ async fn the_screen_content_and_the_keyboard_survive_a_restore() {
     assert_eq!(before.update().await, 720 * 400 * 4);
     assert!(!before.repeats_first_row(1));
 
-    // The firmware's first line begins with its name.
+    // The screen's first row begins with "SeaBIOS". Type "Sea", so that the echoed keys can be recognised by comparing
+    // their pixels with that row.
     for input in keys::type_text("Sea").unwrap().iter().flat_map(|chord| keys::inputs(chord)) {
         before.input.send(input).await.unwrap();
     }

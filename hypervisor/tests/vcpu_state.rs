@@ -159,8 +159,8 @@ fn without_tsc_scaling_the_host_frequency_must_be_near_the_boot_one() {
     states[0].tsc_khz = Some(host.tsc_khz / 100 * 104);
     assert_eq!(host.refusal(&states[0].processor()), None);
     guest.restore(&states).unwrap();
-    // The saved state keeps the TSC frequency that the guest booted with. So the next host checks the same value that
-    // the cluster used to choose that host.
+    // A new save records the TSC frequency that the guest booted with, not this host's. So the destination of the next
+    // migration checks the same frequency that the cluster used to choose that destination.
     assert_eq!(guest.save()[0].tsc_khz, states[0].tsc_khz);
 }
 
@@ -258,7 +258,8 @@ fn kvmclock_reports_every_kind_of_pause_to_the_guest() {
     const LONG: Duration = Duration::from_secs(30);
     const CODE: u32 = 0x1000;
     const CLOCK: u64 = 0x2000;
-    /// `MSR_KVM_SYSTEM_TIME_NEW`, and the flags of `pvclock_vcpu_time_info` with `PVCLOCK_GUEST_STOPPED`.
+    /// `MSR_KVM_SYSTEM_TIME_NEW`. `FLAGS` is the address of `pvclock_vcpu_time_info.flags`, and `STOPPED` is its bit
+    /// `PVCLOCK_GUEST_STOPPED`.
     const MSR_CLOCK: u32 = 0x4b56_4d01;
     const FLAGS: GuestAddress = GuestAddress(CLOCK + 29);
     const STOPPED: u8 = 1 << 1;
@@ -279,7 +280,7 @@ fn kvmclock_reports_every_kind_of_pause_to_the_guest() {
     for hold in [Hold::NotStarted, Hold::DiskError, Hold::Claim] {
         gate.hold(hold);
         assert!(gate.wait_vcpus_out(LONG));
-        // Clear the flag, as the guest does when it has seen it.
+        // Clear the `STOPPED` flag, as the guest does when it has seen it.
         memory.write_obj(0u8, FLAGS).unwrap();
         gate.release(hold);
         eventually(&format!("{hold:?}: its clock does not say so"), || {

@@ -103,7 +103,8 @@ async fn invalid_and_silent_clients_are_dropped_without_blocking_others() {
     let silent: Vec<_> = (0..300).map(|_| std::os::unix::net::UnixStream::connect(&path)).collect();
     assert_echoes(connect(&vmm, 7).await).await;
     drop(silent);
-    // If each of these clients kept its slot until the timeout, the next client would wait for minutes.
+    // These clients disconnect in the middle of their request. If each kept its slot in the VMM until the timeout, the
+    // next client would wait for minutes.
     for _ in 0..4000 {
         let mut client = std::os::unix::net::UnixStream::connect(&path).unwrap();
         std::io::Write::write_all(&mut client, b"CONNECT 7").unwrap();

@@ -219,7 +219,7 @@ impl Vmm for StandIn {
         }
         self.exit("stopped")?;
         self.lock().claim = None;
-        // The process ends when the agent has the answer and closes the connection, or kills it.
+        // Exit from another task, which yields first, so that the reply has a chance to be sent.
         tokio::spawn(async {
             tokio::task::yield_now().await;
             std::process::exit(0);

@@ -105,7 +105,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     capabilities.extend(own_capabilities(&config));
     let (update_capabilities, capabilities) = tokio::sync::watch::channel(capabilities);
     let vmm = node.launcher.vmm.clone();
-    // Scale the interval for slow hosts, where the process that each check starts can take seconds.
+    // Check for installed packages less often on slow hosts. Each check starts a process, which can take seconds there.
     let packages_interval = capacity::PACKAGES_INTERVAL.saturating_mul(config.patience);
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)

@@ -18,7 +18,7 @@ use crate::rounds::Segment;
 use crate::segment::SegmentRef;
 use crate::writer::GROUP_CHUNKS;
 
-/// An unsealed file of format 2, open for reading.
+/// An unsealed state file whose format allows later pre-copy rounds (format 2 or higher), open for reading.
 #[derive(Debug)]
 pub struct TailFile {
     file: DirectFile,
@@ -53,7 +53,8 @@ impl TailFile {
 
     /// Whether the path now names a different file, because the writer has restarted the same save.
     pub fn is_replaced(&self) -> bool {
-        // On NFS, fstat fails for a file that another host has removed.
+        // On NFS, fstat fails for a file that another host has removed. `open` is then `None`, so any file at the path
+        // counts as a different one.
         let open = self.file.buffered().metadata().ok().map(|open| open.ino());
         bellwether_broker::fs::stat(self.path()).is_ok_and(|named| Some(named.inode) != open)
     }

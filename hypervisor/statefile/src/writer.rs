@@ -40,11 +40,11 @@ use crate::section::{self, Record, SECTIONS_MAX};
 use crate::segment::{SegmentBuffer, SegmentRef};
 use crate::tables::SegmentTable;
 
-/// The maximum number of chunks per request: 1 MiB.
+/// The maximum number of chunks in one read or write request. Together they hold 1 MiB.
 pub const GROUP_CHUNKS: u64 = 4;
-/// The longest run of absent (zero) pages that a read or write request spans instead of being split. An extra request
-/// costs about 70 us, and an extra page only 2 us. The pages stay absent in the table, and their contents are never
-/// used.
+/// If two present pages are separated by at most this many absent (zero) pages, one read or write request covers both,
+/// and the gap. An extra request costs about 70 us, and an extra page only 2 us. The pages in the gap stay absent in
+/// the table, and their contents are never used.
 pub(crate) const GAP_PAGES_MAX: usize = 16;
 
 /// The format options of a file. With the defaults, it can be restored on the widest range of hosts.
@@ -122,9 +122,10 @@ pub struct StateFileWriter {
     tail: AtomicU64,
     /// The checksum of the chunk table. It is set when the table is written, and no chunk may change after that.
     fixed: Option<u64>,
-    /// The record of the table with the second half of each chunk's authentication tag, in an encrypted file.
+    /// In an encrypted file, the section table's entry for the tag table. The tag table holds the second half of each
+    /// chunk's authentication tag.
     tags: Option<Record>,
-    /// The record of the table with each chunk's compressed length, in a compressed file.
+    /// In a compressed file, the section table's entry for the table of the chunks' compressed lengths.
     lengths: Option<Record>,
     bytes_written: AtomicU64,
     room: SpaceReserve,
@@ -256,8 +257,8 @@ impl StateFileWriter {
         Some(self.entries.get(usize::try_from(chunk).ok()?)?.load())
     }
 
-    /// Ends round 0 by writing the chunk table, so that the seal does not have to. Later versions of pages go into
-    /// segments.
+    /// Ends round 0, the first pass over memory, by writing the chunk table, so that the seal does not have to. Pages
+    /// that are written again after this are appended as segments.
     pub fn freeze_fixed(&mut self) -> Result<(), StateFileError> {
         if self.fixed.is_some() {
             return Ok(());
@@ -319,7 +320,8 @@ impl StateFileWriter {
         })
     }
 
-    /// Writes the segment table and returns its record, if the format has one.
+    /// Writes the segment table, and returns its entry for the section table. Returns `None` if the file's format has
+    /// no segments.
     fn write_segment_table(&self) -> Result<Option<Record>, StateFileError> {
         if self.header.version < FORMAT_ROUNDS {
             return Ok(None);

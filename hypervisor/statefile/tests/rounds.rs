@@ -130,8 +130,9 @@ fn known_segments_are_reused_only_if_they_match_the_sealed_table() {
         segment.at.checksum ^= u64::from(index == 0);
         other.insert(segment).unwrap();
     }
-    // Corrupt a segment header in the file. A reader that has cached the header does not read it again, and so notices
-    // nothing. If the cached checksum differs from the sealed table, the reader does read the header, and fails.
+    // Corrupt a segment header in the file. The reader with `known` has cached that header, so it does not read it
+    // again, and notices nothing. The reader with `other` has cached a checksum that differs from the sealed table, so
+    // it does read the header, and fails.
     let at = open(&sealed).segments()[0];
     let file = OpenOptions::new().read(true).write(true).open(&sealed.path).unwrap();
     flip(&file, at.offset + 60, 1);

@@ -160,7 +160,8 @@ fn bad_requests_of_a_writer_are_refused() {
     assert!(writer.memory().write_group(1, &chunk).is_ok());
 }
 
-/// Whether a change to this byte must be detected: all bytes except the unused slot, padding and absent pages.
+/// Whether a change to this byte must be detected. That is so for all bytes except the first (unsealed) header slot,
+/// padding and absent pages.
 fn covered(file: &StateFile, at: u64) -> bool {
     let header = file.header();
     let tables = [&header.chunk_table, &header.section_table];
@@ -252,7 +253,7 @@ proptest! {
     }
 }
 
-/// The hash of the golden file, as replicated state would keep it.
+/// The hash of the golden file, which a cluster would store in its replicated state.
 const GOLDEN_HASH: &str = "7e4af99fab0400ae4742216c2a901301942cfcd9fef92ccf09ea5220b9e19977";
 
 fn golden_path() -> PathBuf {

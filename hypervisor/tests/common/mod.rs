@@ -278,8 +278,9 @@ async fn connect(socket: &Path) -> VmmClient<Channel> {
     VmmClient::new(wait_for_ok("the VMM does not answer on its socket", connect).await)
 }
 
-/// Removes escape sequences, and any carriage return directly before one. They can split a word: on a busy machine, a
-/// boot loader may move the cursor to where it already is. Some firmware sends a carriage return before that move.
+/// Removes escape sequences, and any carriage return directly before one. A sequence can appear in the middle of a
+/// word, because on a busy machine a boot loader may move the cursor to where it already is. Some firmware sends a
+/// carriage return before that move.
 fn drop_cursor_moves(text: &mut String) {
     const BEGIN: &str = "\x1b[";
     while let Some(start) = text.find(BEGIN) {

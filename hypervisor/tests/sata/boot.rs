@@ -66,7 +66,7 @@ async fn a_sata_disk_boots_and_is_moved_resized_and_migrated() {
     mirror(&mut source, Verb::Switch, [&first, &second]).await.unwrap();
     std::fs::write(&first, []).unwrap();
     config.spec().disks = vec![on("sata", &second)];
-    // The target opens the disk before the disk is resized.
+    // The migration's destination opens the disk before the source resizes it. The migration must still succeed.
     let mut target = Vmm::created(directory.path(), &config).await;
     let disk = Some(DiskSize { path: second.display().to_string(), bytes: 8 << 20 });
     source.client.adjust(AdjustRequest { spec: None, disk }).await.unwrap();

@@ -42,15 +42,16 @@ impl Dependents {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Grant {
     Fresh,
-    /// No grant was ever given, or the page is corrupt.
+    /// The leader has never permitted petting the watchdog, or the shared page that carries the grant is corrupt.
     Missing,
     Stale,
-    /// The deadline is more than one pet period ahead. No real grant lasts that long, so this one is invalid.
+    /// The deadline is further ahead than a grant can last (`pet_ns`), so the grant is invalid.
     TooFarAhead,
 }
 
-/// Classifies the deadline in the grant page. A valid deadline is the time at which the renewal was sent, plus the pet
-/// period `pet_ns`. A `deadline_ns` of `None` means that the page is corrupt.
+/// Classifies the watchdog grant by its deadline, after which the grant no longer permits petting. A valid deadline is
+/// the time at which the lease renewal was sent, plus the grant's duration `pet_ns`. A `deadline_ns` of `None` means
+/// that the shared page with the grant is corrupt.
 pub fn grant(deadline_ns: Option<u64>, now_ns: u64, pet_ns: u64) -> Grant {
     match deadline_ns.unwrap_or(0) {
         0 => Grant::Missing,
@@ -65,7 +66,7 @@ pub fn grant(deadline_ns: Option<u64>, now_ns: u64, pet_ns: u64) -> Grant {
 pub enum Petting {
     Granted,
     NobodyDepends,
-    /// Not petted: the host is reset when the watchdog's period has passed.
+    /// The watchdog is not petted, so it resets the host when its timeout expires.
     Held,
 }
 
@@ -170,7 +171,7 @@ mod tests {
             prop_assert_eq!(pets, last.is_some_and(|stamp| now < stamp + P));
         }
 
-        /// A host on which nothing depends on the lease is never reset, whatever the page says.
+        /// A host on which no VM depends on the lease is never reset, whatever deadline the watchdog grant has.
         #[test]
         fn without_dependents_nothing_resets_the_host(deadline in any::<u64>(), now in any::<u64>()) {
             let petting = petting(grant(Some(deadline), now, P), Dependents::None);

@@ -9,11 +9,11 @@ use bellwether_types::VmId;
 
 use crate::lease::Stamp;
 
-/// The remaining failover suspensions, as reported in the reply to the last renewal.
+/// For how much longer failover is suspended, as reported in the reply to the last lease renewal.
 #[derive(Clone, Debug, Default)]
 pub struct HandoverHold {
     pub received_at: Stamp,
-    /// The remaining suspension that applies to all VMs.
+    /// The remaining time of the suspension that applies to all VMs.
     pub all_ms: u64,
     pub vms_ms: BTreeMap<VmId, u64>,
 }

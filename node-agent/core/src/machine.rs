@@ -65,7 +65,7 @@ pub struct Released {
     /// `epoch..=up_to`.
     pub up_to: Epoch,
     pub reason: String,
-    /// If the guest provably never ran under the epoch that it was meant to start with, that epoch.
+    /// The epoch under which the guest was meant to start, if it provably never ran under that epoch.
     pub never_ran: Option<Epoch>,
 }
 
@@ -396,7 +396,8 @@ impl Machine {
                 Ok(Action::Answer(Answer::Loaded { load_us: current.load_us }))
             }
             Phase::Loaded => Err(other),
-            // An earlier Load may still arrive, and it would then be unknown which of the two files is loaded.
+            // An earlier Load of another file may still reach the VMM. If this Load were sent too, the agent could not
+            // tell which of the two files is loaded.
             Phase::Prepared | Phase::Locked if current.loading.is_some_and(|it| it != hash) => {
                 Err(other)
             }
@@ -597,7 +598,8 @@ fn starts(order: &AgentCommand) -> bool {
 }
 
 /// The epoch that the incarnation must have for the command to apply. This is usually the command's own epoch. A claim
-/// back carries the new epoch, but expects the sealed epoch, unless it has already been executed.
+/// back carries the new epoch, but until it has been executed the incarnation still has the epoch under which it was
+/// sealed.
 fn runner_of(stamped: &Stamped, current: &Incarnation) -> Epoch {
     match stamped.order {
         AgentCommand::ClaimBack { sealed_epoch }

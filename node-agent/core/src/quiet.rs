@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Silence {
     Undecided,
-    /// A file has changed.
+    /// The watched node has written to one of its files.
     Alive,
-    /// The watcher's own write was slow, so silence proves nothing.
+    /// The watching node's own test write to CephFS was slow, so the watched node's silence proves nothing.
     Stalled,
     Silent,
 }
@@ -35,7 +35,8 @@ impl EvictionWatch {
         Self { quiet_ms, first: BTreeMap::new(), since_ms: 0, has_changed: false }
     }
 
-    /// The longest that the watcher's own write may take.
+    /// The time limit for the watching node's own test write to CephFS. If the write is slower, Ceph may be stalled, so
+    /// the watched node's silence proves nothing.
     pub fn prompt_ms(&self) -> u64 {
         self.quiet_ms / 2
     }
@@ -51,7 +52,8 @@ impl EvictionWatch {
         }
     }
 
-    /// Evaluates the watch after a round of reads and one write by the watcher.
+    /// Evaluates the watch after one round, which reads the watched node's files and makes one test write to CephFS.
+    /// The round started at `begun_ms`.
     pub fn judge(&self, begun_ms: u64, now_ms: u64) -> Silence {
         match () {
             () if self.has_changed => Silence::Alive,

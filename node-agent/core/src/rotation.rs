@@ -12,8 +12,8 @@ use bellwether_types::backoff::Backoff;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// The backoff doubles up to this. It is short because a new leader is elected within a second or two.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// The home controller is probed after this many consecutive successful requests. The count restarts after a failure or
-/// a probe.
+/// A node that is not connected to its preferred (*home*) controller probes that controller after this many consecutive
+/// successful requests. The count restarts after a failure or a probe.
 const SUCCESSES_PER_PROBE: u32 = 20;
 /// A renewal's timeout is divided by this to get the timeout for probing the home controller, including the TLS
 /// handshake. A distant or overloaded controller therefore fails the probe.
@@ -61,7 +61,8 @@ impl<T: PartialEq> Rotation<T> {
         usize::try_from(self.node.0.checked_rem(self.controllers.len() as u64)?).ok()
     }
 
-    /// Returns the home controller if it is time to probe it. A failed probe changes nothing else.
+    /// Returns this node's preferred (*home*) controller if it is time to try switching back to it. If that probe
+    /// fails, the caller has nothing to report: the node stays with its current controller.
     pub fn begin_trial(&mut self) -> Option<&T> {
         let home =
             self.home().filter(|home| *home != self.next && self.successes_until_trial == 0)?;
@@ -69,8 +70,8 @@ impl<T: PartialEq> Rotation<T> {
         self.controllers.get(home)
     }
 
-    /// Switches to the home controller. Call this after a probe has successfully renewed the lease through that
-    /// controller.
+    /// Switches to this node's preferred (*home*) controller. Call this after a probe has successfully renewed the
+    /// lease through that controller.
     pub fn pass_trial(&mut self) {
         self.next = self.home().unwrap_or(self.next);
     }

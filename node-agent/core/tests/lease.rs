@@ -85,7 +85,8 @@ fn either_clock_ends_the_lease() {
     let mut lease = lease();
     let request = lease.request(at(1_000));
     lease.answer(request.nonce, 3_000);
-    // After a suspend, only CLOCK_BOOTTIME has advanced. With slewing, CLOCK_MONOTONIC_RAW is ahead.
+    // First case: after a suspend, only CLOCK_BOOTTIME has reached the deadline. Second case: CLOCK_BOOTTIME was
+    // slewed, so CLOCK_MONOTONIC_RAW reaches the deadline first.
     assert!(!lease.is_live(Stamp { boot_ns: 4_000_000_000, raw_ns: 1_100_000_000 }));
     assert!(!lease.is_live(Stamp { boot_ns: 3_900_000_000, raw_ns: 4_000_000_000 }));
 }

@@ -124,7 +124,8 @@ impl World {
             }
         };
         let releasing = self.machine.current().is_some_and(|it| it.phase == Phase::Releasing);
-        // The floor of an unacknowledged release need not be on disk.
+        // The agent persists the floor only just before it acknowledges a release. So while a release is in progress,
+        // store the incarnation's record but not the floor.
         if releasing {
             self.record = self.machine.current().cloned()
         } else {
@@ -540,8 +541,8 @@ fn a_start_that_went_unanswered_is_never_given_up() {
     carry_out(&mut world, 1, prepare());
     let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
     world.step(&Step::Order(activate.clone(), Completion::UndoneUnanswered));
-    // A later refusal does not prove that the guest never ran, either to the agent that got no reply or to a restarted
-    // agent.
+    // The first start got no reply, so the refusal of a later start does not prove that the guest never ran. That holds
+    // both for the same agent and for a restarted one.
     for between in [Step::StatusSeen, Step::AgentCrashes] {
         world.step(&between);
         world.step(&Step::Order(activate.clone(), Completion::Fails));
@@ -645,7 +646,8 @@ fn vmm_exit_completes_a_release_that_timed_out() {
         Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: AgentCommand::Release };
     world.step(&Step::Order(release.clone(), Completion::UndoneUnanswered));
     assert!(world.machine.is_releasing());
-    // If the floor cannot be persisted, the incarnation is still recorded as ended, not as releasing.
+    // Suppose that the VMM exits, but the release cannot be completed because the floor cannot be persisted. The phase
+    // must still become `Ended`, and a repeated release must be admitted.
     let mut undurable = world.machine.clone();
     undurable.ended("killed");
     assert_eq!(undurable.current().map(|it| it.phase), Some(Phase::Ended));

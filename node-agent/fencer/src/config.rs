@@ -13,7 +13,8 @@ use serde::Deserialize;
 pub struct FencerConfig {
     /// The agent's runtime directory.
     pub runtime_dir: PathBuf,
-    /// The directory for state that survives a reboot: the result of the last drill.
+    /// The directory for state that survives a reboot: the result of the last watchdog test (`bellwether-fencer
+    /// drill`).
     pub state_dir: PathBuf,
     /// Whether to arm the watchdog. It resets the host if VMs under the lease arbiter keep running after the node has
     /// lost its lease. VMs under the storage arbiter do not need it.
@@ -24,7 +25,8 @@ pub struct FencerConfig {
     /// Whether to accept the kernel's software watchdog. It cannot reset the host if the kernel hangs, so it never
     /// provides a fence proof.
     pub software_watchdog: bool,
-    /// Whether to trust a watchdog as a fence proof even if no drill has shown that it resets this host.
+    /// Whether to trust a watchdog as a fence proof even if `bellwether-fencer drill` has not shown that it resets this
+    /// host.
     pub untried_watchdog: bool,
     /// The pet period, P: how long the fencer may pet the watchdog after the lease renewal that granted it. A grant
     /// whose deadline is more than P ahead is invalid.

@@ -75,7 +75,7 @@ pub enum StopError {
     Io(#[from] io::Error),
 }
 
-/// Why a drill did not reset the host.
+/// Why a watchdog drill (a test in which the watchdog must reset the host) did not reset it.
 #[derive(Debug, thiserror::Error)]
 pub enum DrillError {
     #[error("no fencer is running in `{0}`")]
@@ -109,7 +109,7 @@ pub fn drill(runtime: &Path, begun: impl FnOnce(u64)) -> Result<(), DrillError> 
         return Err(DrillError::HasVms);
     }
     ask(&directory, Request::Drill)?.ok_or_else(absent)?;
-    // The fencer starts a drill by removing its status file.
+    // The fencer removes its status file when it starts the drill, so wait for the file to disappear.
     if !wait_for(REPLY_TIMEOUT_S as u64 * 1000, || Ok(Facts::read(&directory)?.is_none()))? {
         return Err(DrillError::Refused);
     }

@@ -24,7 +24,7 @@ pub struct Facts {
     pub start_ticks: u64,
     /// The armed watchdog; `None` where none is configured.
     pub watchdog: Option<WatchdogFacts>,
-    /// The pet period, P: how long this fencer pets the watchdog under one grant from the leader.
+    /// The pet period, P: for how long after one lease renewal this fencer may keep petting the watchdog.
     pub pet_ms: u64,
     /// How long a VMM may take to stop.
     pub stop_ms: u64,
@@ -32,7 +32,7 @@ pub struct Facts {
     pub realtime: bool,
     /// Whether the fencer's memory is locked (`mlockall`).
     pub locked: bool,
-    /// The result of this watchdog's last drill, if there was one.
+    /// The result of the last drill (a test that this watchdog really resets the host), if there was one.
     #[serde(default)]
     pub drill: Option<Drill>,
     /// Whether an untested watchdog is trusted.
@@ -81,7 +81,7 @@ pub enum NoProof {
 pub struct Bound {
     /// The watchdog's timeout, Twd, as read back from the device.
     pub watchdog_ms: u64,
-    /// The pet period, P: how long the fencer pets the watchdog under one grant from the leader.
+    /// The pet period, P: for how long after one lease renewal the fencer may keep petting the watchdog.
     pub pet_ms: u64,
 }
 

@@ -26,8 +26,8 @@ use crate::journal::{Level, log};
 use crate::record::start_ticks;
 use crate::roster::{Found, Roster};
 
-/// The name of the grant page in the fencer's directory. The agent writes to this file until when the watchdog may be
-/// petted.
+/// The name of the grant page in the fencer's directory. In this file the agent records the deadline until which the
+/// watchdog may be petted.
 pub const GRANT_FILE: &str = "grant";
 /// How many killed VMMs are remembered, so that each is logged only once.
 const KILLED_MAX: usize = 64;
@@ -238,7 +238,8 @@ impl Fencer {
         }
     }
 
-    /// Starts a drill by no longer petting the watchdog. Refused while a VM on this host depends on the lease.
+    /// Starts a watchdog drill: stops petting the watchdog, to test that it resets this host. Refused while a VM on
+    /// this host depends on the lease.
     pub fn begin_drill(&mut self) {
         match self.try_drill() {
             Ok(period_ms) => log(
@@ -292,7 +293,8 @@ impl Fencer {
         self.tell(Facts { drill: ended, ..facts })
     }
 
-    /// Checks the grant and all VMMs once, and pets or kills accordingly. Does not allocate.
+    /// Runs one iteration of the main loop: kills the VMMs that have outlived their lease, and pets the watchdog if
+    /// that is permitted. Does not allocate.
     pub fn step(&mut self) {
         let now = now_ns();
         if let Some(ends_ns) = self.drill_ends_ns {
@@ -304,7 +306,8 @@ impl Fencer {
         }
         let page = self.grants.view();
         let grant = grant(page.map(|view| view.deadline_ns), now, self.pet_ns);
-        // If the grant is fresh, pet the watchdog before scanning the VMMs, so that a slow scan cannot delay the pet.
+        // If the leader's permission to pet is still valid, pet the watchdog before scanning the VMMs, so that a slow
+        // scan cannot delay the pet.
         let petted_before = grant == Grant::Fresh;
         if petted_before {
             self.pet(page.map_or(0, |view| view.deadline_ns));
@@ -417,7 +420,7 @@ impl Fencer {
         if let Some(watchdog) = &self.watchdog {
             watchdog.disarm()?;
         }
-        // Closing the device completes the magic close.
+        // The magic character `V` has been written, so closing the device now stops the watchdog's timer.
         self.watchdog = None;
         Ok(())
     }
@@ -462,7 +465,8 @@ fn take_lock(directory: &Path) -> Result<File, FencerError> {
     }
 }
 
-/// Opens the grant page, which the agent writes. The fencer or the agent creates the file, whichever starts first.
+/// Opens the shared page in which the agent records until when the watchdog may be petted. The fencer or the agent
+/// creates the file, whichever starts first.
 fn grant_page(path: &Path) -> Result<LeasePage, LeaseError> {
     if !path.exists() {
         match LeasePage::create(path) {

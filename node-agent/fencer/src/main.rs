@@ -47,8 +47,8 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
     let mut fencer = Fencer::prepare(config)?;
     let real_time = enter_real_time(config.priority);
     if config.watchdog {
-        // Tell systemd that the fencer is ready before waiting. The wait may need a grant from the agent, and systemd
-        // starts the agent only after that notification.
+        // Tell systemd that the fencer is ready before waiting for permission to pet the watchdog. That permission may
+        // have to come through the agent, and systemd starts the agent only after the notification.
         if !fencer.await_leave(notify_ready)? {
             return Ok(());
         }
@@ -56,8 +56,8 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
         fencer.arm(Watchdog::arm(device, config.watchdog_s, config.software_watchdog)?);
     }
     if let Err(error) = fencer.publish(config, real_time) {
-        // Exit only if the watchdog can be disarmed. Otherwise each restart of the fencer would pet the watchdog
-        // without supervising any VMM.
+        // Exit only if no earlier fencer's status file remains, and the watchdog can be disarmed. If the watchdog
+        // stayed armed, each restart of the fencer would pet it without supervising any VMM.
         if !fencer.is_believed() && fencer.disarm() {
             return Err(error.into());
         }

@@ -26,7 +26,7 @@ pub fn parse(json: &[u8]) -> Option<Record> {
         _ => Some(Some((u32::try_from(number(pid)?).ok()?, number(start_ticks)?))),
     };
     let process = identify(value(json, b"\"pid\":")?, value(json, b"\"start_ticks\":")?)?;
-    // Earlier releases write no jailer.
+    // Records written by earlier releases have no jailer fields.
     let optional = |name: &[u8]| value(json, name).unwrap_or(b"null");
     let jailer = identify(optional(b"\"jailer_pid\":"), optional(b"\"jailer_start_ticks\":"))?;
     let lease = match value(json, b"\"arbiter\":")? {

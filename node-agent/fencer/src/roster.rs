@@ -15,8 +15,8 @@ use crate::record::{self, Record};
 use crate::text::Text;
 use crate::victim::Victim;
 
-/// The buffer size for a record. It is larger than any record, which holds two hashes of 32 numbers each and a few
-/// other fields.
+/// The buffer size for `incarnation.json`. The file is always smaller: it holds two hashes, each as a JSON array of 32
+/// numbers, and a few other fields.
 const RECORD_MAX: usize = 4096;
 /// How many times to read a lease page, which the agent may be writing concurrently.
 const PAGE_TRIES: usize = 3;
@@ -98,7 +98,8 @@ impl Reader<'_> {
         if !lease || !may_have_run {
             return Ok(None);
         }
-        // The agent records the process before it sends a start.
+        // The agent records the process before it sends a start. A record with `may_have_run` but no process is
+        // therefore invalid.
         let process = process.ok_or(Errno::INVAL)?;
         // A jailer writes to the storage for its VMM, and may still be doing so when the VMM is gone.
         for (pid, started) in std::iter::once(process).chain(jailer) {

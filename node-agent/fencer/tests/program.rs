@@ -104,7 +104,8 @@ fn new_fencer_starts_after_one_is_killed() {
     second.wait().unwrap();
 }
 
-/// If the fencer exited instead, each restart would pet the watchdog without supervising any VMM.
+/// The fencer cannot write its status file, but the cluster may still rely on the previous fencer's file. If the fencer
+/// exited, each restart would pet the watchdog without supervising any VMM.
 #[test]
 fn fencer_that_cannot_publish_keeps_running_if_an_earlier_status_exists() {
     let node = Node::new();

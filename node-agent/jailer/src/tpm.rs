@@ -62,8 +62,8 @@ impl TpmService {
             return Err(io::Error::other("it is not installed; install the package swtpm"));
         }
         let mut running = Running { process: None, waiter: None };
-        // The socket is declared after `running`, so it is dropped first. A child that is still waiting for its message
-        // then exits by itself.
+        // The socket is declared after `running`, so on an error it is closed before `running` is dropped. A child that
+        // is still waiting for its `Confinement` message then exits by itself.
         let (ours, theirs) = UnixStream::pair()?;
         let mut command = Command::new("/proc/self/exe");
         command.arg(SUBCOMMAND).env_clear().env(VARIABLE, "1").process_group(0);

@@ -33,8 +33,8 @@ pub fn run(
     link: &Link,
 ) -> Result<v1::BackupProgress> {
     link.meter.begin(format!("preparing {}", job.vm_name), 0);
-    // Create the writer before reading the previous backup. While the writer exists, a prune keeps the data that it may
-    // reuse.
+    // Create the writer before reading the previous backup. While the writer exists, a prune does not delete data that
+    // the new backup may reuse.
     let mut writer = catalog.repository.writer(job.bytes_per_s)?;
     let previous = catalog.repository.list()?.backups.into_iter().rfind(|it| it.vm_id == job.vm_id);
     let (mut live, mut at_rest) = (Vec::new(), Vec::new());

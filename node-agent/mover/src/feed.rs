@@ -87,7 +87,8 @@ fn supply(
     blocks: &mpsc::Sender<v1::FillBlock>,
 ) -> Result<()> {
     let data = read::answer(reader, offset, length)?.data;
-    // Ignore a send error: if the call has ended, its request stream says why.
+    // Ignore a send error. It means that the gRPC call has ended, and `feed` gets the reason from the stream of the
+    // VMM's requests.
     let _ = blocks.blocking_send(v1::FillBlock { path, offset, data });
     Ok(())
 }

@@ -108,8 +108,8 @@ impl Builder<'_> {
         for source in &job.sources {
             let path = path_of(source.file.as_ref());
             if job.runner.is_some() && source.slot.is_some() {
-                // The mover gets the disk's data from the VMM. It only needs the map that shows which blocks an instant
-                // restore has filled.
+                // The mover gets the disk's data from the VMM, so it needs no access to the disk file. It only reads
+                // the map that shows which blocks an instant restore has filled.
                 self.add(map_path(Path::new(path)), Reach::File, Read)
             } else {
                 self.file(path, Read)
@@ -157,14 +157,16 @@ impl Builder<'_> {
     fn point(&mut self, replica: &v1::ReplicaRef, point: &v1::ReplicaPoint) {
         for vm in &point.vms {
             for file in &vm.files {
-                // The storage may have been added after the job began.
+                // Grant the replica's directory on the file's storage too, because that storage may have been added
+                // after the job began.
                 if let Some(storage) = file.file.as_ref().and_then(|it| it.storage.as_ref()) {
                     self.directory(&storage.path, replica, Write);
                 }
                 self.file(path_of(file.file.as_ref()), Write);
                 self.file(&file.original, Read);
             }
-            // Only the final point of a switchover prepares the VMs to run here.
+            // Only the last recovery point of a switchover has an attempt number. After receiving it, the mover
+            // prepares the VMs to run at this site, which needs these additional files.
             if point.attempt != 0 {
                 self.tracking(storage_of(replica), &vm.vm_id, Write);
                 self.state_files(storage_of(replica), &vm.vm_id, Write);

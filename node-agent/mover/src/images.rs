@@ -52,7 +52,8 @@ pub fn fetch(
         let mut download = Download(draft);
         match fetch_into(job, (&url, &reach), fetch.has_checksum, &mut download) {
             Ok(()) => Ok(download.0.commit()?),
-            // The leader may have changed. If the task was cancelled instead, the leader removes the file.
+            // The job was cancelled, perhaps only because the leader changed, so keep the partial file for the next
+            // attempt. If the task itself was cancelled, the leader removes the file.
             Err(_) if link.check().is_err() => {
                 download.0.interrupt();
                 Err(cancelled())

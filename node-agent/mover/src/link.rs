@@ -77,7 +77,7 @@ impl Link {
 #[derive(Default)]
 pub struct Meter {
     own: Mutex<v1::BackupProgress>,
-    /// The progress of work that the repository measures itself.
+    /// The progress of operations for which the repository library counts the bytes itself.
     pub counted: Progress,
 }
 

@@ -19,7 +19,8 @@ use crate::failure::{Failure, Result, cancelled};
 use crate::link::Link;
 use crate::vmm;
 
-/// The capacity of the request queue. A point has only three requests, so sending never waits.
+/// The capacity of the request queue. The call has at most three requests (`Freeze`, `Cut` and `Resume`), so sending
+/// never waits.
 const REQUESTS_MAX: usize = 3;
 /// How long the VMM may take to end the call, or to say why a read has failed.
 const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(2);

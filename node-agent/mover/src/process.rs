@@ -68,8 +68,8 @@ fn write_outputs(mut outputs: mpsc::Receiver<v1::MoverOutput>, mut stdout: File)
     }
 }
 
-/// Exits the process after standard input is closed. It polls for a hang-up, which a pipe reports even while it still
-/// has unread data.
+/// Waits until standard input is closed, gives the job `GRACE` to stop, and then exits the process. It polls for a
+/// hang-up, which a pipe reports even while it still has unread data.
 fn exit_after_input() {
     let stdin = io::stdin();
     if retry_on_intr(|| poll(&mut [PollFd::new(&stdin, PollFlags::HUP)], None)).is_ok() {

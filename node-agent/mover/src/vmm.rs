@@ -47,7 +47,7 @@ pub fn failed(status: Status) -> Failure {
             "the VM runs in a VMM from before backups and replication; migrate or restart the VM once",
         )),
         Code::Unavailable | Code::Unknown | Code::Cancelled => lost(status.message()),
-        // Only an error of the transport has a source.
+        // A status has a source error only if the transport failed, and not if the VMM sent it.
         _ if status.source().is_some() => lost(status.message()),
         code => Failure(Status::new(code, status.message())),
     }

@@ -101,8 +101,8 @@ async fn relay_inputs(
     let mut next = Some(v1::MoverInput { kind: Some(mover_input::Kind::Job(job.clone())) });
     let mut checked = Vec::<String>::new();
     while let Some(input) = next {
-        // Check the source files only if the list has changed. Every point repeats the list, and checking it for a
-        // switchover's final point would keep the guest paused for longer.
+        // Check the source files only if their list has changed. The request for every recovery point repeats the list.
+        // During a switchover's last recovery point the guest is paused, so another check would lengthen that pause.
         if let Some((paths, storage)) = cut_sources(job, &input).filter(|it| it.0 != checked) {
             checked.clone_from(&paths);
             let outcome = check_sources(own, paths, storage).await;

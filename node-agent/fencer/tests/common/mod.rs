@@ -57,7 +57,7 @@ impl Node {
         }
     }
 
-    /// The agent's end of the grant page.
+    /// Opens, as the agent does, the shared page that tells the fencer until when it may pet the watchdog.
     pub fn grants(&self) -> LeasePage {
         LeasePage::open_for_grants(&self.dir.path().join("fencer/grant")).unwrap()
     }

@@ -40,8 +40,8 @@ impl AtRest {
                 .map_err(|doubt| doubt.to_string()),
             None => Err("only writable disks are tracked".into()),
         };
-        // Reuse the previous backup's changed-block tracking token. That is safe, because the changes since that older
-        // token are a superset of the changes since this backup.
+        // Reuse the previous backup's changed-block tracking token. The next backup then gets all changes since the
+        // previous backup. That is safe, because they include all changes since this one.
         let token = if changed.is_ok() { token.clone() } else { String::new() };
         let data = data_blocks(source, CHUNK)?;
         let upload = file.plan(Survey { bytes: source.bytes, changed, data, token, version });
@@ -68,7 +68,7 @@ pub fn is_unchanged(recorded: &str) -> bool {
     original_path(recorded).and_then(now).is_some_and(|now| now == recorded)
 }
 
-/// The path in a recorded version.
+/// Extracts the file's path from a version string that a backup has recorded.
 pub fn original_path(recorded: &str) -> Option<&Path> {
     recorded.split_once(" path=").map(|(_, path)| Path::new(path))
 }

@@ -36,8 +36,8 @@ pub fn plan(
         return Err(Status::aborted("the VM's disks were changed while its backup began").into());
     }
     let plan = |((slot, mut file), disk): ((u32, File), v1::PointDisk)| {
-        // If `everything` is set, the VMM preserves all data of every disk until that data has been read. So read every
-        // disk in full.
+        // `everything` is set if any disk must be compared in full. The VMM then preserves all data of every disk until
+        // that data has been read, so read every disk in full.
         file.distrust = file.distrust.or(everything.then_some("another disk had to be compared"));
         let changed = Bitmap::from_bytes(CHUNK, &disk.changed);
         let survey = Survey {

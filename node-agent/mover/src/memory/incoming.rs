@@ -1,5 +1,5 @@
-//! Receives state files from the other site. They have temporary names until the switchover's final point is complete,
-//! so a broken stream leaves no usable state file.
+//! Receives state files from the other site. They have temporary names until the switchover's last recovery point is
+//! complete, so a broken stream leaves no usable state file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -70,9 +70,9 @@ impl Incoming {
         Ok(())
     }
 
-    /// Verifies a VM's state file, and adopts the file into this cluster. The VM may then resume from it, but only with
-    /// the current versions of `disks`. That list must include the read-only disks. Returns `None` if no state file was
-    /// sent for the VM.
+    /// Verifies a VM's state file from the other site, and makes it usable in this cluster. The VM may then resume from
+    /// it, but only with the current versions of `disks`. That list must include the read-only disks. Returns `None` if
+    /// no state file was sent for the VM.
     pub fn finish(&mut self, vm_id: &str, disks: &[PathBuf]) -> Result<Option<v1::StateFile>> {
         let vm = parse_vm(vm_id)?;
         let Some(part) = self.parts.get(&vm) else { return Ok(None) };
@@ -91,8 +91,8 @@ impl Incoming {
         let opened = StateFile::open_knowing(&part.path, &expect, Some(&key), Known::default())?;
 
         let path = self.directory.join(opened.header().identity.file_name());
-        // Record the versions of the local disks with which the guest may resume. The state file itself describes the
-        // source site's disks, and paths cannot tell them apart, because both sites may use the same ones.
+        // Record which versions of the local disks the guest may resume with. The state file describes only the source
+        // site's disks. A path is not enough to identify a local disk, because both sites may use the same paths.
         let publish = || {
             let versions = disks.iter().map(|disk| DiskVersion::at(disk));
             let versions: Vec<_> = versions.collect::<io::Result<_>>()?;

@@ -1,4 +1,5 @@
-//! Receives points and state files, until the input ends or a switchover's final point is complete.
+//! Receives recovery points and state files, until the input ends or the last recovery point of a switchover is
+//! complete.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -152,8 +153,8 @@ impl<'a> Stream<'a> {
         hashing.join().map_err(|_| Status::internal("a thread of the data mover failed"))?
     }
 
-    /// Prepares the replica's files so that the VMs can run on them. Called once a switchover's final point is
-    /// committed.
+    /// Prepares the replica's files so that the VMs can run on them. Called once the last recovery point of a
+    /// switchover is committed.
     fn finish(&mut self, mut point: v1::ReplicaPoint) -> Result<v1::ReplicaPoint> {
         self.receiver.apply()?;
         self.receiver.begin_tracking(&point)?;

@@ -54,8 +54,9 @@ impl Sender<'_> {
                     changes_at_rest(&self.storage, (vm, slot as usize), disk, &base.token);
                 Some((base, changed.ok()?))
             });
-            // Reuse the changed-block tracking token of the replica's version (`base`). That is safe, because the
-            // changes since that older token are a superset of the changes since this point.
+            // Reuse the changed-block tracking token of the replica's current version (`base`). The next recovery point
+            // then gets all changes since `base`. That is safe, because they include all changes since this recovery
+            // point.
             if let Some((base, mut changed)) = tracked {
                 file.token.clone_from(&base.token);
                 changed.add(&unpack_blocks(&base.also, bytes).map_err(malformed)?);

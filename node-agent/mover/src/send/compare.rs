@@ -97,8 +97,8 @@ impl<'a> Comparison<'a> {
                     let is_bounded = reply.zero_blocks <= u64::from(u32::MAX);
                     return (is_whole && is_bounded).then_some(reply).ok_or_else(out_of_turn);
                 }
-                // Skip a `has_file` reply for another file. Nothing has waited for that reply, because the file has no
-                // blocks.
+                // Skip a `has_file` reply for another file. `send` reads replies only while a file has blocks to
+                // compare, so the reply for a file without such blocks is still in the queue.
                 Some(Frame::Hashes(reply)) if reply.has_file => {}
                 _ => return Err(out_of_turn()),
             }

@@ -128,8 +128,9 @@ async fn a_download_starts_again_unless_the_server_continues_the_same_file() {
     let weak = format!("ETag: W/\"a\"\r\n{DATED}");
     let just_modified = DATED.replace("Tue, 02", "Mon, 01");
     let other_date = DATED.replace("Mon, 01 Jan 2024 00", "Mon, 01 Jan 2024 01");
-    // Each row has the headers of the first download, a response that precedes the whole file, and for each request
-    // whether it asks for a range.
+    // Each row has three parts: the response headers of the interrupted download; the retry's first response, if it
+    // gets one before the `200 OK` with the whole file; and, for each request of the retry, whether it must ask for a
+    // range.
     let cases = [
         ("Server: test", None, vec![false]),
         (weak.as_str(), None, vec![false]),
