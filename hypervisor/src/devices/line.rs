@@ -29,7 +29,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// A line that only remembers its level.
+    /// Creates a line that is connected to no IRQ, and only remembers its level.
     pub fn unconnected() -> Self {
         Self { level: AtomicBool::new(false), wire: None }
     }
@@ -79,7 +79,7 @@ impl Interrupts {
         Arc::new(Self { wiring: Mutex::default(), set_irq: Box::new(set_irq) })
     }
 
-    /// Drives the interrupt controllers of a VM.
+    /// Creates the interrupt wiring of a real VM, which passes each IRQ level to KVM through `router`.
     pub fn of(router: Arc<IrqRouter>) -> Arc<Self> {
         Self::new(move |irq, level| {
             if let Err(error) = router.set_line(irq, level) {
@@ -88,13 +88,13 @@ impl Interrupts {
         })
     }
 
-    /// A new line to an ISA IRQ, 0 to 15.
+    /// Creates an interrupt line that drives an ISA IRQ, 0 to 15.
     pub fn isa(self: &Arc<Self>, irq: u32) -> Line {
         assert!((irq as usize) < ISA_IRQS);
         self.line(irq as usize)
     }
 
-    /// A new line from a pin of a PCI slot; INTA is pin 1.
+    /// Creates an interrupt line for a pin of a PCI slot; INTA is pin 1.
     pub fn intx(self: &Arc<Self>, slot: usize, pin: u8) -> Line {
         self.line(ISA_IRQS + pirq_of(slot, pin))
     }

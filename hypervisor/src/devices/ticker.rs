@@ -1,4 +1,4 @@
-//! A thread that lets a device raise its interrupt at a deadline, and only while the gate is open.
+//! A timer thread that lets a device raise its interrupt at a deadline, but only while the vCPU gate is open.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -20,7 +20,8 @@ pub trait Timed: Send + Sync + 'static {
 pub struct Ticker(OnceLock<SyncSender<()>>);
 
 impl Ticker {
-    /// Starts the thread. Call [`Self::reschedule`] whenever the gate opens.
+    /// Starts the thread. It drops its deadline if it finds the vCPU gate closed, so call [`Self::reschedule`] whenever
+    /// the gate opens.
     pub fn start<D: Timed>(name: &str, device: &Arc<D>, gate: Arc<Gate>) -> io::Result<()> {
         let (sender, changes) = sync_channel(1);
         let _started_before = device.ticker().0.set(sender);

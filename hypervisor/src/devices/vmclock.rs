@@ -47,7 +47,8 @@ impl VmClock {
     }
 }
 
-/// The start of the page. Unknown fields, and the rest of the page, are zero.
+/// Builds the first bytes of the VMClock page. Fields for which the VMM has no value are zero, like the rest of the
+/// page.
 fn image(marker: u64, generation: u64) -> [u8; BYTES] {
     let mut image = [0; BYTES];
     let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);

@@ -269,7 +269,8 @@ impl BalloonBackend {
         }
     }
 
-    /// Reads the statistics. The buffer stays in the queue, because returning it asks the guest for new statistics.
+    /// Reads the guest's memory statistics from their buffer. Returning the buffer asks the guest for new statistics,
+    /// so it stays in the queue until new ones are wanted.
     fn process_stats(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
         let Some(chain) = queues.pop(STATS)? else { return Ok(()) };
         let mut bytes = [0; STATS_BYTES_MAX];
@@ -319,7 +320,7 @@ impl VirtioDevice for Balloon {
         &QUEUE_SIZES[..self.queues.load(Ordering::SeqCst)]
     }
 
-    /// A guest saved by an older build does not know the hinting queue.
+    /// Reduces the number of queues for a guest that was saved by an older build, which had no hinting queue.
     fn limit_queues(&self, queues: usize) {
         if queues == QUEUES_WITHOUT_HINTS {
             self.queues.store(queues, Ordering::SeqCst);

@@ -78,7 +78,7 @@ pub struct Buffers {
     free: Vec<AlignedBuf>,
     free_bytes: usize,
     lent_bytes: usize,
-    /// Created for the first large request.
+    /// The huge-page memory from which large buffers are allocated. It is created for the first large request.
     arena: Option<Arc<Arena>>,
     lent_units: u64,
 }

@@ -20,7 +20,7 @@ use super::submit::allocate;
 use super::{Disk, data_from, is_zero};
 
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Once at most this much is left to copy, the guest's requests are made to wait while the remainder is copied.
+/// When no more than this is left to copy, guest requests are made to wait until the rest has been copied.
 const FINAL_BYTES: u64 = 4 << 20;
 /// The target is synced each time this much has been copied, so that no single sync looks like a stall.
 const SYNC_BYTES: u64 = 32 << 20;
@@ -59,8 +59,8 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// Copies until the mirror's stage is `Promised` or `Failed`. `drain` must wait until no guest request is in
-    /// flight.
+    /// Copies until the copy has been reported as complete (`Stage::Promised`) or has failed. `drain` must wait until
+    /// no guest request is in flight.
     pub fn run(mut self, drain: impl Fn()) {
         if let Err(error) = self.first_pass().and_then(|()| self.converge(&drain)) {
             self.mirror.fail(error.to_string());
@@ -72,7 +72,8 @@ impl<'a> Copier<'a> {
         for length in [0, bytes] {
             self.target.set_length(length).map_err(io::Error::other)?;
         }
-        // CephFS reports every file as fully allocated.
+        // Check in advance that the target has space for the source's allocated blocks. Skip that on CephFS, which
+        // reports every file as fully allocated.
         if !may_be_cephfs(file) {
             self.reserve((file.metadata()?.blocks() * STAT_BLOCK_BYTES).min(bytes))?;
         }

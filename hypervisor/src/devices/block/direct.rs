@@ -31,7 +31,7 @@ impl Block {
     /// Executes one access. The caller must be inside the vCPU gate. If `despite` names a hold on the gate, that hold
     /// does not block the access.
     pub fn access(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
-        // `drain` waits for this lock.
+        // Hold this lock during the access, so that `drain`, which takes it too, waits until the access has ended.
         let _in_flight = self.shared.active();
         self.access_alone(access, despite)
     }

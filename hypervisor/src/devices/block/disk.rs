@@ -1,5 +1,5 @@
-//! An open disk. Sector n of a raw disk is at byte 512 n of a file or block device. qcow2 images are read-only (ADR
-//! 0026).
+//! An open disk. Sector n of a raw disk is at byte offset `512 * n` of a file or block device. qcow2 images are
+//! read-only (ADR 0026).
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -208,7 +208,8 @@ impl Disk {
         }
         let flags = fcntl_getfl(&self.file)?;
         fcntl_setfl(&self.file, flags | OFlags::DIRECT)?;
-        // A read of a hole succeeds at any alignment, so read where the file has data.
+        // Test direct I/O with a read. Read where the file has data, because a read of a hole succeeds at any
+        // alignment.
         let data = data_from(&self.file, 0).unwrap_or(0) / SECTOR_BYTES * SECTOR_BYTES;
         let mut sector = AlignedBuf::new(SECTOR_BYTES as usize);
         self.file.read_exact_at(sector.as_mut_slice(), data).inspect_err(|_| {
@@ -366,8 +367,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Starts preserving old data for a checkpoint (copy-before-write). `None` stops it. No request may be in flight
-    /// when it starts.
+    /// Starts saving old data to `old` for a checkpoint (copy-before-write), or stops that if `old` is `None`. No
+    /// request may be in flight when the saving starts.
     pub fn keep_old(&self, old: Option<Arc<OldContent>>) {
         *self.old.write().unwrap_or_else(PoisonError::into_inner) = old;
     }
@@ -401,7 +402,7 @@ impl Disk {
 
     /// Preserves the old data of `range` for checkpoints and points. Call it before every change to the disk.
     pub fn is_to_change(&self, range: &Range<u64>) {
-        // Count at most 4 MiB per request. Only a discard is larger, and it writes no data.
+        // Count at most 4 MiB per request. In practice, larger requests are discards, which write no data.
         self.written_bytes.fetch_add((range.end - range.start).min(4 << 20), Ordering::Relaxed);
         let points = self.preserved.read().unwrap_or_else(PoisonError::into_inner);
         for preserved in points.iter().filter_map(Weak::upgrade) {
@@ -472,14 +473,15 @@ impl Disk {
     }
 }
 
-/// Opens the same file again, even if its path now names another file. A jailed VMM cannot do that, and fails if the
-/// file was replaced.
+/// Opens `file` a second time. Outside a jail, this works even if its path now names another file. In a jail, it fails
+/// if the file was replaced.
 fn open_again(file: &File, spec: &DiskSpec, flags: i32) -> io::Result<File> {
     if !is_jailed() {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         return DiskLock::open(Path::new(&path), spec.read_only, flags);
     }
-    // The jail has no /proc, and the jailer opens only granted paths.
+    // A jailed VMM must open the disk by its path, because the jail has no /proc and the jailer opens only granted
+    // paths. Then check that the path still names the same file.
     let again = DiskLock::open(&spec.path, spec.read_only, flags)?;
     let id = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
     if id(file)? == id(&again)? {

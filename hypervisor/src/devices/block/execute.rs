@@ -107,7 +107,8 @@ impl<'a> Executor<'a> {
             RequestKind::Unsupported => Step::Answer(STATUS_UNSUPPORTED),
             RequestKind::Invalid(why) => self.invalid(why),
         };
-        // O_DSYNC does not cover `fallocate`, so that needs an explicit sync.
+        // On a write-through disk, O_DSYNC makes writes durable but does not cover `fallocate`. A request that uses
+        // `fallocate` therefore needs an explicit sync.
         let is_allocated = matches!(step, Step::Allocate(_)) && disk.writes_through();
         let is_durable =
             request.kind.is_change() && (request.is_durable || !has_flush || is_allocated);

@@ -24,15 +24,16 @@ const BATCH_BLOCKS: usize = 32;
 /// The smaller batch size that applies while the guest keeps waiting for blocks. A large batch would delay the guest.
 const URGENT_BATCH_BLOCKS: usize = 4;
 const URGENCY_DURATION: Duration = Duration::from_millis(100);
-/// Blocks are still restored while a disk error pauses the guest. That error clears only when the waiting requests
-/// complete, and one of them may need a missing block.
+/// The hold on the vCPU gate that a restore ignores: blocks are still restored while a disk error pauses the guest. The
+/// error clears only when the waiting requests complete, and one of them may need a missing block.
 const IGNORED_HOLD: Option<Hold> = Some(Hold::DiskError);
 
 #[derive(Default)]
 pub struct Filling {
     state: Mutex<Option<State>>,
-    /// Serialises `store`, so that two callers cannot write the same block. Contains the open restore map once this
-    /// runner has taken that file over from the previous runner.
+    /// This lock serialises `store`, so that two callers cannot write the same block. It also holds the open restore
+    /// map (the file that records which blocks are present), once this runner has taken that file over from the
+    /// previous runner.
     storing: Mutex<Option<File>>,
 }
 
@@ -50,8 +51,8 @@ impl Filling {
         Ok(Self { state: Mutex::new(state), ..Self::default() })
     }
 
-    /// Reads the restore map again. Call this once the disk is locked, because the previous runner may have restored
-    /// more blocks until then. `confirm` must fail if this runner has a successor.
+    /// Reads the restore map again. Call this once the disk is locked, because until that moment the previous runner
+    /// may have restored more blocks. `confirm` must fail if a newer runner has replaced this one.
     pub fn reload(&self, path: &Path, confirm: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if self.is_active() {
             let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);

@@ -63,7 +63,7 @@ impl Block {
     }
 
     /// Drops the queued requests, and waits for those in flight. Requests in flight still call [`Client::complete`], so
-    /// the caller must not hold a lock that this method takes.
+    /// the caller must not hold any lock that `complete` takes.
     pub fn cancel(&self) {
         let Source::Inbox(inbox) = &self.shared.source else { return };
         lock(&inbox.requests).clear();

@@ -1,14 +1,14 @@
 //! The state that a disk's worker shares with the thread that copies the disk to another file (ADR 0048).
 //!
 //! ```text
-//!   Copying --little is left--> Holding --copied, synced--> Synced --the driver reports it--> Promised
+//!   Copying --little is left--> Holding --copied, synced--> Synced --reported as complete--> Promised
 //!      ^                           |                          |
 //!      +------ after HOLD_MAX -----+--------------------------+             any of them --> Failed
 //! ```
 //!
-//! The worker never touches the target file. It only marks the blocks that it has written to the source. So the target
-//! can delay the guest's requests for a bounded time, but can never make one fail. Only in the stage `Promised` do the
-//! requests wait without a time limit.
+//! Guest requests wait in the stages `Holding`, `Synced` and `Promised`, but only in `Promised` without a time limit.
+//! The worker never touches the target file. It only marks the blocks that it has written to the source. So a slow or
+//! broken target can delay the guest's requests for a bounded time, but can never make one fail.
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,13 +16,15 @@ use std::time::{Duration, Instant};
 
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
 
-/// The longest that guest requests are made to wait, as long as the copy has not been reported as complete.
+/// The longest that guest requests are made to wait for the end of the copy. The limit no longer applies once the copy
+/// has been reported as complete (`Stage::Promised`).
 const HOLD_MAX: Duration = Duration::from_secs(2);
-/// Writes are not throttled for a copy that has made no progress for this long.
+/// If the copy has made no progress for this long, guest writes are no longer throttled.
 const THROTTLE_STALL_MAX: Duration = Duration::from_secs(1);
 /// After this long without progress, the copy has failed.
 const STALL_MAX: Duration = Duration::from_secs(120);
-/// Guest requests are delayed or throttled only if a caller has asked for the copy's progress within this time.
+/// Guest requests are held back or throttled only while someone is waiting for the copy, which means that its progress
+/// was polled within this time.
 const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,10 +43,10 @@ struct State {
     /// The blocks written since the copier last read them.
     dirty: Bitmap,
     dirty_bytes: u64,
-    /// The bytes that the first pass has not reached yet.
+    /// The number of bytes that the first pass of the copy has not reached yet.
     unread_bytes: u64,
-    /// Guest writes wait while at least this many bytes are dirty. For every two bytes copied, the limit falls by one,
-    /// so the copy converges.
+    /// The throttle: guest writes wait while at least this many bytes are dirty. The ceiling falls by one byte for
+    /// every two that are copied, so the copy converges.
     ceiling_bytes: Option<u64>,
     held_at: Instant,
     advanced_at: Instant,
@@ -74,7 +76,7 @@ impl Mirror {
         state.dirty_bytes += new as u64 * BLOCK_BYTES;
     }
 
-    /// Whether a request has to wait.
+    /// Whether a guest request has to wait for the copy. `is_change` is set if the request changes the disk.
     pub(super) fn delays(&self, is_change: bool) -> bool {
         let state = self.state();
         match state.stage {
@@ -171,16 +173,16 @@ impl Mirror {
     /// Records that `bytes` more have been copied.
     pub(super) fn advance(&self, bytes: u64) {
         let mut state = self.state();
-        // Guest writes are not throttled while the copy stalls. So raise the limit after a stall, or the guest would
-        // have to wait until all those writes are copied.
+        // Guest writes are not throttled while the copy stalls, so dirty bytes can pile up above `ceiling_bytes`. Raise
+        // the ceiling to match, or the guest would have to wait until all those bytes are copied.
         let has_stalled = state.advanced_at.elapsed() >= THROTTLE_STALL_MAX;
         let floor = if has_stalled { state.dirty_bytes } else { 0 };
         state.ceiling_bytes = state.ceiling_bytes.map(|it| it.max(floor).saturating_sub(bytes / 2));
         state.advanced_at = Instant::now();
     }
 
-    /// Locks the state. If guest requests have waited too long, they are released first, so that the stage cannot
-    /// advance to `Promised` after the time limit.
+    /// Locks the state. If guest requests have been held for longer than `HOLD_MAX`, this first returns to `Copying`,
+    /// which releases them. The stage therefore cannot advance to `Promised` after the time limit.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(state.stage, Stage::Holding | Stage::Synced)
@@ -192,7 +194,7 @@ impl Mirror {
     }
 }
 
-/// The first byte of each block that a range touches.
+/// For each block that `range` touches, yields a one-byte range at the start of that block.
 fn blocks(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
     let end = if range.is_empty() { 0 } else { range.end.div_ceil(BLOCK_BYTES) };
     (range.start / BLOCK_BYTES..end).map(|block| block * BLOCK_BYTES..block * BLOCK_BYTES + 1)

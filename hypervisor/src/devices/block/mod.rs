@@ -5,11 +5,9 @@
 //! used ring on completion. It leaves the vCPU gate only when no request is in flight, so a disk is *drained* once its
 //! worker has left. Multiple queues avoid contention between vCPUs; they are served round-robin and share one doorbell.
 //!
-//! | who | owns | when it stops |
-//! |---|---|---|
-//! | transport | negotiation | never |
-//! | worker | the queues during a pass through the gate | when nothing is left to do, the gate closes or the device is reset |
-//! | [`Block::save`] | the queues of a worker outside the gate | |
+//! The PCI transport negotiates with the driver. The worker has the queues to itself while it is inside the gate. It
+//! leaves when nothing is left to do, the gate closes or the device is reset. [`Block::save`] accesses the queues only
+//! while the worker is outside the gate.
 
 mod buffers;
 mod copier;
@@ -103,7 +101,8 @@ enum Source {
     Inbox(Inbox),
 }
 
-/// The queues and negotiated features of an active driver. A disk with an inbox is always active, and has no queues.
+/// The queues and negotiated features of an active virtio driver. A disk behind an emulated controller always has this
+/// state, but without queues.
 #[derive(Default)]
 struct Active {
     queues: Vec<Option<Queue>>,
@@ -185,10 +184,11 @@ struct Shared {
     is_over: AtomicBool,
 }
 
-/// One disk with its worker. Without an inbox it is a virtio block device.
+/// One disk with its worker thread. It is either a virtio block device, or gets its requests from an emulated
+/// controller through an inbox (`inbox.rs`).
 pub struct Block {
     shared: Arc<Shared>,
-    /// One per queue, all duplicates of the same eventfd.
+    /// The eventfd that notifies the worker, once for each queue. All entries are duplicates of the same eventfd.
     doorbells: Vec<EventFd>,
     /// Number of queues offered to the driver.
     queues: AtomicUsize,
@@ -234,7 +234,7 @@ impl Block {
         faults: Arc<DiskFaults>,
         source: Source,
     ) -> io::Result<Self> {
-        // The eventfd is blocking, because the worker that reads it has nothing else to do.
+        // The eventfd is blocking, because the worker reads it to sleep when it has nothing else to do.
         let doorbell = EventFd::new(0)?;
         let (queues, active) = match &source {
             Source::Virtio(link) => (link.queues().min(QUEUES_MAX), None),
@@ -329,7 +329,7 @@ impl SavedDevice for Block {
         }
     }
 
-    /// The disk must match the one that the state was saved with.
+    /// Restores the device. Fails unless the disk's size and read-only mode match the saved state.
     fn restore(&self, state: &BlockV2) -> Result<(), String> {
         self.restore_disk(DiskV1 { sectors: state.sectors, read_only: state.read_only })?;
         if state.queues.len() != self.queues() {

@@ -27,7 +27,7 @@ const SYNC_BYTES: u64 = 64 << 20;
 /// Number of blocks that can be copied concurrently.
 const TURNS: usize = 16;
 
-/// The copy of one disk.
+/// A checkpoint's copy of one disk, with the content that the disk had at the checkpoint's instant.
 pub struct OldContent {
     to: File,
     /// The disk's length at the checkpoint's instant.
@@ -37,7 +37,7 @@ pub struct OldContent {
     copied: Vec<AtomicU64>,
     /// Set if the file system cloned the whole disk (reflink).
     is_cloned: AtomicBool,
-    /// Locks striped by block number, each with a copy buffer.
+    /// Block n is copied under lock `n % TURNS`. Each lock holds the buffer for that copy.
     turns: [Mutex<AlignedBuf>; TURNS],
     failure: OnceLock<io::Error>,
 }
@@ -182,7 +182,7 @@ mod tests {
         (to.try_clone().unwrap(), OldContent::new(to, bytes).unwrap())
     }
 
-    /// Changes a disk as a device does.
+    /// Writes to the disk as the block device does: it saves the old content first.
     fn change(disk: &File, old: &OldContent, offset: u64, data: &[u8]) {
         old.save(disk, &(offset..offset + data.len() as u64));
         disk.write_all_at(data, offset).unwrap();

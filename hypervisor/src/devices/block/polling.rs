@@ -1,14 +1,15 @@
 //! Adaptive polling: a disk's worker spins for a moment before it sleeps.
 //!
 //! Waking a thread takes longer than a fast request does, and a driver that is being polled needs no VM exit to
-//! announce a request. Spinning in vain costs CPU time. So after each spin that finds nothing, twice as many waits go
-//! to sleep without spinning.
+//! announce a request. But a spin that finds nothing wastes CPU time. So after such a spin the worker skips spinning
+//! for a number of waits, and that number grows exponentially with further misses.
 
 use std::hint::spin_loop;
 
 use crate::clock;
 
-/// The longest spin. It covers a request to a local NVMe disk, and a guest's answer to an interrupt.
+/// The longest that one spin may last. That is long enough for a local NVMe disk to complete a request, or for a guest
+/// to respond to an interrupt.
 const SPIN_NS: u64 = 50_000;
 /// The maximum backoff exponent. Even after many misses, one in `2^BACKOFF_MAX` waits still polls.
 const BACKOFF_MAX: u32 = 8;
@@ -17,7 +18,7 @@ const BACKOFF_MAX: u32 = 8;
 #[derive(Default)]
 pub struct Polling {
     backoff: u32,
-    /// How many of the next waits do not poll.
+    /// The number of upcoming waits that will sleep without spinning first.
     skips: u32,
 }
 

@@ -1,9 +1,9 @@
-//! Keeps a disk's content from one instant readable while the guest keeps writing. Before a block changes, it is copied
-//! to a scratch file if the reader still needs it.
+//! Implements a *point* for a backup or replication: keeps a disk's content from one instant readable while the guest
+//! keeps writing. Before a block changes, it is copied to a scratch file if the reader still needs it.
 //!
-//! Unlike a checkpoint's copy ([`super::old`]), it copies nothing else, and gives the space back once a block has been
-//! read. A reader never holds the lock during I/O, so a slow one does not delay the guest. If a copy fails or the
-//! scratch space is used up, the point fails and the guest keeps running.
+//! Unlike a checkpoint's copy ([`super::old`]), a point copies no other blocks, and frees a block's scratch space once
+//! the block has been read. A reader never holds the lock during I/O, so a slow one does not delay the guest. If a copy
+//! fails or the scratch space is used up, the point fails and the guest keeps running.
 
 use std::fs::File;
 use std::io;
@@ -112,8 +112,8 @@ impl Preserved {
     /// Reads whole blocks as they were at the preserved instant. `into` must be aligned for direct I/O.
     pub fn read(&self, disk: &File, offset: u64, into: &mut [u8]) -> io::Result<()> {
         disk.read_exact_at(into, offset)?;
-        // Check for changes after the read. A block is marked before its write begins, so every write that the read may
-        // have seen is marked by now.
+        // Look for changed blocks only after the read. A block is marked as changed before the guest's write to it
+        // begins. So if the read saw any new data, that block is marked by now.
         let changed: Vec<_> = {
             let blocks = self.blocks();
             let in_range = self.blocks_in(&(offset..offset + into.len() as u64));

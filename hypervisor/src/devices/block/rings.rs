@@ -62,7 +62,7 @@ fn create() -> io::Result<IoUring> {
     let ring: IoUring =
         IoUring::builder().setup_r_disabled().build(SLOTS.next_power_of_two() as u32)?;
     let mut allowed = Vec::from(OPERATIONS.map(Restriction::sqe_op));
-    // Recent kernels restrict `io_uring_register` operations only if at least one is listed.
+    // Allow one `io_uring_register` operation. If none were listed, recent kernels would allow all of them.
     allowed.push(Restriction::register_op(IORING_REGISTER_ENABLE_RINGS));
     ring.submitter().register_restrictions(&mut allowed)?;
     ring.submitter().register_enable_rings()?;

@@ -1,10 +1,10 @@
 //! The worker thread of one disk.
 //!
 //! ```text
-//! wait for the doorbell -> enter the gate -> [ take, submit, wait, answer ]* -> leave
-//!                             | closed                  | closed in the middle, refused by the
-//!                             v                         v storage, or enough done for now
-//!                        wait for it             take no more, wait for what is under way, leave, wait
+//! wait for the doorbell -> enter the gate -> [ take, submit, wait, complete ]* -> leave
+//!                             | closed                  | the gate closes, the storage fails,
+//!                             v                         v or the next request must wait
+//!                        wait for it             take no more, wait for those in flight, leave, wait
 //! ```
 //!
 //! The worker keeps as many requests in flight as the I/O backend allows, and they complete in any order. It checks
@@ -44,8 +44,8 @@ enum Pass {
     Closed,
     /// The failed requests that paused the guest have now completed.
     Mended,
-    /// No further request may start for this long, because of the disk's rate limits or because the next request must
-    /// wait.
+    /// No further request may start for this long. Either the disk's rate limits are reached, or the next request is
+    /// waiting for a disk move, a restore or changed-block tracking.
     Throttled(Duration),
 }
 
@@ -62,7 +62,7 @@ pub(super) fn run(shared: &Shared, way: IoBackend) {
                 return;
             }
         }
-        // Requests that are not served stay in their queue.
+        // While the worker waits for the gate or a rate limit, the remaining requests stay queued.
         loop {
             match worker.serve() {
                 Pass::Idle if worker.despite.is_none() => break,
@@ -207,7 +207,7 @@ impl<'a> Worker<'a> {
     fn poll(&mut self, active: &Active, takes: bool) -> bool {
         let memory = &self.shared.memory;
         let polling = match self.under_way {
-            // An inbox cannot be polled.
+            // Without virtqueues, requests come from an emulated controller's inbox, which cannot be polled.
             _ if active.queues.is_empty() => return false,
             0 if !takes => return false,
             0 => &mut self.driver_polling,

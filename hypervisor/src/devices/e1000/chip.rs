@@ -156,7 +156,7 @@ impl Chip {
         self.has(ICR, self.get(IMS))
     }
 
-    /// The shortest time between two interrupts that the driver accepts.
+    /// The minimum interval between interrupts, as the driver has set it in the throttling register ITR.
     pub fn interrupt_interval_ns(&self) -> u64 {
         u64::from(self.get(ITR) & 0xffff) * 256
     }

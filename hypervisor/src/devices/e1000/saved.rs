@@ -59,7 +59,7 @@ pub struct PhyV1 {
 pub struct ChecksumV1 {
     pub start: u8,
     pub field: u8,
-    /// The last byte, or 0 for the end of the frame.
+    /// The offset of the last byte that the checksum covers, or 0 for the end of the frame.
     pub last: u16,
 }
 

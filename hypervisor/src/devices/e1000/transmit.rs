@@ -15,7 +15,7 @@ pub const PACKET_BYTES_MAX: usize = 128 << 10;
 const END_OF_PACKET: u8 = 1 << 0;
 /// A command bit of legacy descriptors.
 const INSERT_CHECKSUM: u8 = 1 << 2;
-/// The meaning of the same bit in context and data descriptors.
+/// Requests TCP segmentation, in context and data descriptors. Legacy descriptors use this bit for `INSERT_CHECKSUM`.
 const SEGMENT: u8 = 1 << 2;
 const REPORT_STATUS: u8 = 3 << 3;
 const EXTENDED: u8 = 1 << 5;
@@ -73,7 +73,7 @@ impl Chip {
         Ok(frames)
     }
 
-    /// Returns the current packet, extended by a legacy or data descriptor.
+    /// Appends the data of a legacy or data descriptor to the packet that is being assembled, and returns that packet.
     fn gather(
         &mut self,
         [buffer, word]: [u64; 2],

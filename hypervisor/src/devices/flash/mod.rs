@@ -8,11 +8,13 @@
 //! ```
 //!
 //! The content is read-only guest memory. So it migrates with the other memory, and only writes cause an exit to the
-//! VMM. OVMF ends each write with 0xff, and its recovery after a power cut relies on the order of those writes. So that
-//! command writes the changed blocks to the NVRAM disk one by one, and completes only when they are durable.
+//! VMM. OVMF ends each write with the command 0xff, and its recovery after a power cut relies on the order of those
+//! writes. The command 0xff therefore writes the changed blocks to the NVRAM disk one by one, and completes only when
+//! they are durable.
 //!
-//! An erase is stored with the write that follows it. The store's header is therefore never erased on the disk while
-//! OVMF compacts the store; after a power cut at that moment, OVMF would discard all variables.
+//! An erase reaches the disk only together with the next write. This matters while OVMF compacts the variable store,
+//! which erases and rewrites the store's header. If the disk held the erased header at a power cut, OVMF would discard
+//! all variables.
 
 mod saved;
 mod store;
@@ -87,7 +89,7 @@ impl Flash {
         let Some(nvram) = &self.nvram else { return };
         match self.update_disk(state, nvram) {
             Ok(()) => {}
-            // The guest has been paused, and `wake` retries the write before the guest resumes.
+            // The vCPU gate is closed, so the guest is paused. `wake` retries the write before the guest resumes.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) if error.kind() == ErrorKind::NotFound => self.warn(&error),
             Err(error) => nvram.pause(error.to_string()),
@@ -160,8 +162,8 @@ impl Flash {
 
     fn set_mode(&self, state: &mut FlashV1, mode: Mode) -> Result<(), KvmError> {
         let was = std::mem::replace(&mut state.mode, mode);
-        // Remapping a KVM memory slot is slow, so only status mode unmaps the flash. A read during a program or an
-        // erase therefore returns the content instead of the status.
+        // Reads reach the VMM only while the flash is unmapped. Remapping a KVM memory slot is slow, so only status
+        // mode unmaps it. A read during a program or an erase therefore returns the content instead of the status.
         if (was == Mode::Status) == (mode == Mode::Status) {
             Ok(())
         } else {

@@ -221,7 +221,7 @@ fn nvram_disk_of_release_0_2_is_read_completely() {
     assert!(store.len() == 0x84000 && disk[4096..].starts_with(&store));
 }
 
-/// OVMF 2022.11 wrote this disk during a first boot.
+/// The golden file is an NVRAM disk that OVMF 2022.11 wrote during a first boot.
 #[test]
 fn the_golden_disk_has_only_the_boot_entry_that_ovmf_made() {
     let file = golden_disk("tests/golden/devices/uefi-nvram.v1.zst");

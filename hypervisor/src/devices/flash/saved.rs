@@ -18,10 +18,10 @@ pub enum Mode {
     Erase,
 }
 
-/// The known state of the NVRAM disk.
+/// What the VMM knows about the variable store on the NVRAM disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stored {
-    /// The disk has not been read yet, and the flash holds the template.
+    /// The NVRAM disk has not been read yet, so the flash holds the firmware's default variables.
     #[default]
     Unread,
     /// The disk has no variable store yet.

@@ -86,7 +86,7 @@ impl FwCfg {
                 CONTROL_ERROR
             }
         };
-        // This cannot fail, because the descriptor was just read from there.
+        // This write cannot fail, because the descriptor was just read from the same address.
         let _answered = self.memory.write_obj(u32::to_be(answer), at);
     }
 

@@ -13,8 +13,8 @@ const BURST: Duration = Duration::from_millis(100);
 pub(crate) struct Limits {
     /// The receive and transmit buckets, shared by all pairs.
     rates: Arc<[Option<Mutex<Bucket>>; 2]>,
-    /// For each queue of this pair, whether the rate limit has made it wait. The guest will not notify such a queue
-    /// again.
+    /// For each queue of this pair, whether the rate limit has made it wait. The thread must return to such a queue by
+    /// itself, because the guest will not send another notification for it.
     put_off: Cell<[bool; 2]>,
 }
 

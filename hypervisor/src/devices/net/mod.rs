@@ -46,8 +46,8 @@ use vectored::{Body, HEAD_BYTES, LONG_BYTES};
 /// VLAN tag.
 const SHORT_BYTES: usize = HEADER_BYTES + 1518;
 
-/// The queue indices within the engine that serves the first queue pair. The index `CONTROL` applies only if the NIC
-/// has a single pair, or if the driver has negotiated multiqueue.
+/// The indices of the queues within one queue pair's engine. Only the first pair's engine has `CONTROL`, and uses it
+/// only if the NIC has a single pair or the driver has negotiated multiqueue.
 pub(super) const RECEIVE: usize = 0;
 pub(super) const TRANSMIT: usize = 1;
 const CONTROL: usize = 2;
@@ -144,8 +144,8 @@ impl Net {
         }
     }
 
-    /// Connects the tap when the guest resumes, and asks the guest to announce its addresses. The guest's view of the
-    /// link state may be out of date at that time.
+    /// Connects the tap when the guest resumes, and asks the guest to announce its addresses. Also tells the driver to
+    /// read the link state again, because it may have changed while the guest was paused.
     pub fn connect(&self) {
         let is_up = self.ends.uplink.connect();
         self.link.notify_config();
@@ -456,8 +456,8 @@ impl VirtioDevice for Net {
         &QUEUE_SIZES[..self.queues()]
     }
 
-    /// A guest that an older VMM version saved knows either all queue pairs, or a single pair without a control queue.
-    /// Only the second case needs fewer queues.
+    /// A guest that was saved by an older VMM version was offered either all the queues of this version, or a single
+    /// pair without a control queue. Only in the second case is the number of queues reduced.
     fn limit_queues(&self, queues: usize) {
         if queues == QUEUES_WITHOUT_CONTROL {
             self.queues.store(queues, Ordering::SeqCst);

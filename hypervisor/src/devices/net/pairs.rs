@@ -36,7 +36,8 @@ pub fn numbers_of(pair: usize, pairs: usize) -> Vec<usize> {
 pub struct Ends {
     pub uplink: Uplink,
     in_use: AtomicUsize,
-    /// The engines that wait for packets. Set when the NIC is created.
+    /// The engines of the queue pairs, which are woken when the number of active pairs changes. Set when the NIC is
+    /// created.
     pub engines: OnceLock<Vec<Arc<Engine>>>,
 }
 
@@ -55,7 +56,8 @@ impl Ends {
             return false;
         }
         let before = self.in_use();
-        // An inactive tap queue must not be read. So lower the count before detaching, and raise it after attaching.
+        // Threads read the first `in_use` tap queues, and must not read a detached one. So lower `in_use` before
+        // detaching queues, and raise it only after attaching them.
         self.in_use.fetch_min(pairs, Ordering::SeqCst);
         let (low, high) = (before.min(pairs), before.max(pairs));
         let switched =

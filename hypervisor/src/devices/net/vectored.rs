@@ -24,9 +24,10 @@ pub const HEAD_BYTES: usize = 64;
 pub struct Body<'a> {
     memory: &'a GuestMemory,
     pieces: &'a [Piece],
-    /// The first vector is reserved for the head.
+    /// The I/O vectors of the buffer. The first is reserved for the packet's first `HEAD_BYTES`, which are in the VMM's
+    /// own memory.
     vectors: Vec<libc::iovec>,
-    /// The total length, including the head.
+    /// The length of the whole buffer, including its first `HEAD_BYTES`.
     pub len: usize,
 }
 

@@ -74,7 +74,7 @@ impl PciBus {
         Self { interrupts: Some(interrupts), ..self }
     }
 
-    /// A new line from an interrupt pin of a slot; INTA is pin 1.
+    /// Creates an interrupt line for a pin of a slot; INTA is pin 1.
     pub fn intx(&self, slot: usize, pin: u8) -> Line {
         self.interrupts.as_ref().map_or_else(Line::unconnected, |wires| wires.intx(slot, pin))
     }

@@ -7,8 +7,8 @@
 //! +8  eject    written by the guest: it has released these devices
 //! ```
 //!
-//! A change to the first two raises an ACPI general-purpose event. An ejected device stays in its slot until the
-//! VMM's driver removes it, so a guest cannot lose a device whose removal was not requested.
+//! A change to `come` or `leaving` raises an ACPI general-purpose event. An ejected device stays in its slot until the
+//! VMM itself removes it, so a guest cannot lose a device whose removal was not requested.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

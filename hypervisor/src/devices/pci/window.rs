@@ -11,7 +11,7 @@
 use super::PciBus;
 use crate::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
 
-/// The function and register that an address in the window selects.
+/// The function and register that an address in the memory-mapped configuration space selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Place {
     slot: usize,
@@ -38,7 +38,7 @@ impl Place {
 }
 
 impl PciBus {
-    /// Reads through the window; false if the address is not in it.
+    /// Reads from the memory-mapped configuration space (ECAM). Returns false if `address` is outside it.
     pub(super) fn window_read(&self, address: u64, data: &mut [u8]) -> bool {
         let Some(place) = Place::at(address) else { return false };
         let Some(device) = self.function(place.slot, place.function) else {
@@ -52,7 +52,7 @@ impl PciBus {
         true
     }
 
-    /// Writes through the window; false if the address is not in it.
+    /// Writes to the memory-mapped configuration space (ECAM). Returns false if `address` is outside it.
     pub(super) fn window_write(&self, address: u64, data: &[u8]) -> bool {
         let Some(place) = Place::at(address) else { return false };
         if let Some((register, length)) = place.known(data.len())

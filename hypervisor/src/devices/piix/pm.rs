@@ -63,7 +63,7 @@ struct Timer {
     start_ticks: u64,
     /// CLOCK_BOOTTIME at `start_ticks`.
     start_ns: u64,
-    /// The count at which the next event is due.
+    /// The tick count at which the timer's top bit next changes, which raises the timer's ACPI event.
     overflow_at: u64,
 }
 
@@ -105,7 +105,7 @@ impl PowerManagement {
         Self { state, acpi_pm, ticker: Ticker::default() }
     }
 
-    /// Raises the timer's event if it is due, and returns the count.
+    /// Raises the timer's ACPI event if it is due, and returns the current tick count.
     fn advance(&self) -> u64 {
         let timer = &mut self.lock().timer;
         let ticks = timer.ticks(clock::boottime_ns());

@@ -41,7 +41,7 @@ const DEVICE_TYPE: u16 = 3;
 /// A communication controller that fits no other class.
 const PCI_CLASS: u32 = 0x07_8000;
 const FEATURE_MULTIPORT: u64 = 1 << 1;
-/// The maximum number of bytes transferred per buffer, which is more than drivers provide.
+/// The maximum number of bytes transferred per buffer. The buffers of real drivers are smaller.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of messages or buffers per batch.
 const BURST: usize = 64;

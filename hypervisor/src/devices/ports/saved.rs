@@ -18,7 +18,7 @@ impl SavedForm for PortsV1 {
     const VERSION: u32 = 1;
 }
 
-/// The console port. State files of older builds lack it.
+/// The state of the console port. State files of older builds lack it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalV1 {
     pub control: ControlV1,

@@ -48,7 +48,7 @@ impl AcpiPm {
         self.change(|registers| registers.fixed.status |= POWER_BUTTON);
     }
 
-    /// The top bit of the PM timer has changed. Only `pc-1` has that timer.
+    /// Raises the event that says that the top bit of the PM timer has changed. Only `pc-1` has that timer.
     pub fn raise_timer_event(&self) {
         self.change(|registers| registers.fixed.status |= TIMER);
     }

@@ -48,11 +48,12 @@ const NO_PASSWORD: u8 = 0xf1;
 const INPUT_PORT_UNLOCKED: u8 = 0x80;
 /// The value of the output port: the CPU runs, A20 is on, and the lines to both devices are idle.
 const OUTPUT_PORT: u8 = 0xcf;
-/// The CPU is reset while this line is low.
+/// The reset line in the controller's output port. It is active low: clearing this bit resets the CPU.
 const OUTPUT_RUN: u8 = 1;
 
 impl Default for Ps2V1 {
-    /// The state in which firmware leaves the controller, as a directly booted kernel expects.
+    /// The state in which firmware leaves the controller. A kernel that is booted without firmware expects this state
+    /// too.
     fn default() -> Self {
         let mut ram = [0; 32];
         ram[0] = CONFIG_KEYBOARD_INTERRUPT | CONFIG_SYSTEM | CONFIG_TRANSLATE;

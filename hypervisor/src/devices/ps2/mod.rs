@@ -57,7 +57,8 @@ impl Ps2 {
         Self { state: Mutex::default(), keyboard_line, mouse_line }
     }
 
-    /// Presses or releases a key, named as in `screen.proto`. The caller is inside the gate.
+    /// Presses or releases a key. `code` is a key code as defined in `screen.proto`. The caller must have entered the
+    /// vCPU gate.
     pub fn key(&self, code: u32, is_down: bool) {
         let mut state = self.lock();
         state.release_stuck_keys();
@@ -116,7 +117,7 @@ impl PortDevice for Ps2 {
         match offset {
             DATA => {
                 *byte = controller.read_data();
-                // ISA interrupts are edge-triggered, so the line falls between two bytes.
+                // ISA interrupts are edge-triggered, so lower the line before it is raised again for the next byte.
                 self.set_lines(None);
                 self.update(controller);
             }

@@ -30,7 +30,7 @@ pub fn translate(byte: u8) -> u8 {
 pub fn to_set_2(byte: u8) -> impl Iterator<Item = u8> {
     let is_prefix = matches!(byte, EXTENDED | EXTENDED_PAUSE);
     let prefix = (!is_prefix && byte & BREAK_SET_1 != 0).then_some(BREAK_PREFIX);
-    // F7 and SysRq are in the table twice, and keyboards send the higher code.
+    // Two set 2 codes translate to F7, and two to SysRq. Real keyboards send the higher one, so search from the end.
     let code = SET_1.iter().rposition(|code| *code == byte & !BREAK_SET_1);
     prefix.into_iter().chain(if is_prefix { Some(byte) } else { code.map(|code| code as u8) })
 }

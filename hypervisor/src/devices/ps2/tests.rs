@@ -107,7 +107,7 @@ fn each_byte_gives_an_edge_on_the_line_of_its_port() {
     let ps2 = Ps2::new(interrupts.isa(1), interrupts.isa(12));
     assert_eq!(tap(&ps2, 0x1c), [0x1c, 0x9c]);
     assert_eq!(changes(), [(1, true), (1, false), (1, true), (1, false)]);
-    // Linux tests the mouse's interrupt this way.
+    // Linux tests the mouse's interrupt with command 0xd3, which returns a byte as if the mouse had sent it.
     command(&ps2, &[0xd3, 0xa5]);
     assert_eq!(changes(), []);
     command(&ps2, &[0x60, 0x47]);

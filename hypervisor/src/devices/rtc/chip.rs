@@ -50,7 +50,8 @@ impl DateV1 {
         }
     }
 
-    /// The seconds since 1970. A field that is too large carries into the next, and an earlier date counts as 1970.
+    /// Converts this date to seconds since 1970. A field that is out of range carries into the next larger unit. Dates
+    /// before 1970 are clamped to its first day.
     fn seconds(self) -> u64 {
         const DAYS_TO_1970: u64 = 719_468;
         let year = u64::from(self.century) * 100 + u64::from(self.year);

@@ -37,7 +37,8 @@ impl Rtc {
         Self { state, cmos, line, ticker: Ticker::default() }
     }
 
-    /// Accesses a clock register, and updates the interrupt and its deadline.
+    /// Runs `access` on the clock's registers. Then updates the interrupt line, and reschedules the timer thread if the
+    /// time of the next interrupt has changed.
     fn access<T>(&self, state: &mut RtcV1, access: impl FnOnce(&mut RtcV1) -> T) -> T {
         self.advance(state);
         let deadline = state.next_interrupt_ns();

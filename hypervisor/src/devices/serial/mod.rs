@@ -163,7 +163,8 @@ mod tests {
         raised.read().unwrap();
         let (target, raised) = port();
         target.restore(source.save()).unwrap();
-        // Discard this interrupt, as the later restore of the interrupt controllers would.
+        // Discard the interrupt that `restore` has raised. In a real restore it is lost too, because the interrupt
+        // controllers are restored afterwards.
         let _raised_too_early = raised.read();
         target.kick();
         assert!(raised.read().is_ok(), "the interrupt was not raised again");

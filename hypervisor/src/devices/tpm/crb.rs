@@ -110,8 +110,8 @@ impl Crb {
         }
     }
 
-    /// Handles a register write. A command may start in any locality or idle state, because SeaBIOS does not send
-    /// `cmdReady`.
+    /// Handles a register write. A command may start even if the guest has not requested the locality or left the idle
+    /// state, because SeaBIOS does not send `cmdReady`.
     pub fn write(&mut self, offset: u64, data: &[u8]) {
         let state = &mut self.0;
         let Some(bits) = data.first().map(|byte| byte & 0b11) else { return };

@@ -3,14 +3,14 @@
 //! A vCPU only reads and writes registers, so it never waits for swtpm or the disk. A thread runs each command:
 //!
 //! ```text
-//! guest sets START -> swtpm executes -> read swtpm's state -> store it, if the -> keep the state, show the
-//!                                                             permanent part      response, clear START
-//!                                                             has changed
+//! guest sets START -> swtpm executes -> read swtpm's state -> write it to disk, -> cache the state, show the
+//!                                                             if the permanent     response, clear START
+//!                                                             part has changed
 //! ```
 //!
-//! The last step is atomic, and a save uses the state that this step has kept. So a save does not wait for swtpm
-//! either. If a command is in flight, the save contains the state from before that command, and the command runs again
-//! after the restore. After any error, the device fails until the next cold boot.
+//! The last step is atomic. A save of the VM uses the cached state, so it does not wait for swtpm either. If a command
+//! is in flight, the save contains the state from before that command, and the command runs again after the restore.
+//! After any error, the device fails until the next cold boot.
 
 pub mod crb;
 mod saved;

@@ -23,7 +23,8 @@ pub struct CrbV1 {
     pub is_assigned: bool,
     pub is_idle: bool,
     pub is_cancelled: bool,
-    /// The buffer holds a command, which runs after a restore.
+    /// Set while the command in the buffer has been started but has not completed. That command runs again after a
+    /// restore.
     pub is_started: bool,
     pub has_failed: bool,
     pub buffer: Vec<u8>,

@@ -56,7 +56,7 @@ struct FakeDisk {
     cached: Vec<u8>,
     durable: Vec<u8>,
     writes: usize,
-    /// Which write fails after its first sector, and the error that all accesses return from then on.
+    /// The number of the write that fails after its first sector, and the error that all accesses return from then on.
     fails_at: Option<(usize, ErrorKind)>,
 }
 

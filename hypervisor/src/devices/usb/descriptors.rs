@@ -1,5 +1,5 @@
-//! The descriptors of the tablet (USB 1.1, section 9.6; HID 1.11, section 6). Guests have seen them, so they never
-//! change.
+//! The descriptors of the tablet (USB 1.1, section 9.6; HID 1.11, section 6). They must never change, because existing
+//! guests have already read them.
 
 pub const CONTROL_PACKET_BYTES: u8 = 64;
 pub const REPORT_ENDPOINT: u8 = 0x81;
@@ -26,8 +26,8 @@ const DEVICE: [u8; 18] = [
 
 /// The configuration descriptor: one interface, bus-powered at 100 mA, and no remote wakeup.
 const CONFIGURATION: [u8; 9] = [9, TYPE_CONFIGURATION, 34, 0, 1, 1, 0, 0x80, 50];
-/// A HID interface without the boot protocol, because that has no absolute positions. Firmware therefore ignores the
-/// tablet.
+/// The HID interface descriptor. It does not offer the boot protocol, which cannot report absolute positions. Firmware
+/// therefore ignores the tablet.
 const INTERFACE: [u8; 9] = [9, TYPE_INTERFACE, 0, 0, 1, 3, 0, 0, 0];
 const HID: [u8; 9] = [9, TYPE_HID, 0x11, 0x01, 0, 1, TYPE_REPORT, REPORT.len() as u8, 0];
 /// Interrupt transfers of up to 8 bytes, every 4 ms.

@@ -42,8 +42,8 @@ const CONFIG_USB_RELEASE: u8 = 0x60;
 const CONFIG_LEGACY_SUPPORT: u8 = 0xc0;
 
 const FRAME_NS: u64 = 1_000_000;
-/// The maximum number of frames per batch. Any further frames are skipped. Drivers schedule an interrupt endpoint at
-/// least once in this many frames.
+/// The maximum number of frames that one batch runs. If more are due, the rest are skipped. Drivers schedule each
+/// interrupt endpoint at least once in this many frames, so a full batch still polls it.
 const BATCH_FRAMES_MAX: u64 = 128;
 const BUSY_FRAMES: u32 = 128;
 const IDLE_PERIOD: Duration = Duration::from_millis(50);

@@ -17,7 +17,7 @@ pub struct ControllerV1 {
     pub command: u8,
     /// The events that the driver has not acknowledged. The bits are the same as in `enabled_interrupts`.
     pub events: u8,
-    /// The fatal errors of the status register.
+    /// The bits of the status register that report fatal errors.
     pub errors: u8,
     pub enabled_interrupts: u8,
     pub frame: u16,

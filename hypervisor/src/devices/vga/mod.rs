@@ -51,7 +51,7 @@ const FIRST_MAPPED_PORT: u16 = 0x3c0;
 const MAPPED_DISPI: Range<u64> = 0x500..0x516;
 const EXTENSION: Range<u64> = 0x600..0x608;
 const BYTE_ORDER: u64 = 0x604;
-/// The values of the byte order register, repeated in each of its bytes.
+/// The two values of the byte order register. All four of its bytes hold the same value.
 const BIG_ENDIAN: u8 = 0xbe;
 const LITTLE_ENDIAN: u8 = 0x1e;
 
@@ -110,7 +110,7 @@ impl Vga {
     }
 
     /// Renders the current screen from video RAM. For a VM that is being restored, call this only after the state file
-    /// has been loaded. It then blocks until the pages of video RAM have been read.
+    /// has been loaded. The call may block while pages of video RAM are still being read from that file.
     pub fn render(&self) -> Result<Framebuffer, FrameError> {
         let state = self.state().clone();
         let (size, State { registers, dispi }) = (state.size(), state);

@@ -36,7 +36,7 @@ impl Palette {
     }
 }
 
-/// Scales the low `bits` of a colour component, at least 4, to 8 bits.
+/// Scales a colour component that has `bits` bits to 8 bits. `bits` must be at least 4.
 pub fn widen(component: u8, bits: u32) -> u8 {
     let high = component << (8 - bits);
     high | high.checked_shr(bits).unwrap_or(0)

@@ -45,7 +45,7 @@ pub struct DacV1 {
     pub mask: u8,
     pub read_index: u8,
     pub write_index: u8,
-    /// Whether the read index was set last.
+    /// Whether the guest has set `read_index` more recently than `write_index`.
     pub is_reading: bool,
     /// Which of red, green and blue comes next.
     pub component: u8,
@@ -59,7 +59,7 @@ pub struct DacV1 {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DispiV1 {
     pub index: u16,
-    /// The last digit of the interface's ID.
+    /// The version of the display interface, which is the last hexadecimal digit of its ID register.
     pub version: u16,
     pub width: u16,
     pub height: u16,

@@ -95,7 +95,8 @@ impl Mode<'_> {
         let (max_scan, preset) = (crtc[CRTC_MAX_SCAN], usize::from(crtc[CRTC_PRESET_ROW]));
         let split = self.ten_bits(CRTC_LINE_COMPARE, bit(crtc[CRTC_OVERFLOW], 4), bit(max_scan, 6));
         let doubled = u32::from(bit(max_scan, 7));
-        // Below the split, the picture begins again at the first cell.
+        // Split screen: below the scan line in the line compare register, the picture starts again at the beginning of
+        // video RAM.
         let (start, scan) = match y.checked_sub(split + 1) {
             None => (self.address(CRTC_START) + (preset >> 5 & 3), (y >> doubled) + preset % 32),
             Some(y) => (0, y >> doubled),

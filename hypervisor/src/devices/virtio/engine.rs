@@ -228,7 +228,7 @@ impl Engine {
 
     pub fn activate(&self, features: u64, queues: Vec<Option<Queue>>) {
         *self.active() = Some(Active { features, queues, is_broken: false });
-        // Wake the thread, so that it also starts to poll the host's descriptor.
+        // Wake the thread, so that it also starts to poll the backend's file descriptor (`Backend::host`).
         self.ring();
     }
 

@@ -38,7 +38,8 @@ impl Intx {
         (state.has_msix, state.is_disabled) = (has_msix, is_disabled);
     }
 
-    /// Records the driver's rings after a change of the device status. Without an active driver, there are none.
+    /// Records the addresses of the driver's available rings, or clears them if no driver is active. Call this after
+    /// each change of the device status.
     pub fn set_driver(&self, common: &Common) {
         let queues = common.queues.iter().filter(|_| common.is_active());
         self.lock().rings = queues.map(|queue| queue.driver).collect();
@@ -57,7 +58,8 @@ impl Intx {
         flags.is_some_and(|flags: u16| flags & NO_INTERRUPT == 0)
     }
 
-    /// Sets the pin after a change. Returns whether an interrupt is pending, even if the pin is disabled.
+    /// Sets the pin's level from the ISR status and the current settings. Returns whether an interrupt is pending, even
+    /// if the pin is disabled.
     pub fn update(&self, isr: &AtomicU8) -> bool {
         let state = self.lock();
         let is_pending =

@@ -62,8 +62,8 @@ pub fn read_image(image: &[u8], offset: u64, data: &mut [u8]) {
     }
 }
 
-/// The path by which a device interrupts its driver. The transport holds some locks while it waits for the device, so
-/// this path takes none of those locks.
+/// The means by which a device interrupts its driver. The PCI transport holds its own locks while it waits for the
+/// device, so a `Link` must never take those locks.
 pub struct Link {
     pub(super) msix: Msix,
     intx: OnceLock<Intx>,

@@ -107,7 +107,8 @@ impl Msix {
         }
     }
 
-    /// Restores the table and stages its routes. The machine then commits the routes of all devices at once.
+    /// Restores the table and stages its interrupt routes. They take effect later, when the routes of all devices are
+    /// committed at once.
     pub fn restore(
         &self,
         control: u16,

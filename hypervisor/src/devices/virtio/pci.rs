@@ -158,7 +158,7 @@ impl VirtioPci {
         }
     }
 
-    /// Restores the state. Interrupt routes are staged, but not committed yet.
+    /// Restores the state. The interrupt routes are only staged; they take effect at the `IrqRouter`'s next commit.
     pub fn restore(&self, state: &VirtioPciV1) -> Result<(), String> {
         let mut common = self.common();
         if state.queues.len() != common.queues.len() {
@@ -437,7 +437,8 @@ impl Config {
     }
 }
 
-/// Builds the body of a vendor capability, without its ID and next pointer: length, type, BAR 0, offset, length.
+/// Builds the body of a vendor capability that describes a region of BAR 0. The fields are the capability's length,
+/// `kind`, the BAR's number, and the region's `offset` and `length`. The ID and next pointer are not included.
 fn region(kind: u8, offset: u64, length: u32) -> Vec<u8> {
     let mut body = vec![16, kind, 0, 0, 0, 0];
     body.extend((offset as u32).to_le_bytes());
