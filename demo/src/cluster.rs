@@ -153,7 +153,8 @@ impl Cluster {
         wait_for("the first controller to lead", UP, async || {
             let status = first.clone().get_cluster_status(v1::ClusterStatusRequest {}).await?;
             let status = status.into_inner();
-            // The controller becomes the leader shortly before it commits the cluster's creation.
+            // Also wait for the list of controllers. The controller reports itself as leader shortly before it commits
+            // the cluster's creation.
             Ok((status.leader == 1 && !status.controllers.is_empty()).then_some(()))
         })
         .await

@@ -1,4 +1,5 @@
-//! Reads the journal on the guest's disk from the host, to check that every acknowledged record is there.
+//! Checks, from the host, that every acknowledged write of the test guest is on its disk. The guest writes numbered
+//! records, which are called its journal.
 
 use std::path::Path;
 

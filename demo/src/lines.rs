@@ -14,7 +14,7 @@ pub enum Line {
         number: u64,
         ns: u64,
     },
-    /// The guest did not tick between these two times.
+    /// The guest did not tick between these two times on its own clock.
     Pause {
         from_ns: u64,
         to_ns: u64,
@@ -28,7 +28,7 @@ pub enum Line {
     Stats {
         ns: u64,
         written: u64,
-        /// Completed writes of the disk load.
+        /// The number of completed random disk writes, whose rate the guest's `load_iops` option sets.
         load_writes: u64,
     },
     /// The guest's agent has stopped all writes.
@@ -65,7 +65,8 @@ impl Line {
                 let mut numbers = rest.split(' ');
                 let number = numbers.next()?.parse().ok()?;
                 let ns = numbers.next()?.parse().ok()?;
-                // A tick line always ends in 1. A line without that field was cut short, so it is not parsed as a tick.
+                // The test guest ends every tick line with the field `1`. A line without it was cut short, so it is not
+                // parsed as a tick.
                 (numbers.next()? == "1").then_some(Self::Tick { number, ns })?
             }
             "pause" => {

@@ -12,11 +12,11 @@ pub const AGENT_PORT: u16 = 7410;
 pub const WEB_PORT: u16 = 7443;
 const PORTS: [u16; 5] = [API_PORT, RAFT_PORT, JOIN_PORT, AGENT_PORT, WEB_PORT];
 
-/// The number of address ranges to try. In about one of 40,000 runs, another cluster picks the same range at the same
-/// time.
+/// How many random loopback networks to try, to find one with free ports. Another cluster picks the same network at the
+/// same time in about one of 40,000 runs.
 const TRIES: usize = 50;
 
-/// A loopback network `127.a.b.0`. It is chosen so that the nodes' ports are free on its first `nodes` addresses.
+/// A loopback network `127.a.b.0`. It is chosen so that each node's ports are free on that node's address.
 #[derive(Clone, Copy, Debug)]
 pub struct Subnet {
     a: u8,

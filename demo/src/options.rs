@@ -25,7 +25,7 @@ pub struct Options {
     /// The memory available to VMs on each node. It is fixed, so that tests do not depend on the machine.
     pub memory_mib: u64,
     pub storage: StorageKind,
-    /// Let tests hold and kill processes at named points; needs a debug build.
+    /// Lets tests pause and kill processes at failpoints. It needs a debug build.
     pub failpoints: bool,
     /// Give every node a wall clock that a test can make jump.
     pub wall_clocks: bool,

@@ -12,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::process::{kill_all_of, remove_root};
 
-/// The prefix of a cluster's directory; eight hexadecimal digits follow. The VMMs' sockets lie below that directory,
-/// and socket paths have a length limit. So the prefix is short and ignores TMPDIR.
+/// The path prefix of a cluster's directory; eight hexadecimal digits follow. The VMMs' sockets lie below that
+/// directory, and socket paths have a length limit. So the prefix is short, and TMPDIR is not used.
 const ROOT_PREFIX: &str = "/tmp/bw-";
 /// The message that tells the reaper that there is nothing to remove.
 const DISMISSED: &[u8] = b"dismissed";

@@ -95,9 +95,9 @@ pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<
     }
 }
 
-/// The amount of guest work that is lost if the recovered journal ends with record `last`. That is the time from record
-/// `last` to the newest record that was acknowledged before `mark`. Returns `None` if the watch saw no record up to
-/// `last`.
+/// Returns how much of the guest's running time is lost if its recovered disk journal ends with record number `last`.
+/// That is the time from record `last` to the newest record that the guest acknowledged before `mark`. Returns `None`
+/// if `watch` saw no record numbered `last` or lower.
 pub fn lost_time(watch: &Watch, mark: usize, last: u64) -> Option<Duration> {
     let record = watch.record();
     let is_record = |entry: &&GuestLine| matches!(entry.line, Line::Journal(_));

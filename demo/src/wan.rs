@@ -207,7 +207,8 @@ impl Link {
 }
 
 impl Direction {
-    /// Reserves the link for `seconds`, starting when the queued data has been sent. Returns when the reservation ends.
+    /// Reserves the link for `seconds`, starting when the queued data has been sent. Returns the time at which the
+    /// reservation ends.
     fn occupy(&self, seconds: f64) -> Instant {
         let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
         *busy_until = Instant::now().max(*busy_until) + Duration::from_secs_f64(seconds);

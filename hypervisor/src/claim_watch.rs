@@ -35,11 +35,11 @@ use crate::gate::{Gate, Hold};
 use crate::silence::{ServerContact, Silence};
 use crate::status_cache::StatusCache;
 
-/// The pause between two renewals: a third of the default lease.
+/// The interval between two renewals of the claim: a third of the agent's default lease.
 pub const PERIOD: Duration = Duration::from_secs(1);
 
-/// The lease time assumed for an NFS server until its real one has been looked up. The lookup is deferred to keep it
-/// out of a migration's downtime. Linux's NFS server allows no shorter lease.
+/// The NFS server's lease time that is assumed until the real one has been looked up. It is the shortest that Linux's
+/// NFS server allows. The lookup is deferred, to keep it out of a migration's downtime.
 const INITIAL_LEASE: Duration = Duration::from_secs(10);
 
 /// A claim that is renewed periodically. It is held until this is dropped or the process exits.
@@ -177,8 +177,8 @@ impl Shared {
         !self.gate.is_held(Hold::NotStarted)
     }
 
-    /// The loop of the renewal thread. It ends once this runner has been shut out of a disk, because a successor can
-    /// take the claim only after the renewals have stopped.
+    /// The loop of the thread that renews the claim. It stops once this runner has been shut out of a disk, so that a
+    /// successor can take the claim. That is impossible while the renewals continue.
     fn renew(&self) {
         be_prompt();
         let mut pause = self.period();
@@ -232,8 +232,8 @@ impl Shared {
     }
 
     fn hold_if_silent(&self, contact: ServerContact) {
-        // Keep `is_over` locked while checking it and setting the gate's hold. The owner of the watch releases the hold
-        // after ending the watch, and this thread must not set the hold again afterwards.
+        // Keep `is_over` locked from checking it until the vCPU gate's hold is set. Whoever drops the `WatchedClaim`
+        // releases that hold afterwards, and this thread must not set it again after that.
         let is_over = lock(&self.is_over);
         if contact == ServerContact::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
             let why =
@@ -287,9 +287,9 @@ impl Shared {
     }
 }
 
-/// The delay until the next renewal, after a write that lasted `took`. The period counts from the start of that write,
-/// because the pause promise does too. The delay is at least a tenth of the period, so that other threads can use the
-/// claim.
+/// The delay until the next renewal, after a claim write that lasted `took`. The pause promise is measured from the
+/// start of the write, so `period` is too. The delay is at least a tenth of `period`, so that other threads get a
+/// chance to use the claim.
 fn rest_of(period: Duration, took: Duration) -> Duration {
     period.saturating_sub(took).max(period / 10)
 }

@@ -53,8 +53,8 @@ async fn read_console(socket: &Path, who: usize, record: &Shared) {
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while may_answer(socket) {
         pace.tick().await;
-        // An error means that the VMM has exited or has not started yet. The loop ends in the first case, and retries
-        // in the second.
+        // An error means that the VMM has not started yet or has exited. Keep trying until the directory of its socket
+        // is removed.
         let _ = attach(socket, &mut reader, record).await;
     }
 }

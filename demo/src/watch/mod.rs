@@ -3,11 +3,10 @@
 //! ```text
 //! agents' runtime directories ──a new `vms/<vm>.<epoch>`──> one follower per incarnation
 //!     console: lines with the host's time of arrival   ┐
-//!     status:  when its vCPUs were seen running        ├─> Record ──> questions, `check`
+//!     status:  when its vCPUs were seen running        ├─> Record ──> queries, `check`
 //! ```
 //!
-//! It queries the VMMs directly, bypassing agents and controllers: an oracle must not trust the components that it
-//! checks.
+//! It queries the VMMs directly, because it checks the agents and controllers and so must not rely on their reports.
 
 mod follow;
 mod record;
@@ -49,7 +48,7 @@ impl Watch {
         lock(&self.record)
     }
 
-    /// The current end of the record. Queries can be limited to what follows this mark.
+    /// The number of guest output lines recorded so far. Pass it to a query as `mark`, to consider only later lines.
     pub fn mark(&self) -> usize {
         self.record().lines.len()
     }
@@ -129,8 +128,8 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         self.task.abort();
-        // Print any violation, whatever the test's result. `cargo xtask test` sees this line, and then does not accept
-        // a retry that passes.
+        // Print any safety violation, even if the test passed. `cargo xtask test` looks for this line, and fails the
+        // run even if a retry of the test passes.
         if let Err(error) = self.check() {
             eprintln!("broken promise: VM {}: {error:#}", self.vm_id);
         }

@@ -25,7 +25,7 @@ pub struct GuestLine {
     pub line: Line,
 }
 
-/// A tick of the guest, timed by both the host's clock and the guest's.
+/// A `tick` line, which the test guest prints periodically. It is timed by both the host's clock and the guest's.
 #[derive(Clone, Copy, Debug)]
 pub struct Tick {
     pub at: Instant,
@@ -35,8 +35,8 @@ pub struct Tick {
 }
 
 impl Tick {
-    /// Estimates the host time at which the guest's clock was zero. The tick takes time to arrive, so the estimate is
-    /// slightly late.
+    /// Estimates the host time at which the guest's clock was zero. This tick line took time to reach the host, so the
+    /// estimate is slightly late.
     fn zero(&self) -> Instant {
         self.at.checked_sub(Duration::from_nanos(self.ns)).unwrap_or(self.at)
     }
@@ -148,9 +148,9 @@ impl Record {
         self.incarnations[who].incarnation.node
     }
 
-    /// The pauses that the guest has reported.
+    /// The pauses that the guest has reported in its output after `mark`.
     pub fn pauses(&self, mark: usize) -> Vec<Pause> {
-        // The tick with the lowest latency gives the best estimate of the guest's clock.
+        // Use the earliest estimate of when the guest's clock was zero. It comes from the tick that was delayed least.
         let Some(zero) = self.ticks(mark).map(|tick| tick.zero()).min() else { return Vec::new() };
         let pause = |entry: &GuestLine| match entry.line {
             Line::Pause { from_ns, to_ns } => Some(Pause {
@@ -184,8 +184,8 @@ impl Record {
     pub fn gap_at_move(&self, mark: usize) -> Option<Gap> {
         let mut gaps = self.gaps(mark).into_iter().skip_while(|gap| gap.from == gap.to);
         let mut gap = gaps.next()?;
-        // The guest may have been paused after reading its clock but before printing the tick. Its clock then shows the
-        // pause only in the next gap, so add that gap.
+        // The guest may have been paused between reading its clock and printing that tick. The tick then carries a time
+        // from before the pause, and the guest's clock shows the pause only in the next gap. So add that gap.
         if let Some(next) = gaps.next().filter(|_| gap.inside < gap.outside / 2) {
             (gap.inside, gap.outside) = (gap.inside + next.inside, gap.outside + next.outside);
         }
@@ -218,7 +218,8 @@ impl Record {
         let outputs = self.output_of_each();
         let order = self.order(&outputs);
         for (position, &later) in order.iter().enumerate() {
-            // Track whether the guest booted between the two incarnations, which restarts the tick count at 1.
+            // Track whether the guest booted between the `earlier` and the `later` incarnation. A boot restarts the
+            // guest's tick count at 1.
             let mut booted = outputs[later].booted;
             for &earlier in order[..position].iter().rev() {
                 self.check_pair(earlier, later, &outputs, booted)?;

@@ -2,7 +2,9 @@
 //! tables. It tries several memory sizes, and the time should not grow with the size. There is no guest, and so no KVM
 //! dirty log.
 //!
-//! `cargo run --release -p bellwether-memory --example switchover -- [dir] [MiB,..] [rounds] [pages of each] [pages of the residue]`
+//! `cargo run --release -p bellwether-memory --example switchover -- [dir] [MiB,..] [rounds] [pages] [late]`
+//!
+//! `pages` is the number of pages written per round, and `late` the number in the final round.
 #![expect(clippy::print_stdout, reason = "a benchmark talks to the person who runs it")]
 
 #[path = "../tests/no_guest/mod.rs"]
@@ -29,8 +31,8 @@ use crate::no_guest::NoGuest;
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const REPEATS: u64 = 7;
-/// Number of pages in use. They are spread evenly over the memory, so the tables are as long as for full memory, while
-/// the file is faster to write.
+/// Number of pages in use. Using few pages makes the state file quick to write. They are spread evenly over the memory,
+/// so the file's tables are as long as if all memory were in use.
 const PAGES_IN_USE: u64 = 4096;
 const PARTS: [&str; 4] = ["residue", "seal", "open", "start"];
 

@@ -73,7 +73,7 @@ pub struct Ahead {
 /// the record always matches the memory.
 #[derive(Debug)]
 pub(crate) struct Placed {
-    /// The table entry of each prefetched chunk. The other chunks have the entry of an all-zero chunk.
+    /// The prefetched part of the state file's chunk table. Chunks that were not prefetched are listed as all zeros.
     chunks: Arc<ChunkTable>,
     /// Whether the source has announced the file's last chunk, or a segment of a later round. From then on, the only
     /// chunks that can still arrive are those that other threads wrote at the same time as the last chunk.
@@ -81,7 +81,8 @@ pub(crate) struct Placed {
     /// The chunk states, assuming that the sealed file contains exactly what was prefetched. They are updated while
     /// the guest still runs, which leaves less to compare during the downtime.
     states: States,
-    /// For each page, the number of the pre-copy round whose version is in memory. 0 if no later round overwrote it.
+    /// For each page, the number of the pre-copy round whose version is in memory. 0 if no round after round 0 has
+    /// overwritten the page.
     rounds: SparsePages,
     segments: SegmentTable,
     /// The index from each page to its newest version in `segments`. `None` once it has been handed to the reader of
@@ -174,8 +175,8 @@ impl Ahead {
         done.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a piece is already in memory. A piece can be announced twice, because the announcements restart from the
-    /// beginning if the process that sends them crashes.
+    /// Whether a piece is already in memory. A piece can be announced twice: if the process that forwards the
+    /// announcements crashes, they are repeated from the beginning.
     fn has(&self, piece: &Piece) -> bool {
         let placed = self.placed();
         match piece {
@@ -195,8 +196,8 @@ impl Ahead {
         match piece {
             Piece::Chunks { first, entries } => {
                 self.file.read_chunks(*first, entries, buffer).map_err(|e| text(&e))?;
-                // Allocate the huge page before taking the lock, because that takes longer than copying the data. The
-                // allocation does not change the memory's contents, so it needs no lock.
+                // Allocate the huge page before locking `placed`, because the allocation takes longer than copying the
+                // data. It does not change the memory's contents, so it needs no lock.
                 if let Some(place) = self.file.layout().place(*first) {
                     self.huge.ensure_for(&self.ram, place, entries);
                 }
@@ -272,9 +273,9 @@ impl Ahead {
             placed.torn.remove(&segment.at.round);
         }
         placed.segments.insert(segment.at);
-        // The index rejects a segment that shares a page with another segment of the same round. That is harmless. The
-        // sealed table lists only one of the two segments, and if that is the rejected one, its header is read again
-        // after the seal.
+        // The page index rejects a segment if another segment of the same round has one of its pages. That is harmless,
+        // because the sealed file lists only one of the two. If it lists the rejected one, that segment's header is
+        // read again after the seal.
         if let Some(index) = &mut placed.index
             && let Err(error) = index.insert(segment)
         {
@@ -287,8 +288,8 @@ impl Ahead {
         self.placed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the cached tables, for [`StateFile::open_knowing`]. Only the first call gets the page index. After a
-    /// second call, opening the file has to read the segment headers again.
+    /// Takes the chunk table and the page index that the prefetch has built, for [`StateFile::open_knowing`]. Only the
+    /// first call returns the page index. Without it, opening the file has to read the segment headers again.
     pub fn take_index(&mut self) -> Known {
         let placed = self.placed.get_mut().unwrap_or_else(PoisonError::into_inner);
         let rounds = placed.index.take().unwrap_or_default();
@@ -313,7 +314,8 @@ impl Ahead {
 }
 
 impl Placed {
-    /// Computes the chunk table's checksum as soon as the table may be complete, to keep that work out of the downtime.
+    /// Computes the chunk table's checksum once the end of round 0 has been announced, and again after later pieces.
+    /// That keeps the work out of the downtime.
     fn sum_up_after(&mut self, pieces: &[Piece]) {
         let count = self.chunks.len() as u64;
         self.is_at_end |= pieces.iter().any(|piece| match piece {
@@ -365,7 +367,8 @@ impl Placed {
         }
     }
 
-    /// Updates the state of one page. `newest` is its last version in the sealed file's later rounds, if any.
+    /// Updates the state of one page. `newest` is the page's newest version in the sealed file, or `None` if no
+    /// pre-copy round after round 0 wrote the page.
     fn judge(
         &mut self,
         layout: &Layout,

@@ -37,9 +37,10 @@ struct Held {
     to: u64,
 }
 
-/// Unmaps the ranges that cover `chunks`, and registers them with userfaultfd for both missing and minor faults. The
-/// guest accesses all other memory without userfaultfd. On failure, returns a `UserfaultSource` from which the caller
-/// can still get a descriptor for its fallback.
+/// Unmaps the ranges that cover `chunks`, and registers them with userfaultfd for faults on missing pages and for minor
+/// faults (on pages that are resident but not mapped). The guest accesses all other memory without userfaultfd.
+///
+/// On failure, returns a `UserfaultSource`, so that the caller can still get a userfaultfd to restore in another way.
 pub(crate) fn hold_back(
     ram: &GuestRam,
     chunks: impl Iterator<Item = ChunkPlace>,
@@ -123,7 +124,7 @@ impl Loader {
     /// Maps a resident page, together with the adjacent valid pages of its chunk.
     pub(crate) fn map_behind(&self, fd: &Userfaultfd, chunk: u64, page: u64) -> io::Result<()> {
         let page = page as usize;
-        // Leave out zero pages, which may not be resident.
+        // Map only non-zero pages, because a page of zeros may not be resident.
         let there = self.file.present(chunk).unwrap_or(0) & self.right_pages(chunk);
         let mut runs = chunk::runs(there);
         let run = runs.find(|(first, count)| (*first..first + count).contains(&page));

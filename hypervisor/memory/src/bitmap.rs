@@ -24,8 +24,8 @@ pub struct DirtyBitmap {
     pages: u64,
     words: Vec<AtomicU64>,
     marks: Vec<AtomicBool>,
-    /// Keeps the region's mapping alive. vm-memory does not own a mapping that it did not create, so one of our values
-    /// must. This bitmap is the only one that lives as long as the region.
+    /// Keeps the region's mapping alive. vm-memory does not take ownership of a mapping that it did not create, so this
+    /// crate has to store the mapping. Of this crate's values, only this bitmap lives as long as the region.
     _mapping: Option<Mapping>,
 }
 

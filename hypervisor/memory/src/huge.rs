@@ -63,8 +63,10 @@ impl HugePages {
     }
 
     /// Allocates a huge page for the piece that starts at chunk `first`, if the piece has enough non-zero pages. Call
-    /// it before filling the piece. A piece covers half of a huge page, and a thread that loads the other half waits
-    /// here for the allocation. If it wrote first, the kernel would have to copy its data into the huge page.
+    /// it before filling the piece.
+    ///
+    /// A piece covers half of a huge page. A thread that loads the other half waits here until the allocation is done,
+    /// because the kernel would have to copy anything written earlier into the huge page.
     pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
         let pages = entries.iter().map(ChunkEntry::page_count).sum();
         self.ensure(ram, (first.region, first.offset), pages);

@@ -314,8 +314,8 @@ impl Loader {
         waited.unwrap_or_else(PoisonError::into_inner).0.failed.is_some()
     }
 
-    /// Restarts a load that failed with a read error. Returns false if the load has not failed. On a restart it calls
-    /// `accepted`, before any new failure can be reported.
+    /// Restarts a load that failed with a read error. Returns false if the load has not failed. If the load is
+    /// restarted, the callback `accepted` runs before any new failure can be reported.
     pub(crate) fn begin_again(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
         let mut status = self.status();
         let Some(error) = status.failed.clone() else { return Ok(false) };
@@ -501,8 +501,8 @@ impl Loader {
             status.completing = true;
         }
         if let Err(source) = self.release() {
-            // A failed unregistration leaves the registration in an unknown state. So it is not safe to continue,
-            // although all pages are loaded and faults on zero pages are still served.
+            // After this error, it is unknown which memory is still registered with userfaultfd. So fail the load, even
+            // though all pages are loaded and faults on zero pages are still served.
             return self.fail(LoadError::Userfault { operation: "UFFDIO_UNREGISTER", source });
         }
         {
@@ -543,7 +543,7 @@ impl Drop for Loader {
 }
 
 impl Pace {
-    /// How long to wait until the rate allows the next piece.
+    /// How long to wait until the rate limit allows the next background read.
     fn delay(&self) -> Duration {
         let taken = self.taken.load(Ordering::Relaxed) as f64;
         let due = Duration::from_secs_f64(taken / self.bytes_per_s as f64);

@@ -10,7 +10,7 @@ const PAGE: usize = PAGE_SIZE as usize;
 
 /// The data that one read request fetches.
 pub(crate) enum Part<'a> {
-    /// The pages of a chunk that no later round has overwritten.
+    /// Pages of one chunk, as written in pre-copy round 0. Pages that a later round has overwritten are left out.
     Chunk {
         chunk: u64,
         pages: u64,

@@ -132,8 +132,9 @@ impl<'a> Copier<'a> {
             Content::Loading => return Err(PreCopyError::StillLoading),
             Content::Failed => return Err(PreCopyError::LoadFailed),
         }
-        // Round 0 copies every page that the VMM has written so far, so the VMM's dirty bits can be dropped. With free
-        // page hints the bits must be kept, because round 0 may skip a page that the VMM has written.
+        // Round 0 copies every page that the VMM has written so far, so the bitmap of the VMM's own writes can be
+        // cleared. But round 0 skips pages that the guest reports as free, and the VMM may have written one of those.
+        // So the bitmap is kept if such free page hints are in use.
         if self.free.is_none() {
             (0..self.ram.mapped().len()).for_each(|region| drop(self.ram.take_own_writes(region)));
         }
@@ -252,7 +253,8 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Returns the number of pages written, or `None` if the group is free or was never touched.
+    /// Copies a group of chunks to the file in round 0. Returns the number of pages written, or `None` if the guest has
+    /// reported all of the group's pages as free or has never touched them.
     fn copy_group(
         &self,
         writer: &StateFileWriter,
@@ -324,8 +326,8 @@ impl<'a> Copier<'a> {
         Ok(pages.len() as u64 * PAGE_SIZE)
     }
 
-    /// Announces a group of chunks to the destination. A skipped group is not announced, unless it is the file's last
-    /// group. That announcement tells the destination that round 0 is ending.
+    /// Announces a group of chunks to the destination. A group that round 0 skipped is not announced. The exception is
+    /// the file's last group, whose announcement tells the destination that round 0 is ending.
     fn announce_group(
         &self,
         writer: &StateFileWriter,

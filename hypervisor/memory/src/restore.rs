@@ -76,17 +76,17 @@ pub struct LazyOptions {
     /// Number of threads that serve faults, at least one. More threads hide the storage latency when several vCPUs
     /// wait.
     pub fault_threads: usize,
-    /// Number of threads that load the rest in the background, at least one.
+    /// Number of threads that load pages in the background, without waiting for a fault. At least one.
     pub fill_threads: usize,
     /// The combined rate limit of the background (fill) threads while the guest runs. Faults are not limited.
     pub fill_bytes_per_s_max: Option<u64>,
     pub userfaultfd: UserfaultSource,
-    /// If at most this many bytes are missing after a prefetch, they are loaded before the guest runs. The guest wrote
-    /// these pages last, so it will touch them first. They are contiguous in the file, so reading them together is
-    /// quick. On demand, the guest would wait for them one by one.
+    /// If at most this many bytes are missing after a prefetch, they are loaded before the guest runs. The missing
+    /// pages are those that the guest wrote last, so it will soon touch them again. They are contiguous in the file, so
+    /// reading them together is quicker than letting the guest fault on each one.
     pub at_once_bytes_max: u64,
-    /// The same limit as `at_once_bytes_max`, for kernels whose userfaultfd lacks minor faults. There, loading on
-    /// demand requires removing each stale page first. Up to this size, reading all missing pages is faster.
+    /// Replaces `at_once_bytes_max` on kernels whose userfaultfd lacks minor faults. On those, each stale page must be
+    /// removed before it can be loaded on demand. Up to this size, reading all missing pages is faster than that.
     pub at_once_instead_bytes_max: u64,
     /// How long a failed read is retried before the load fails.
     pub read_timeout: Duration,
@@ -216,8 +216,9 @@ impl LazyRestore {
     }
 
     /// Like [`Self::start`], for memory that was prefetched from the same file. If few pages are still missing, they
-    /// are loaded before this returns. Otherwise they are loaded on demand. More pages count as few if the
-    /// kernel's userfaultfd lacks minor faults.
+    /// are loaded before this returns. Otherwise they are loaded on demand. The threshold is
+    /// [`LazyOptions::at_once_bytes_max`], or the higher [`LazyOptions::at_once_instead_bytes_max`] if the kernel's
+    /// userfaultfd lacks minor faults.
     pub fn start_after(
         ahead: Ahead,
         file: StateFile,
@@ -305,8 +306,9 @@ impl LazyRestore {
         self.loader.progress()
     }
 
-    /// Blocks until the page at a guest-physical address is loaded, or returns the load's error. Some accesses, such as
-    /// the kernel's within a system call, would block uninterruptibly if the page is corrupt. Call this before them.
+    /// Blocks until the page at a guest-physical address is loaded, or returns the load's error. Call this before a
+    /// system call in which the kernel accesses the page. If the page is corrupt, that system call would block
+    /// uninterruptibly.
     pub fn wait_page(&self, address: u64) -> Result<(), RestoreError> {
         let regions = self.loader.ram.regions();
         let within = |start: u64, length| address.checked_sub(start).filter(|at| *at < length);
@@ -333,9 +335,9 @@ impl LazyRestore {
         self.loader.wait_done(Some(longest))
     }
 
-    /// Restarts a load that failed with a read error. Returns false if the load has not failed. On a restart it calls
-    /// `accepted`, before any new failure can be reported. An error means that a chunk is corrupt, so the memory is
-    /// lost.
+    /// Restarts a load that failed with a read error. Returns false if the load has not failed. If the load is
+    /// restarted, the callback `accepted` runs before any new failure can be reported. An error means that a chunk is
+    /// corrupt, so the memory is lost.
     pub fn retry(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
         let again = self.loader.begin_again(accepted)?;
         if again {

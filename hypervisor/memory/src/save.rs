@@ -39,7 +39,7 @@ pub struct SaveStats {
     pub memory_bytes: u64,
     /// The number of pages in the file, which omits zero pages.
     pub present_pages: u64,
-    /// The bytes written, including gaps.
+    /// The bytes written. This includes short runs of zero pages, which are written to avoid splitting a request.
     pub written_bytes: u64,
     /// Number of write system calls.
     pub requests: u64,
@@ -103,8 +103,8 @@ pub fn save_memory(
 struct Save<'a> {
     ram: &'a GuestRam,
     writer: &'a StateFileWriter,
-    /// The memfd offset at which to look for the next group. It becomes `None` at the end of the memory or after an
-    /// error, and `None` stops all threads.
+    /// The memfd offset at which to look for the next group of chunks to save. It becomes `None` at the end of the
+    /// memory or after an error, which stops all writer threads.
     position: Mutex<Option<u64>>,
     pages: AtomicU64,
 }

@@ -331,8 +331,8 @@ fn source(seed: u64) -> UserfaultSource {
     }
 }
 
-/// Chooses restore options by seed. Six consecutive seeds cover all combinations of the three results of `source` with
-/// eager and on-demand loading of the missing pages.
+/// Chooses restore options by seed. Six consecutive seeds cover all combinations: three levels of userfaultfd support
+/// (see `source`), each with the missing pages loaded before the start or on demand.
 fn way(seed: u64) -> LazyOptions {
     let most = if seed.is_multiple_of(2) { 0 } else { u64::MAX };
     LazyOptions {
@@ -395,7 +395,8 @@ fn prefetch_skips_wrongly_announced_pieces() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
-/// Most of this memory was never touched, so the last piece is empty. That piece may arrive before earlier ones.
+/// Most of this memory was never touched, so the piece that announces the end of round 0 has no pages. That piece may
+/// arrive before the other pieces of the round.
 #[test]
 fn chunk_table_checksum_is_computed_once_round_zero_is_prefetched() {
     let ram = Arc::new(GuestRam::new(8 << 20).unwrap());
@@ -537,7 +538,8 @@ fn ram_above_the_firmware_gets_huge_pages_too() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
-/// If a huge page is pinned, punching a hole in it zeroes the page but does not remove it.
+/// Punching a hole in a huge page that is pinned (here by `vmsplice`) only zeroes the range. The guest would then read
+/// zeros instead of faulting, so the restore must not rely on a fault to load the stale page.
 #[test]
 fn stale_page_in_a_pinned_huge_page_is_not_restored_as_zeros() {
     let (mut copying, target, ahead) = dense_and_sparse();

@@ -35,8 +35,8 @@ impl From<VmmError> for Status {
     }
 }
 
-/// The minimum claim lease. A claim is written every second, so a shorter lease would pause a healthy guest between
-/// writes.
+/// The minimum for the storage server's lease on the claim's lock. The guest is paused if the claim has not been
+/// written for almost this long. The claim is written every second, so a shorter lease would pause a healthy guest.
 const CLAIM_LEASE_MS_MIN: u64 = 3000;
 
 /// Validates a request to create a machine, and converts it.
@@ -152,8 +152,8 @@ fn to_balloon(balloon: &Balloon) -> v1::BalloonStatus {
     }
 }
 
-/// Returns how many bytes of guest memory are loaded, and the total. Without a restore in progress, all memory counts
-/// as loaded.
+/// Returns how many bytes of guest memory are loaded, and the total size. All memory counts as loaded unless a restore
+/// is in progress.
 fn loaded_and_total(view: &View, progress: Option<Progress>) -> (u64, u64) {
     match (progress, &view.machine) {
         (Some(progress), _) => (progress.loaded_bytes, progress.total_bytes),

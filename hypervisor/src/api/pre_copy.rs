@@ -121,7 +121,8 @@ pub async fn send_progress(
         loop {
             let part = watched.pieces_from(sent, (end - sent).min(PIECES_MAX));
             sent += part.len();
-            // Report `ready` only with the last batch, so that a late reader first learns how much there is to read.
+            // Report `ready` only in the message that lists the last of the written pieces. A client that has fallen
+            // behind thus learns of all those pieces by the time that it sees `ready`.
             let phase = match progress.phase {
                 Phase::Ready { .. } if sent < end => Phase::Copying,
                 _ => progress.phase.clone(),
@@ -147,9 +148,9 @@ pub async fn send_progress(
 
 /// Waits until there is new progress to report. Returns false if no more updates will come.
 ///
-/// The peer would reject a flood of small messages. So in the `Copying` phase, this waits at least `pace` to batch the
-/// written pieces. A phase change is reported immediately. So are the few pieces of the last rounds, because they
-/// affect the downtime.
+/// The gRPC client would reject a flood of small messages. So in the `Copying` phase, this waits for `pace` first, and
+/// one message lists all pieces written meanwhile. A phase change ends that wait. Later phases have no such wait,
+/// because their few pieces affect the downtime.
 async fn next_update(
     changes: &mut watch::Receiver<Progress>,
     reported: &Progress,

@@ -18,7 +18,8 @@ pub struct Seat<'a> {
 }
 
 impl Seats {
-    /// Waits until the consumer's earlier point has ended, and a seat is free.
+    /// Waits until the previous point of this consumer (a backup or a replication) has ended, and fewer than `SEATS`
+    /// points exist. Returns the permit for a new point.
     pub async fn take(&self, consumer: &str) -> Seat<'_> {
         let mut changes = self.0.subscribe();
         loop {
@@ -39,8 +40,8 @@ impl Seats {
 }
 
 impl Seat<'_> {
-    /// The path of this seat's socket. `first` is the socket of seat 0. The returned path is in the same directory, and
-    /// has the same length.
+    /// The path of the socket on which this seat's point is served. `first` is that path for seat 0. The returned path
+    /// is in the same directory as `first`, and has the same length.
     pub fn socket(&self, first: &Path) -> PathBuf {
         match self.index {
             0 => first.to_owned(),

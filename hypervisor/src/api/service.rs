@@ -31,13 +31,15 @@ use crate::driver::{CallError, Driver, Handle, MoveProgress, StartOptions, VmmEr
 use crate::machine::{Machine, with_names};
 use crate::snapshot::LoadOptions;
 
-/// The maximum wait for locks that a caller may request. A longer one is assumed to be in the wrong unit.
+/// The longest wait for the claim and disk locks that a caller may request. A larger value is assumed to be a mistake,
+/// such as a wrong time unit.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Clone)]
 pub struct Service {
     pub(super) handle: Handle,
-    /// The NBD socket of the first point. The sockets of concurrent points are named after it.
+    /// The NBD socket from which a backup or a replication reads its point. If several points exist at once, the names
+    /// of the other sockets are derived from this one.
     pub(super) nbd_socket: PathBuf,
     /// Held while the guest is frozen or paused for a backup point, so that only one point does that at a time.
     pub(super) point_turn: Arc<Mutex<()>>,

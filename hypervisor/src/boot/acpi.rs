@@ -74,7 +74,8 @@ fn rsdp(rsdt: u32, xsdt: u64) -> Vec<u8> {
     let mut raw = Code::of(&Rsdp::new(OEM, xsdt)).0;
     let rsdt = rsdt.to_le_bytes();
     raw[RSDT_IN_RSDP..][..4].copy_from_slice(&rsdt);
-    // The RSDP's extended checksum covers its ACPI 1.0 checksum (byte 8), so correcting that byte corrects both.
+    // Correct the ACPI 1.0 checksum (byte 8) for the added RSDT address. The extended checksum covers both fields, and
+    // their changes cancel out, so it stays valid.
     raw[8] = raw[8].wrapping_add(checksum(&rsdt));
     raw
 }
@@ -112,7 +113,7 @@ fn fadt(is_pc: bool, dsdt: u64, facs: u64) -> Vec<u8> {
     const BOOT_ARCHITECTURE: u16 = 1 << 2 | 1 << 5;
     /// Boot architecture flags of `pc-1`: it has legacy devices and an 8042. VGA and the CMOS clock may be probed.
     const PC_BOOT_ARCHITECTURE: u16 = 1 | 1 << 1;
-    /// The additional FADT flag of `pc-1` says that the RTC has no status bit among the fixed events.
+    /// The FADT flags of `pc-1`. Bit 6 (FIX_RTC) says that the fixed event registers have no RTC wake status bit.
     const PC_FLAGS: u32 = FLAGS | 1 << 6;
     const CENTURY_IN_CMOS: u8 = 0x32;
     let (flags, boot_architecture, general) = if is_pc {

@@ -77,7 +77,8 @@ pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
     let platform = Platform { vm_id: *vm_id, vcpus: machine.vcpus, oem_strings, hardware, ram };
     let mut acpi = tables(&platform);
     let is_uefi = machine.hardware.firmware == Firmware::Uefi;
-    // SeaBIOS's serial console wraps the VGA BIOS's entry point, which breaks guests that emulate that BIOS.
+    // Enable SeaBIOS's serial console only on VMs without a display. It hooks the VGA BIOS's entry point, which breaks
+    // guests that run the VGA BIOS in an emulator.
     let has_serial_console = machine.hardware.display == Display::None;
     let smbios = smbios::for_firmware(&platform);
     if is_uefi {

@@ -1,4 +1,4 @@
-//! Runs a long file copy on a background thread, so that it does not block the driver.
+//! Runs a long file copy on a background thread, so that it does not block the VMM's driver thread.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

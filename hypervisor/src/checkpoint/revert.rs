@@ -58,8 +58,8 @@ impl RunningRevert {
                 let disk = unit.device.disk();
                 disk.tracker().forget(Doubt::Reverted);
                 revert_disk(disk, file, pace).map_err(about(disk.path()))?;
-                // The disk has the checkpoint's content again, but a new modification time. Record that the state file
-                // may be resumed with this version of the disk.
+                // Restoring a state file checks that the disks are unchanged since the save. The reverted disk has the
+                // right content but a new modification time, so record this version of the disk as acceptable.
                 if let Some(version) = DiskVersion::of(disk.file()).map_err(about(disk.path()))? {
                     version.accept_for(&known_as).map_err(about(&known_as))?;
                 }
@@ -78,7 +78,7 @@ impl RunningRevert {
     }
 }
 
-/// Checks that the checkpoint has as many writable disks as the VM, so that the guest does not lose one.
+/// Checks that the checkpoint has as many writable disks as the VM, so that the reverted guest is not missing a disk.
 fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
     let is_disk = |entry: &fs::Entry| entry.name.to_string_lossy().starts_with("disk-");
     let kept = fs::read_dir(directory)?.into_iter().filter(is_disk).count();

@@ -57,8 +57,8 @@ impl Copies {
         Ok(this)
     }
 
-    /// Makes the disks' current content the content that the checkpoint copies. The guest must be paused, with no disk
-    /// request in flight.
+    /// Fixes the instant that the checkpoint captures: clones each disk or, if that fails, starts copy-before-write on
+    /// it. The guest must be paused, with no disk request in flight.
     pub fn begin(&self) {
         for (unit, old) in &self.disks {
             let disk = unit.device.disk();
@@ -93,7 +93,7 @@ impl Drop for Copies {
         let disks = self.disks.iter();
         let disks = disks.map(|(unit, _)| disk_path(&self.directory, unit.device.disk().index()));
         for path in disks.chain(self.state_file.take()) {
-            // Ignore errors, because the directory's owner removes any files that are left.
+            // Ignore errors, because whoever requested the checkpoint has to clean up an incomplete directory anyway.
             let _removed = remove_file(path);
         }
         let _removed = remove_dir(&self.directory);

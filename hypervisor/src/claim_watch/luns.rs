@@ -23,11 +23,11 @@ use crate::devices::block::DiskFaults;
 use crate::gate::{Gate, Hold};
 use crate::status_cache::StatusCache;
 
-/// The polling interval for new paths. multipathd checks a failed path every 5 s by default, so most paths are
-/// registered before they get I/O.
+/// How often to check for new paths to a LUN. By default, multipathd takes up to 5 s to notice that a failed path is
+/// back. Polling much faster registers most paths before multipathd sends I/O over them.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
-/// While a disk error lasts, the paths are registered again only once per this many polls. The error may have nothing
-/// to do with the paths.
+/// While a disk error lasts, the LUNs' paths are registered again only once per this many polls, because the error may
+/// have another cause than an unregistered path.
 const POLLS_PER_RETRY: u32 = 20;
 /// The timeout for draining the disk requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,8 +52,8 @@ impl LunWatch {
             while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 watcher.poll();
             }
-            // The watch ends when the locks are dropped. The guest is then paused for another reason, so releasing our
-            // hold does not resume it.
+            // This thread ends when the VMM releases its claim. The guest is then paused for another reason too, so
+            // this call only removes our hold and does not resume the guest.
             watcher.resume();
         })?;
         Ok(Some(Self(Some((sender, thread)))))
@@ -133,8 +133,8 @@ impl<L: Luns> Watcher<L> {
     fn is_due(&mut self) -> bool {
         let has_error = self.gate().is_held(Hold::DiskError);
         self.error_polls = if has_error { self.error_polls.wrapping_add(1) } else { 0 };
-        // Register no paths before the guest has started. A revert to a checkpoint may be writing to the disks at that
-        // time, and closing the vCPU gate would not stop those writes.
+        // Register no paths before the guest has started. Registering requires that nothing writes to the disks, but a
+        // revert to a checkpoint may be writing at that time, and closing the vCPU gate would not stop it.
         let has_guest = !self.gate().is_held(Hold::NotStarted);
         has_guest
             && (self.gate().is_held(Hold::LunPaths)

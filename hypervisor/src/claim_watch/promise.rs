@@ -9,7 +9,7 @@ use bellwether_lease::promise::renewal_period_ms;
 use crate::clock::boottime_ns;
 use crate::lease::LeaseGuard;
 
-/// A pause promise, which is recorded in the claim and enforced by the lease guard.
+/// A pause promise. It is recorded in the claim, and enforced by the [`LeaseGuard`].
 pub struct Promise {
     pause_ms: u32,
     guard: Arc<LeaseGuard>,
@@ -23,8 +23,8 @@ impl Promise {
         (pause_ms != 0).then_some(Self { pause_ms, guard })
     }
 
-    /// Runs `work`, which may write the claim. Passes the lease deadline to the claim first, and reports the time of
-    /// the claim's last write to the lease guard afterwards.
+    /// Runs `work`, which may write the claim. Beforehand, gives the claim the current lease deadline, from which a
+    /// write computes the pause promise. Afterwards, tells the [`LeaseGuard`] when the claim was last written.
     pub fn around<T>(&self, claim: &mut Claim, work: impl FnOnce(&mut Claim) -> T) -> T {
         claim.set_lease_deadline(self.guard.deadline_ns_of(claim.record().epoch.0));
         let outcome = work(claim);

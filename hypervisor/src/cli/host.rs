@@ -1,4 +1,5 @@
-//! Runs a VM in this process. The driver has its own thread; the main thread serves the API and signals.
+//! Runs a VM in this process. The driver, which owns the VM's lifecycle, has its own thread. The main thread serves the
+//! API and handles signals.
 
 use std::fs::File;
 use std::io::Read;
@@ -126,7 +127,7 @@ fn check_lun(path: &Path) -> Result<()> {
     DiskLock::check_lun(&File::open(path).with_context(disk)?).with_context(disk)
 }
 
-/// Runs a VMM until it exits. It executes `script` first, and then serves any API calls.
+/// Runs a VMM until it exits. `script` gives the VMM its initial commands, and the API is served alongside it.
 pub fn host<F, Fut>(
     socket: &Option<PathBuf>,
     exit_file: Option<PathBuf>,
@@ -136,7 +137,7 @@ where
     F: FnOnce(Handle) -> Fut,
     Fut: Future<Output = Result<()>>,
 {
-    // Connect first, because the jailer still has to put this process into its cgroup.
+    // Connect to the jailer before anything else, because the jailer has yet to put this process into its cgroup.
     let confinement = bellwether_broker::connect_from_env().context("connect to the jailer")?;
     let socket = socket.as_deref().map(std::path::absolute).transpose().context("--api-socket")?;
     if let Some(path) = exit_path(socket.as_deref(), exit_file)? {

@@ -107,7 +107,7 @@ fn tail(args: RestoreArgs, socket: &Path) -> Result<ExitCode> {
         let file =
             StateFileRef::try_from(reply.file.context("the source VMM returned no state file")?)?;
         let epoch = file.epoch;
-        // The source keeps its paused VM until the load here has succeeded.
+        // Load before stopping the source, so that the source still has its paused VM if the load fails.
         load(&args, &handle, file).await?;
         source.stop(StopRequest {}).await.map_err(client::explain)?;
         start(&args, &handle, epoch).await
@@ -127,7 +127,7 @@ async fn prefetch_until_saved(
     let mut read = AcknowledgeRequest { generation: save.generation, pieces: 0 };
     while let Some(progress) = stream.message().await.map_err(client::explain)? {
         client::show_progress(&progress)?;
-        // The guest is paused, so read the rest from the sealed file rather than piece by piece.
+        // Once the save has finished, the guest is paused. Stop prefetching, and read the rest from the sealed file.
         if saving.as_ref().is_some_and(JoinHandle::is_finished) {
             break;
         }

@@ -17,7 +17,8 @@ pub(super) struct ChunkState {
 
 impl ChunkState {
     /// Updates the state of the page that the mask `bit` selects. `newest` is the page's newest version in the sealed
-    /// file's later rounds. `round` is the round whose version of the page is in memory.
+    /// file, or `None` if no pre-copy round after round 0 wrote the page. `round` is the round whose version is in
+    /// memory.
     pub(super) fn judge(
         &mut self,
         bit: u64,

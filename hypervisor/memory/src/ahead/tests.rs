@@ -195,7 +195,8 @@ fn save() -> impl Strategy<Value = Save> {
         .prop_map(|(first, rounds, segment_pages)| Save { first, rounds, segment_pages })
 }
 
-/// Generates mostly valid pieces, because a single bad one forces the full comparison.
+/// Generates a sequence of pieces to prefetch. Most are valid, because a single bad piece can force a comparison of all
+/// chunks, which would leave the incremental comparison untested.
 fn placings() -> impl Strategy<Value = Vec<Placing>> {
     let placing = |rarely: u32| {
         let wrong = move || prop_oneof![40 => Just(false), rarely => Just(true)];

@@ -45,7 +45,7 @@ pub struct Controls<'a> {
     held: BTreeSet<u32>,
     /// The last event of the pointer, and the size of the screen at that time.
     pointer: Option<(PointerEvent, (u32, u32))>,
-    /// Set if the latest key press was dropped, or is still waiting for the guest to accept it.
+    /// Set if the latest key press was dropped, or is still waiting for space in the guest's keyboard queue.
     is_behind: bool,
     /// Why a key press was dropped.
     loss: Option<Status>,
@@ -88,7 +88,8 @@ impl<'a> Controls<'a> {
     async fn wait_for_guest(&self, wait_max: Duration) -> Result<(), Status> {
         let deadline = Instant::now() + wait_max;
         loop {
-            // A pause for a save or a backup point is short and not requested by the user, so wait for it to end.
+            // A save or a backup pauses the guest only briefly, and the user did not ask for that pause. So wait for it
+            // to end instead of dropping the key.
             let resumes_soon = [Hold::Save, Hold::Point].iter().any(|it| self.gate.is_held(*it));
             let is_running = self.gate.is_open();
             if is_running && self.devices.has_room() {

@@ -54,8 +54,8 @@ impl Renderer {
             sleep_until(picture.begun + FRAME_INTERVAL).await;
         }
         let vga = Arc::clone(vga);
-        // The rendering thread keeps the lock until it is done. During a restore, reading video RAM can block, and this
-        // way at most one thread blocks.
+        // The rendering thread holds the lock on `latest` until it is done. So if reading video RAM blocks during a
+        // restore, only one thread is blocked, however many viewers there are.
         let rendering = spawn_blocking(move || {
             let begun = Instant::now();
             let screen = Arc::new(vga.render().map_err(failed)?);

@@ -44,8 +44,8 @@ impl Default for Screens {
     }
 }
 
-/// Whether the screen can be shown in this phase. In earlier phases, video RAM must not be touched. In later ones, the
-/// VM may be running elsewhere.
+/// Whether the screen can be shown in this phase. Before the guest is loaded or started, video RAM must not be touched.
+/// Once the VM is sealed or the VMM has exited, the VM may be running elsewhere.
 fn has_guest(phase: Phase) -> bool {
     matches!(phase, Phase::Loaded | Phase::Running)
 }

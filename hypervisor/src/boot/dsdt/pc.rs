@@ -194,7 +194,8 @@ fn motherboard() -> Code {
     device("MBRD", &[&hardware_id("PNP0C02"), &uses])
 }
 
-/// A general-purpose event announces a restore, because old systems have no generic event device.
+/// The handler that notifies the guest of a restore. It uses a general-purpose event (GPE), because old guests do not
+/// support ACPI's generic event device.
 fn restore_event() -> Code {
     let notify = |target| Code::of(&Notify::new(&Path::new(target), &CHANGED));
     let (generation, clock) = (notify("\\_SB_.VGEN"), notify("\\_SB_.VCLK"));

@@ -141,7 +141,7 @@ impl DriveV1 {
                 field(8, 2),
             ),
             PREVENT_ALLOW => {
-                // Bit 1 selects the persistent lock, which concerns only a drive's eject button.
+                // Ignore requests for the persistent lock (bit 1), which affects only a drive's physical eject button.
                 if packet[4] & 2 == 0 {
                     self.is_tray_locked = packet[4] & 1 != 0;
                 }
@@ -160,7 +160,8 @@ impl DriveV1 {
             READ_DISC_STRUCTURE => reply(mmc::disc_structure(packet, medium?), field(8, 2)),
             READ_10 => read(command, medium?, field(7, 2)),
             READ_12 => read(command, medium?, field(6, 4)),
-            // An image has only the user data of its sectors.
+            // Accept only requests for a sector's user data, because an image has no sector headers or error correction
+            // codes.
             READ_CD if packet[9..11] == [0x10, 0] => read(command, medium?, field(6, 3)),
             READ_CD => Err(INVALID_FIELD.into()),
             _ => Err(INVALID_OPCODE.into()),

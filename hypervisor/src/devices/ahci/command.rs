@@ -111,7 +111,7 @@ impl<'a> Command<'a> {
             if left == 0 {
                 break;
             }
-            // The table begins in guest memory, so this cannot overflow.
+            // The command table's start address is within guest memory, so adding the offset cannot overflow.
             let prd: [u8; 16] = read(self.memory, self.table + PRD_TABLE + index * PRD_BYTES)?;
             let len = u64::from(to_number(&prd[12..]) as u32 & PRD_COUNT_MASK) + 1;
             let len = len.min(left);

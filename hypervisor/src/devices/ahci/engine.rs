@@ -6,7 +6,8 @@
 //!          +-- NCQ: queued, and running in the worker beside others ------+--> failed: the port halts
 //! ```
 //!
-//! Everything here touches guest memory, so it runs inside the gate: on a vCPU, or on the worker.
+//! Everything here touches guest memory, so it runs only on a thread that has entered the vCPU gate, such as a vCPU or
+//! the disk's worker.
 
 use std::sync::atomic::{Ordering, fence};
 
@@ -62,7 +63,8 @@ impl Port {
         self.running.values().any(|running| !running.is_queued)
     }
 
-    /// Starts all commands that are ready, in slot order beginning at the current slot.
+    /// Starts all commands that are ready. Slots are tried in order, beginning at the current command slot (PxCMD.CCS)
+    /// and wrapping around.
     pub fn run(&mut self, memory: &GuestMemory) {
         self.send_signature(memory);
         let first = self.registers.current_slot;

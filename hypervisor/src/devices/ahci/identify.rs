@@ -15,7 +15,7 @@ pub const ULTRA_DMA: u8 = 0x40;
 
 const CYLINDERS_MAX: u64 = 16383;
 const LBA28_SECTORS_MAX: u64 = (1 << 28) - 1;
-/// Bit 14 marks some words as valid.
+/// Some words of the identify data count as valid only if bit 14 is set in them.
 const VALID: u16 = 1 << 14;
 
 struct Words([u8; 512]);

@@ -60,8 +60,8 @@ pub struct Ahci {
     memory: GuestMemory,
     gate: Arc<Gate>,
     line: Line,
-    /// The configuration space has its own lock, because every access to any PCI device reads this device's BAR. Take
-    /// this lock after `state`.
+    /// The PCI configuration space. It has its own lock, because the bus reads this device's BAR whenever it looks for
+    /// the device that an address belongs to. Take this lock after `state`.
     config: Mutex<ConfigSpace>,
     state: Mutex<State>,
 }
@@ -96,7 +96,8 @@ impl Ahci {
         self.line.is_set()
     }
 
-    /// Starts the waiting commands of `ports`, and updates the interrupt line. The caller is inside the gate.
+    /// Starts the waiting commands of `ports`, and updates the interrupt line. The caller must have entered the vCPU
+    /// gate.
     fn run(&self, state: &mut State, ports: impl std::ops::RangeBounds<u8>) {
         if self.config().is_bus_master() {
             state.ports.range_mut(ports).for_each(|(_, port)| port.run(&self.memory));
@@ -281,7 +282,8 @@ impl PciDevice for Ahci {
         }
     }
 
-    /// Drivers write whole registers. Any other access is split at register boundaries.
+    /// Handles a write to the controller's registers. Drivers write one whole register at a time, but any other access
+    /// is handled too, by splitting it at register boundaries.
     fn bar_write(&self, mut offset: u64, mut data: &[u8]) {
         while !data.is_empty() {
             let skipped = offset as usize % 4;
@@ -311,7 +313,8 @@ impl SavedDevice for Ahci {
         }
     }
 
-    /// Incomplete commands are restarted by [`Ahci::wake`].
+    /// Restores the controller's saved state. Commands that were incomplete at the save are restarted later, by
+    /// [`Ahci::wake`].
     fn restore(&self, saved: &AhciV1) -> Result<(), String> {
         let mut state = self.state();
         let theirs = Vec::from_iter(saved.ports.iter().map(|port| port.number));

@@ -191,8 +191,9 @@ impl Port {
         Some(Abandoned { port: self.number, disk })
     }
 
-    /// Drops all commands, because the guest has disabled bus mastering. A kernel may do nothing else before a kexec,
-    /// and the next kernel reuses the commands' memory. So the commands are never restarted.
+    /// Drops all commands, because the guest has disabled bus mastering. The commands are never restarted: disabling
+    /// bus mastering may be all that a guest kernel does to stop the controller before a kexec, and the next kernel
+    /// reuses the commands' memory.
     pub fn cut_off(&mut self) -> Option<Abandoned> {
         self.registers.is_halted |= self.registers.issued | self.registers.queued != 0;
         self.abandon()
