@@ -56,7 +56,7 @@ enum Part {
     Listing,
 }
 
-/// What this program does in processes of its own, so that memory and CPU time are those of one thing.
+/// The parts of the benchmark that run in child processes, so that the memory and CPU time of each are measured alone.
 #[derive(Subcommand)]
 #[command(hide = true)]
 enum Piece {

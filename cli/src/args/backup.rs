@@ -114,7 +114,7 @@ pub struct BackupCreateArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupFilterArgs {
-    /// Only the backups of this VM: its name or ID, or the last name of a deleted VM
+    /// Only the backups of this VM: its name or ID, or the last known name of a deleted VM
     #[arg(value_parser = parse::name)]
     pub vm: Option<String>,
     #[command(flatten)]
@@ -125,7 +125,7 @@ pub struct BackupFilterArgs {
 #[derive(Args, Debug)]
 #[command(group = clap::ArgGroup::new("point").args(["latest", "at", "id"]).required(true))]
 pub struct BackupChoiceArgs {
-    /// The VM's name or ID, or the last name of a deleted VM
+    /// The VM's name or ID, or the last known name of a deleted VM
     #[arg(value_parser = parse::name)]
     pub vm: String,
     /// Use the VM's newest backup
@@ -230,7 +230,7 @@ pub struct BackupServeArgs {
     bell backup prune --repo nas --keep-daily 7 --keep-weekly 4 --dry-run\n  \
     bell backup prune web-1 --repo nas --keep-last 3")]
 pub struct BackupPruneArgs {
-    /// Only the backups of this VM: its name or ID, or the last name of a deleted VM
+    /// Only the backups of this VM: its name or ID, or the last known name of a deleted VM
     #[arg(value_parser = parse::name)]
     pub vm: Option<String>,
     #[command(flatten)]

@@ -72,7 +72,7 @@ impl Watch {
             timeline
                 .note(host, &format!("guest {short}.{epoch}: `{line}` follows `{before}` late"));
         }
-        // `tick` and `journal` lines each come ten times a second, so they are only counted, not logged.
+        // `tick` and `journal` lines come several times a second, so they are only counted, not logged.
         if !line.starts_with("tick ")
             && !line.starts_with("journal ")
             && !line.starts_with("pattern ")

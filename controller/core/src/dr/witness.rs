@@ -12,7 +12,7 @@
 //! safely assume that the last lease was granted no later than its own election.
 //!
 //! A vote is final. The replica completes the failover even if the owner returns, because the witness will never again
-//! grant a lease for the owner's generation.
+//! grant a lease for the owner's generation. Only if the failover fails does the replica grant the owner leases again.
 
 use bellwether_types::ClusterId;
 

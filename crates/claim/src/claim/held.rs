@@ -239,7 +239,7 @@ impl HeldClaim {
             FencingMethod::Eviction => self.file.sync_all(),
             FencingMethod::Locks | FencingMethod::Ownership => self.file.sync_data(),
         };
-        synced.map_err(io_error("fdatasync", &self.path))?;
+        synced.map_err(io_error("flushing the record", &self.path))?;
         (self.slot, self.slot_index) = (slot, index);
         self.state =
             State { record: slot.record, handover: slot.handover, written_ns, ..self.state };
