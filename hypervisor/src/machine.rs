@@ -345,7 +345,7 @@ fn line(vm: &Vm, irq: u32) -> Result<EventFd, MachineError> {
 }
 
 /// The CPU model that the guest sees, or an error if the host does not support it.
-fn shown_processor(
+fn guest_cpu_model(
     host: &Processor,
     model: CpuModel,
     given: Option<Processor>,
@@ -369,7 +369,7 @@ fn build_vcpus(
     let count = spec.vcpus as u8;
     let first = vm.create_vcpu(0)?;
     let host = vm.processor(&first)?;
-    let shown = shown_processor(&host, spec.options.cpu, given)?;
+    let shown = guest_cpu_model(&host, spec.options.cpu, given)?;
     let mut vcpus = vec![first];
     for id in 1..count {
         vcpus.push(vm.create_vcpu(id)?);

@@ -33,7 +33,7 @@ async fn on_full_storage(directory: &Path, config: &Config) -> (Vmm, Console) {
 }
 
 /// Asserts that the guest writes three more consecutive records and sees no I/O error.
-async fn assert_goes_on(console: &mut Console, last: u64) {
+async fn assert_keeps_writing(console: &mut Console, last: u64) {
     for seq in last + 1..last + 4 {
         assert_eq!(console.number("journal").await, seq);
     }
@@ -55,7 +55,7 @@ async fn full_storage_pauses_the_vm_and_resume_retries_the_write() {
     vmm.client.resume(ResumeRequest {}).await.unwrap();
     vmm.wait_state("running", "").await;
     let last = console.number("journal").await;
-    assert_goes_on(&mut console, last).await;
+    assert_keeps_writing(&mut console, last).await;
 }
 
 #[tokio::test]
@@ -67,7 +67,7 @@ async fn the_guest_resumes_automatically_when_space_is_available() {
     limit(&vmm, None);
     vmm.wait_state("running", "").await;
     let last = console.number("journal").await;
-    assert_goes_on(&mut console, last).await;
+    assert_keeps_writing(&mut console, last).await;
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn a_vm_paused_by_a_disk_error_can_be_saved_and_restored() {
     next.start(2).await.unwrap();
     let mut console = next.console().await;
     let last = console.number("journal").await;
-    assert_goes_on(&mut console, last).await;
+    assert_keeps_writing(&mut console, last).await;
 }
 
 #[tokio::test]
@@ -120,5 +120,5 @@ async fn a_truncated_disk_pauses_the_vm_until_its_size_is_restored() {
     let mut console = vmm.console().await;
     console.wait_for("disk sectors=16384").await;
     let last = console.number("journal").await;
-    assert_goes_on(&mut console, last).await;
+    assert_keeps_writing(&mut console, last).await;
 }

@@ -114,8 +114,8 @@ async fn goes_on(packed: &Path, is_ours: bool) {
 }
 
 #[test]
-fn guests_of_earlier_builds_go_on() {
-    in_a_network_of_its_own("guests_of_earlier_builds_go_on", || {
+fn guests_saved_by_earlier_builds_resume() {
+    in_a_network_of_its_own("guests_saved_by_earlier_builds_resume", || {
         let files = state_files();
         let is_ours = |packed: &PathBuf| packed.display().to_string().contains(&vendor());
         assert!(files.iter().any(is_ours), "no golden file for CPU vendor {}", vendor());

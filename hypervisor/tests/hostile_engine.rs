@@ -273,8 +273,8 @@ fn the_agent_port_survives_every_attack() {
 }
 
 #[test]
-fn a_network_card_survives_every_attack() {
-    const TEST: &str = "a_network_card_survives_every_attack";
+fn a_nic_survives_every_attack() {
+    const TEST: &str = "a_nic_survives_every_attack";
     in_a_network_of_its_own(TEST, || {
         net(1, 0).face_all();
         let sender = UdpSocket::bind("10.9.0.1:0").unwrap();

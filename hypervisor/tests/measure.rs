@@ -79,7 +79,7 @@ async fn creation_ms() -> Vec<f64> {
 
 #[tokio::test]
 #[ignore = "a measurement"]
-async fn measure_creation_and_moves() {
+async fn measure_creation_and_migrations() {
     println!("{:#}", json!({"exec_to_created_ms": creation_ms().await}));
     for memory_mib in [256, 1024] {
         println!("{:#}", measure(memory_mib).await);

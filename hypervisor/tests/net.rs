@@ -60,8 +60,8 @@ fn a_vlan_is_refused_on_a_bridge_that_does_not_filter() {
 
 #[test]
 #[ignore = "needs a kernel with VLAN filtering"]
-fn cards_of_one_vlan_hear_each_other_and_no_other() {
-    in_a_network_of_its_own("cards_of_one_vlan_hear_each_other_and_no_other", || {
+fn nics_receive_frames_only_from_their_own_vlan() {
+    in_a_network_of_its_own("nics_receive_frames_only_from_their_own_vlan", || {
         ip("link set br0 type bridge vlan_filtering 1");
         let taps = [7, 7, 8, 0].map(|vlan| Tap::plug("br0", vlan).unwrap());
         taps.iter().for_each(|tap| tap.set_up(true).unwrap());
@@ -89,8 +89,8 @@ fn cards_of_one_vlan_hear_each_other_and_no_other() {
 
 #[test]
 #[ignore = "needs a kernel with isolated bridge ports"]
-fn isolated_cards_hear_all_but_each_other() {
-    in_a_network_of_its_own("isolated_cards_hear_all_but_each_other", || {
+fn isolated_nics_receive_from_all_but_each_other() {
+    in_a_network_of_its_own("isolated_nics_receive_from_all_but_each_other", || {
         let tap = |words: &str| {
             let nic: NicSpec = words.parse().unwrap();
             Tap::of(&nic, 1).map(|mut taps| taps.remove(0))
@@ -124,8 +124,8 @@ fn isolated_cards_hear_all_but_each_other() {
 }
 
 #[test]
-fn a_tap_that_is_there_is_taken_by_one() {
-    in_a_network_of_its_own("a_tap_that_is_there_is_taken_by_one", || {
+fn an_existing_tap_has_one_user_at_a_time() {
+    in_a_network_of_its_own("an_existing_tap_has_one_user_at_a_time", || {
         assert!(matches!(Tap::take("tap7"), Err(TapError::NoTap(_))));
         assert!(matches!(Tap::take("br0"), Err(TapError::Kind(_))));
         ip("tuntap add tap7 mode tap");
@@ -208,8 +208,8 @@ impl TestNic {
 }
 
 #[test]
-fn what_comes_from_a_false_address_goes_nowhere() {
-    in_a_network_of_its_own("what_comes_from_a_false_address_goes_nowhere", || {
+fn frames_with_a_spoofed_mac_address_are_dropped() {
+    in_a_network_of_its_own("frames_with_a_spoofed_mac_address_are_dropped", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
         let nic = TestNic::new(&NicOptions::default());
@@ -339,8 +339,8 @@ fn a_nic_is_announced_when_stp_lets_its_port_forward() {
 }
 
 #[test]
-fn a_limited_card_takes_its_time() {
-    in_a_network_of_its_own("a_limited_card_takes_its_time", || {
+fn a_nic_obeys_its_rate_limit() {
+    in_a_network_of_its_own("a_nic_obeys_its_rate_limit", || {
         // The limit is 125,000 bytes per second, with a burst of a tenth of that.
         let nic = TestNic::new(&NicOptions { mbit_s: 1, ..NicOptions::default() });
         let begun = Instant::now();
@@ -362,8 +362,8 @@ fn command(nic: &TestNic, pairs: u16) -> bool {
 }
 
 #[test]
-fn a_connection_is_answered_by_the_pair_that_it_has_sent_by() {
-    in_a_network_of_its_own("a_connection_is_answered_by_the_pair_that_it_has_sent_by", || {
+fn a_flow_is_received_on_the_queue_pair_that_last_sent_it() {
+    in_a_network_of_its_own("a_flow_is_received_on_the_queue_pair_that_last_sent_it", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
         let nic = TestNic::with_pairs(2, &NicOptions::default());
@@ -411,8 +411,8 @@ fn acknowledge(ram: &GuestRam) {
 }
 
 #[test]
-fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
-    in_a_network_of_its_own("a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself", || {
+fn a_restored_nic_asks_its_guest_to_announce_itself() {
+    in_a_network_of_its_own("a_restored_nic_asks_its_guest_to_announce_itself", || {
         let source = TestNic::new(&NicOptions::default());
         source.net.activate(CAN_ANNOUNCE, vec![None, None, Some(queue())]);
         assert_eq!(source.status(), UP, "a booting guest announces itself");
@@ -446,8 +446,8 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
 /// If the saved NIC had no control queue, the restored NIC must not have one either, because its driver has never seen
 /// it. The NIC must then not offer guest announcements, which need that queue.
 #[test]
-fn a_card_shows_no_more_queues_than_its_driver_knows() {
-    in_a_network_of_its_own("a_card_shows_no_more_queues_than_its_driver_knows", || {
+fn a_restored_nic_keeps_the_queue_count_that_its_driver_saw() {
+    in_a_network_of_its_own("a_restored_nic_keeps_the_queue_count_that_its_driver_saw", || {
         let ram = Arc::new(GuestRam::new(RAM).unwrap());
         let vm = Arc::new(Vm::new(&ram).unwrap());
         let queues = queues_of(1);

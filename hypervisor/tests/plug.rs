@@ -178,8 +178,8 @@ async fn devices_stay_unchanged_if_the_guest_ignores_hotplug() {
 }
 
 #[test]
-fn a_network_card_comes_and_goes() {
-    in_a_network_of_its_own("a_network_card_comes_and_goes", || {
+fn a_nic_is_hotplugged_and_unplugged() {
+    in_a_network_of_its_own("a_nic_is_hotplugged_and_unplugged", || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let directory = tempdir().unwrap();
@@ -234,14 +234,14 @@ fn an_ejected_slot_stays_released_until_it_is_reused() {
     let (_, ports) = ports();
     ports.write(EJECT, &(1u32 << 5).to_le_bytes());
     ports.write(EJECT, &[0xff]);
-    assert_eq!([4, 5, 6].map(|slot| ports.is_let_go(slot)), [false, true, false]);
+    assert_eq!([4, 5, 6].map(|slot| ports.is_ejected_by_guest(slot)), [false, true, false]);
     let saved = ports.save();
     ports.clear(5);
-    assert!(!ports.is_let_go(5));
+    assert!(!ports.is_ejected_by_guest(5));
     ports.restore(saved);
-    assert!(ports.is_let_go(5));
+    assert!(ports.is_ejected_by_guest(5));
     ports.ask(5);
-    assert!(!ports.is_let_go(5), "an eject before the request must not count");
+    assert!(!ports.is_ejected_by_guest(5), "an eject before the request must not count");
 }
 
 #[test]

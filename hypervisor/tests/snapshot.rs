@@ -54,7 +54,7 @@ impl Sealed {
     }
 
     /// Asserts that the source can reclaim its VM, and that the guest then resumes.
-    async fn assert_source_goes_on(&mut self, epoch: u64) {
+    async fn assert_source_resumes(&mut self, epoch: u64) {
         self.source.start(epoch).await.unwrap();
         let mut console = self.source.console().await;
         let journal = self.last("journal");
@@ -202,7 +202,7 @@ async fn a_save_is_idempotent_and_reclaiming_needs_a_higher_epoch() {
         let refused = sealed.source.start(epoch).await;
         assert_refused(refused, Code::Aborted, &["sealed at epoch 5", "higher"]);
     }
-    sealed.assert_source_goes_on(6).await;
+    sealed.assert_source_resumes(6).await;
     // The VM can be saved again, now with the new epoch.
     let file = sealed.source.save(sealed.directory.path(), 1).await.unwrap().file.unwrap();
     assert_eq!(file.epoch, 6);
@@ -250,7 +250,7 @@ async fn damaged_and_foreign_files_are_refused_and_the_source_resumes() {
     assert_refused(target.load(&good).await, Code::DataLoss, &["VM"]);
     let missing = StateFile { path: "/nowhere/x.state".into(), ..good.clone() };
     assert_refused(target.load(&missing).await, Code::NotFound, &["/nowhere/x.state"]);
-    sealed.assert_source_goes_on(6).await;
+    sealed.assert_source_resumes(6).await;
 }
 
 #[tokio::test]

@@ -108,7 +108,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     // Check for installed packages less often on slow hosts. Each check starts a process, which can take seconds there.
     let packages_interval = capacity::PACKAGES_INTERVAL.saturating_mul(config.patience);
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
-        .with_processor(processor)
+        .with_host_cpu(processor)
         .with_reported_controllers(reported)
         .with_ceph(Arc::clone(&ceph))
         .with_capabilities(capabilities);

@@ -122,7 +122,7 @@ impl Renewal {
     }
 
     /// Sets the CPU features that this host can offer to guests; `None` if the VMM could not report them.
-    pub fn with_processor(self, processor: Option<Processor>) -> Self {
+    pub fn with_host_cpu(self, processor: Option<Processor>) -> Self {
         Self { processor, ..self }
     }
 
@@ -186,7 +186,7 @@ impl Renewal {
     ///
     /// Cancel-safe: nothing that the next renewal depends on changes before the reply arrives.
     async fn try_home(&mut self) -> Result<(), Status> {
-        let Some(home) = self.rotation.begin_trial() else { return Ok(()) };
+        let Some(home) = self.rotation.begin_home_probe() else { return Ok(()) };
         let (address, tls) = (home.api_addr(), self.tls.current());
         let client = connect(home, &tls);
         let at_most = self.answer_max() / PROBE_TIMEOUT_DIVISOR;
@@ -194,7 +194,7 @@ impl Renewal {
         if reply.register {
             return Err(Status::failed_precondition("it asks for a registration"));
         }
-        self.rotation.pass_trial();
+        self.rotation.pass_home_probe();
         self.client = Some((client, tls));
         tracing::info!(node_id = %self.node.id, controller = %address, "moved to the home controller");
         // Ignore the result, which says whether the node must register again. If it must, the next renewal says so too.

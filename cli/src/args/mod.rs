@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn the_command_line_passes_claps_assertions() {
         Cli::command().debug_assert();
     }
 

@@ -40,7 +40,7 @@ impl State {
             self.settle_disk_move(at, id);
             self.undo_restore(id);
             self.make_waiting_changes(at, id);
-            self.forget_processors(id);
+            self.forget_cpu_features(id);
             self.forget_incomplete(id);
             self.settle_placement(id);
             self.settle_containment(at, id, containment);

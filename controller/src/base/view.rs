@@ -424,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pending_arbiter_has_a_field() {
+    fn a_pending_arbiter_change_is_shown_as_next_arbiter() {
         let (name, kernel) = ("web".into(), "/boot/kernel".into());
         let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
         let id = VmId::from_uuid(Uuid::from_u128(1));

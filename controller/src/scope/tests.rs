@@ -163,7 +163,7 @@ const EDITS: [(Edit, [bool; 2]); 21] = [
 ];
 
 #[test]
-fn a_vm_gets_only_what_its_editor_may_use_and_keeps_what_it_has() {
+fn an_edit_may_add_only_permitted_resources_but_may_keep_existing_ones() {
     let (state, before) = (cluster(), vm(1, "web", "dev"));
     let editors = [Some("dev"), None].map(|pool| operator(pool, Permission::VmEdit));
     for (index, (edit, expected)) in EDITS.into_iter().enumerate() {

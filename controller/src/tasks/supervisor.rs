@@ -29,10 +29,10 @@ pub async fn adopt_orphans(controller: Arc<Controller>, jobs: &'static [&'static
 /// Waits until every online node has reported to this leader. If the previous leader's host has failed and was also a
 /// node, that node still counts as online for a while, and must get no work.
 async fn await_nodes(controller: &Controller) {
-    let is_unheard =
+    let has_not_reported =
         |node: &Node| node.is_online() && !controller.observed().nodes.contains_key(&node.id);
     let (mut states, mut reports) = (controller.raft.watch_state(), controller.watch_reports());
-    while controller.state().nodes.values().any(is_unheard) {
+    while controller.state().nodes.values().any(has_not_reported) {
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
             _ = reports.changed() => {}

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_marked_status_says_that_nothing_was_done() {
+    fn only_a_marked_status_counts_as_not_started() {
         let marked = not_started("no leader");
         assert_eq!(CallFailure::of(&marked), CallFailure::NotStarted("no leader".into()));
         assert_eq!(CallFailure::of(&Status::unavailable("no leader")), CallFailure::Answered);

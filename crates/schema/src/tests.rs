@@ -70,7 +70,7 @@ fn routes_and_names_are_unique() {
 }
 
 #[test]
-fn options_name_what_exists() {
+fn operation_options_refer_to_existing_fields() {
     for op in operations() {
         let (name, request) = (op.name(), op.method.input());
         assert!(["GET", "POST", "PUT", "PATCH", "DELETE"].contains(&&*op.http_method), "{name}");

@@ -665,10 +665,10 @@ fn discarded_prefetch_leaves_memory_empty_and_reusable() {
 
 /// Measures how long a guest waits for its memory when all but 8 MiB is prefetched, and the cost of encryption. It
 /// reports the fastest of several runs, because other load on the machine can only slow a run down.
-/// `cargo nextest run -p bellwether-memory --run-ignored only --no-capture measure_residue`
+/// `cargo nextest run -p bellwether-memory --run-ignored only --no-capture measure_remaining_dirty_memory`
 #[test]
 #[ignore = "a measurement"]
-fn measure_residue() {
+fn measure_remaining_dirty_memory() {
     let ram = Arc::new(GuestRam::new(256 * MIB).unwrap());
     let mut block = vec![0; MIB as usize];
     SmallRng::seed_from_u64(1).fill_bytes(&mut block);

@@ -42,7 +42,7 @@ impl From<PointError> for Status {
     fn from(error: PointError) -> Self {
         match error {
             PointError::Aborted(_) => Self::aborted(error.to_string()),
-            PointError::NoRoom(_) => Self::resource_exhausted(error.to_string()),
+            PointError::NoFreeSpace(_) => Self::resource_exhausted(error.to_string()),
             PointError::Failed(_) => Self::failed_precondition(error.to_string()),
         }
     }

@@ -32,7 +32,7 @@ pub fn main() -> ExitCode {
         Command::Run(run) => host::run(run),
         Command::Serve(serve) => host::serve(serve),
         Command::Restore(arguments) => restore::restore(arguments),
-        Command::Processor => print_processor(),
+        Command::Processor => print_host_cpu(),
         Command::Capabilities => print_capabilities(),
         Command::RescueDisk(arguments) => rescue::run(arguments),
         Command::Selftest(arguments) => selftest(&arguments),
@@ -55,7 +55,7 @@ fn print_capabilities() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_processor() -> anyhow::Result<ExitCode> {
+fn print_host_cpu() -> anyhow::Result<ExitCode> {
     let processor = crate::kvm::cpu_model::probe()?;
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&processor)?)?;
     Ok(ExitCode::SUCCESS)

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_reader_learns_what_it_missed() {
+    fn a_late_reader_gets_the_number_of_dropped_bytes() {
         let console = Console::new(None);
         console.push(&vec![b'a'; RING_BYTES]);
         console.push(b"tail");

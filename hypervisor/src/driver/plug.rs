@@ -200,7 +200,7 @@ impl Change<'_> {
     ) -> Result<bool, VmmError> {
         let ports = &self.machine.plugs.ports;
         self.check_listener()?;
-        let is_released = ports.is_let_go(slot) && !is_active();
+        let is_released = ports.is_ejected_by_guest(slot) && !is_active();
         if !is_released {
             ports.ask(slot);
             self.plugged.waits = true;

@@ -16,7 +16,7 @@ pub enum PointError {
         "the guest changed its disks faster than the backup could read them: {0}; use a faster \
          repository or a higher bandwidth limit, or back up at a quieter time"
     )]
-    NoRoom(String),
+    NoFreeSpace(String),
     #[error("{0}")]
     Failed(String),
 }
@@ -54,7 +54,7 @@ impl Budget {
 
     pub fn fail_copy(&self, error: &io::Error) {
         self.fail(match error.kind() {
-            ErrorKind::StorageFull => PointError::NoRoom(error.to_string()),
+            ErrorKind::StorageFull => PointError::NoFreeSpace(error.to_string()),
             _ => PointError::Failed(format!("copy a block to the scratch space: {error}")),
         });
     }

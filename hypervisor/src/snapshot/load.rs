@@ -151,7 +151,7 @@ impl Machine {
         for address in state.vcpus.iter().flat_map(VcpuStateV1::touched_pages).chain(hyperv_pages) {
             memory.wait_page(address)?;
         }
-        let platform = self.set_processors(state)?;
+        let platform = self.restore_vcpus_and_interrupt_controllers(state)?;
         let all_us = begun.elapsed().as_micros();
         tracing::info!(checked_us, memory_us, all_us, "loaded");
         Ok(Loaded { memory: Some(memory), platform, disk_files })
@@ -168,7 +168,7 @@ impl Machine {
         let (mut sections, path) = (Sections::new(name, sections), name.display().to_string());
         self.check_hardware(&mut sections, &path)?;
         let (state, disk_files) = self.load_devices(sections, &path, options)?;
-        Ok(Loaded { memory: None, platform: self.set_processors(state)?, disk_files })
+        Ok(Loaded { memory: None, platform: self.restore_vcpus_and_interrupt_controllers(state)?, disk_files })
     }
 
     /// Decodes and checks all sections, and sets the state of the devices.
@@ -192,14 +192,14 @@ impl Machine {
         if host_tsc {
             state.vcpus.iter_mut().for_each(|vcpu| vcpu.tsc_khz = None);
         }
-        self.check_processor(&state, path)?;
+        self.check_cpu_features(&state, path)?;
         self.set_devices(&state)?;
         Ok((state, disk_files))
     }
 
     /// Restores the vCPUs and the interrupt controllers. Returns the platform state, from which the clock is set when
     /// the guest starts.
-    fn set_processors(&self, mut state: State) -> Result<PlatformStateV1, LoadError> {
+    fn restore_vcpus_and_interrupt_controllers(&self, mut state: State) -> Result<PlatformStateV1, LoadError> {
         let (saved, caps) = (&state.vcpus, &self.vm.caps);
         self.vcpus.map_stopped(|vcpu| vcpu.restore(&saved[usize::from(vcpu.id)], caps))?;
         for (vcpu, hyperv) in self.vcpus.stopped().zip(&state.hyperv) {
@@ -333,7 +333,7 @@ impl Machine {
     }
 
     /// Checks that this host supports all CPU features that the guest has seen.
-    fn check_processor(&self, state: &State, path: &str) -> Result<(), LoadError> {
+    fn check_cpu_features(&self, state: &State, path: &str) -> Result<(), LoadError> {
         let Some(first) = state.vcpus.first() else { return Ok(()) };
         let Some(refusal) = self.host_processor.refusal(&first.processor()) else { return Ok(()) };
         tracing::warn!(source = ?state.machine.capabilities, host = ?self.vm.caps, "incompatible CPU");

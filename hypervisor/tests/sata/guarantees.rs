@@ -201,7 +201,7 @@ fn a_state_of_other_devices_or_with_impossible_registers_is_refused() {
 
 /// The golden state has four queued writes, a disk without write cache, and a locked CD drive with an error to report.
 #[test]
-fn the_golden_state_continues() {
+fn the_golden_state_is_restored_and_keeps_working() {
     let image = image(MIB);
     let hba = Hba::new();
     let slots = prepare_writes(&hba, 4);

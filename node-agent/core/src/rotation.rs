@@ -27,13 +27,13 @@ pub struct Rotation<T> {
     next: usize,
     failures: u32,
     node: NodeId,
-    successes_until_trial: u32,
+    successes_until_home_probe: u32,
 }
 
 impl<T: PartialEq> Rotation<T> {
     /// Begins with the first controller.
     pub fn new(controllers: Vec<T>, node: NodeId) -> Self {
-        Self { controllers, next: 0, failures: 0, node, successes_until_trial: 0 }
+        Self { controllers, next: 0, failures: 0, node, successes_until_home_probe: 0 }
     }
 
     /// The controller to ask now, or none when none is known.
@@ -54,7 +54,7 @@ impl<T: PartialEq> Rotation<T> {
 
     pub fn succeeded(&mut self) {
         self.failures = 0;
-        self.successes_until_trial = self.successes_until_trial.saturating_sub(1);
+        self.successes_until_home_probe = self.successes_until_home_probe.saturating_sub(1);
     }
 
     fn home(&self) -> Option<usize> {
@@ -63,16 +63,16 @@ impl<T: PartialEq> Rotation<T> {
 
     /// Returns this node's preferred (*home*) controller if it is time to try switching back to it. If that probe
     /// fails, the caller has nothing to report: the node stays with its current controller.
-    pub fn begin_trial(&mut self) -> Option<&T> {
+    pub fn begin_home_probe(&mut self) -> Option<&T> {
         let home =
-            self.home().filter(|home| *home != self.next && self.successes_until_trial == 0)?;
-        self.successes_until_trial = SUCCESSES_PER_PROBE;
+            self.home().filter(|home| *home != self.next && self.successes_until_home_probe == 0)?;
+        self.successes_until_home_probe = SUCCESSES_PER_PROBE;
         self.controllers.get(home)
     }
 
     /// Switches to this node's preferred (*home*) controller. Call this after a probe has successfully renewed the
     /// lease through that controller.
-    pub fn pass_trial(&mut self) {
+    pub fn pass_home_probe(&mut self) {
         self.next = self.home().unwrap_or(self.next);
     }
 
@@ -81,7 +81,7 @@ impl<T: PartialEq> Rotation<T> {
         let count = self.controllers.len().max(1);
         self.next = (self.next + 1) % count;
         self.failures = self.failures.saturating_add(1);
-        self.successes_until_trial = SUCCESSES_PER_PROBE;
+        self.successes_until_home_probe = SUCCESSES_PER_PROBE;
         let rounds = self.failures as usize / count;
         if !(self.failures as usize).is_multiple_of(count) {
             return Duration::ZERO;
@@ -126,12 +126,12 @@ mod tests {
                 if node.current().copied() == down {
                     failures += 1;
                     node.failed();
-                    assert_eq!(node.begin_trial(), None);
+                    assert_eq!(node.begin_home_probe(), None);
                     continue;
                 }
                 node.succeeded();
-                if node.begin_trial().is_some_and(|home| Some(*home) != down) {
-                    node.pass_trial();
+                if node.begin_home_probe().is_some_and(|home| Some(*home) != down) {
+                    node.pass_home_probe();
                 }
             }
             connections[*node.current().unwrap()] += 1;

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_save_is_unknown_whatever_its_code_was() {
+    fn a_lost_reply_to_a_save_is_an_unknown_outcome() {
         let lost = CallError::Lost { what: "save", detail: "h2: enhance your calm".into() };
         let failure = save_failure("v", lost);
         assert_eq!(failure.status.code, Code::DeadlineExceeded);

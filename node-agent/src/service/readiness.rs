@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hung_test_fails_only_those_of_the_same_directories_and_only_while_it_hangs() {
+    fn a_hung_readiness_test_blocks_only_tests_of_its_directories_until_it_ends() {
         let (tests, hour) = (Tests(Mutex::default()), Duration::from_secs(3_600));
         let begin = |directories: &[&str], limit| {
             tests.begin_in(directories.iter().map(PathBuf::from).collect(), limit)

@@ -144,10 +144,10 @@ impl Renewal {
     /// Periodically tries to renew the lease through this node's preferred ("home") controller. If that succeeds, the
     /// agent keeps using that controller.
     async fn try_home(&mut self) {
-        let Some(&home) = self.rotation.begin_trial() else { return };
+        let Some(&home) = self.rotation.begin_home_probe() else { return };
         let at_most = self.answer_max() / Nanos::from(PROBE_TIMEOUT_DIVISOR);
         if self.renew_through(home, at_most).await == Some(false) {
-            self.rotation.pass_trial();
+            self.rotation.pass_home_probe();
             self.agent.world.hit("home", "moved");
         } else {
             self.agent.world.hit("home", "stayed");

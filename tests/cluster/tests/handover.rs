@@ -36,7 +36,7 @@ async fn cut_off(cluster: &Cluster) -> Result<(usize, Hold)> {
 }
 
 /// Checks that the VM runs on another node than `not`, and that the guest has kept its memory.
-async fn goes_on_elsewhere(
+async fn check_resumed_elsewhere(
     cluster: &Cluster,
     watch: &Watch,
     not: usize,
@@ -65,7 +65,7 @@ async fn it_lasts(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     let (home, cut) = cut_off(cluster).await?;
     cluster.admin().node_is(&format!("node{home}"), "unknown", SOON).await?;
     leaves(cluster, home).await?;
-    goes_on_elsewhere(cluster, watch, home, boots).await?;
+    check_resumed_elsewhere(cluster, watch, home, boots).await?;
     let vm = cluster.admin().vm(VM).await?;
     ensure!(vm.fence_proof == "handed-over", "the proof is `{}`", vm.fence_proof);
     wait_for("word of its heartbeat on the storage", SOON, async || {
@@ -110,7 +110,7 @@ async fn agent_dies(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     cluster.failpoints()?.kill("agent.hand-over.after")?;
     let (home, cut) = cut_off(cluster).await?;
     leaves(cluster, home).await?;
-    goes_on_elsewhere(cluster, watch, home, boots).await?;
+    check_resumed_elsewhere(cluster, watch, home, boots).await?;
     cut.release();
     cluster.node(home).start_agent()?;
     comes_back(cluster, watch, home).await

@@ -42,7 +42,7 @@ async fn disks(cluster: &Cluster) -> Result<(usize, usize)> {
 }
 
 /// Waits until the guest has written and flushed new records on its disk.
-async fn journal_goes_on(watch: &Watch) -> Result<()> {
+async fn wait_for_new_journal_records(watch: &Watch) -> Result<()> {
     let before = watch.acknowledged();
     wait_for("records on the disk", SOON, async || {
         Ok((watch.acknowledged() > before + 5).then_some(()))
@@ -78,15 +78,15 @@ async fn comes_and_goes(cluster: &Cluster, watch: &Watch, path: &Path) -> Result
     let (bell, name) = (cluster.bell(), path.display().to_string());
     let vm = bell.json(&["vm", "disk", "add", VM, &written(path)]).await?;
     ensure!(vm["spec"]["disks"][0]["path"] == name.as_str() && vm["next_spec"].is_null(), "{vm}");
-    journal_goes_on(watch).await?;
+    wait_for_new_journal_records(watch).await?;
     let other = ["vm", "create", "thief", "--memory", "64M", "--disk", &written(path)];
     bell.refused(&other, CONFLICT, &["belongs to VM web"]).await?;
     let home = cluster.home_of(VM).await?;
     cluster.migrate(VM, cluster.other_than(&[home])?).await?;
-    journal_goes_on(watch).await?;
+    wait_for_new_journal_records(watch).await?;
     bell.text(&["vm", "save", VM]).await?;
     bell.text(&["vm", "restore", VM]).await?;
-    journal_goes_on(watch).await?;
+    wait_for_new_journal_records(watch).await?;
     bell.text(&["vm", "disk", "remove", VM, &name]).await?;
     ensure!(disks(cluster).await? == (0, 0), "it did not go");
     reads_it_whole(cluster, path, watch.acknowledged()).await
@@ -119,7 +119,7 @@ async fn leader_dies(cluster: &mut Cluster, watch: &Watch, path: &Path) -> Resul
     hold.release();
     add.await??;
     ensure!(disks(cluster).await? == (1, 0), "the next leader did not go on");
-    journal_goes_on(watch).await?;
+    wait_for_new_journal_records(watch).await?;
     cluster.node(leader).start_controller()?;
     cluster.wait_whole().await
 }

@@ -183,7 +183,7 @@ fn the_subject_of_a_task_has_its_own_column() {
 }
 
 #[test]
-fn a_sheet_leaves_out_what_is_empty() {
+fn vm_details_omit_empty_fields() {
     let text = vm(&vm_of("web-1", "running", "n1"), &[], &[]);
     assert!(text.contains("State        running\n"), "{text}");
     assert!(text.contains("Owners       all nodes\n"), "{text}");

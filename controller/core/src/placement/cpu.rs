@@ -31,7 +31,7 @@ impl Need<'_> {
 }
 
 impl Vm {
-    pub(crate) fn processor_need(&self) -> Need<'_> {
+    pub(crate) fn cpu_need(&self) -> Need<'_> {
         let lives = matches!(self.place, Place::Runner(_) | Place::Sealed { .. });
         match self.shown.as_ref().filter(|_| lives) {
             Some(guest) => Need::Shown(guest),
@@ -41,8 +41,8 @@ impl Vm {
 
     /// The CPU features with which an attempt's VMM is created. The VMM fails if its host lacks them. A guest that
     /// boots uses the host's TSC frequency.
-    pub fn processor_to_prepare(&self) -> Option<Processor> {
-        match self.processor_need() {
+    pub fn cpu_to_prepare(&self) -> Option<Processor> {
+        match self.cpu_need() {
             Need::Shown(guest) => Some(guest.clone()),
             Need::Model(_) => Some(Processor { tsc_khz: 0, ..self.to_show.clone()? }),
         }
@@ -51,20 +51,20 @@ impl Vm {
 
 impl State {
     /// The CPUs of the VM's possible owners, for those that have reported theirs.
-    fn owners_processors(&self, spec: &VmSpec) -> impl Iterator<Item = (NodeId, &Processor)> {
+    fn owners_cpus(&self, spec: &VmSpec) -> impl Iterator<Item = (NodeId, &Processor)> {
         let nodes = self.nodes.values().filter(|it| spec.may_run_on(it.id));
         nodes.filter_map(|node| Some((node.id, node.processor.as_ref()?)))
     }
 
     /// The CPU features that a guest would see if it booted on this node.
-    pub(crate) fn plan_processor(&self, spec: &VmSpec, node: NodeId) -> Option<Processor> {
+    pub(crate) fn plan_cpu_features(&self, spec: &VmSpec, node: NodeId) -> Option<Processor> {
         let host = self.nodes.get(&node)?.processor.as_ref()?;
-        let others = self.owners_processors(spec).map(|(_, processor)| processor);
+        let others = self.owners_cpus(spec).map(|(_, processor)| processor);
         Some(spec.options.cpu.shown(host, others))
     }
 
     /// Clears the VM's recorded CPU features once no attempt and no guest memory depends on them.
-    pub(crate) fn forget_processors(&mut self, id: VmId) {
+    pub(crate) fn forget_cpu_features(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let task = vm.task.and_then(|task| self.tasks.get(&task));
         if task.is_none_or(|task| task.step.attempt().is_none()) {
@@ -92,7 +92,7 @@ impl State {
     /// Rejects a specification whose CPU model none of its possible owners supports.
     pub(crate) fn check_model(&self, spec: &VmSpec) -> Result<(), Rejection> {
         let need = Need::Model(spec.options.cpu);
-        let judged = self.owners_processors(spec).map(|(id, processor)| {
+        let judged = self.owners_cpus(spec).map(|(id, processor)| {
             need.refusal(Some(processor)).map(|why| format!("{} {why}", self.node_name(id)))
         });
         let refusals: Option<Vec<String>> = judged.collect();

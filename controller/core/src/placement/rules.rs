@@ -221,7 +221,7 @@ impl State {
     /// Rejects a new task that the VM's rules or the cluster's state forbid.
     pub(crate) fn check_begin(&self, request: &TaskRequest) -> Result<(), Rejection> {
         let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
-        let by_person = request.actor() != Actor::Cluster;
+        let is_by_operator = request.actor() != Actor::Cluster;
         let ends_move = [TaskKind::Stop, TaskKind::Settle, TaskKind::Failover, TaskKind::MoveDisk];
         if !ends_move.contains(&request.kind) {
             vm.check_not_moving()?;
@@ -231,7 +231,7 @@ impl State {
             vm.check_not_reverting()?;
         }
         match request.kind {
-            TaskKind::Start | TaskKind::Restore if by_person => {
+            TaskKind::Start | TaskKind::Restore if is_by_operator => {
                 planner::admit(self, vm).map_err(Rejection::conflict)
             }
             TaskKind::Discard => self.check_checkpoints(request),

@@ -28,7 +28,7 @@ impl Transition<'_> {
             StepEvent::Chosen { node } => {
                 let attempt = Attempt { node, epoch: self.vm.next_epoch() };
                 if matches!(self.vm.place, Place::Stopped | Place::Revoked(_)) {
-                    self.vm.to_show = self.state.plan_processor(&self.vm.spec, node);
+                    self.vm.to_show = self.state.plan_cpu_features(&self.vm.spec, node);
                 }
                 self.task.destination = Some(node);
                 self.say(format!(

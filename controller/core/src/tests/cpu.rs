@@ -67,10 +67,10 @@ fn the_tsc_frequency_is_required_only_for_a_guest_that_resumes() {
     let mut model = nodes(&[CpuModel::V2]);
     let id = started(&mut model, CpuModel::Common);
     let mut vm = model.state.vms.get(&id).cloned().unwrap();
-    assert_eq!(vm.processor_to_prepare().unwrap().tsc_khz, 2_400_000);
+    assert_eq!(vm.cpu_to_prepare().unwrap().tsc_khz, 2_400_000);
     vm.place = Place::Stopped;
-    let vm = crate::Vm { to_show: model.state.plan_processor(&vm.spec, NodeId(1)), ..vm };
-    assert_eq!(vm.processor_to_prepare().unwrap().tsc_khz, 0);
+    let vm = crate::Vm { to_show: model.state.plan_cpu_features(&vm.spec, NodeId(1)), ..vm };
+    assert_eq!(vm.cpu_to_prepare().unwrap().tsc_khz, 0);
 }
 
 #[test]

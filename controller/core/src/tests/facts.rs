@@ -90,7 +90,7 @@ fn proof_lines(task: &Task, cluster_version: u32) -> usize {
 }
 
 #[test]
-fn an_error_of_a_node_called_proof_is_not_a_proof() {
+fn an_error_of_a_node_named_proof_is_not_marked_as_a_fence_proof() {
     for (cluster_version, proofs) in [(RELEASED, 1), (version::FACTS, 0)] {
         let (mut model, vm) = starting(cluster_version);
         let task = model.state.vms[&vm].task.unwrap();

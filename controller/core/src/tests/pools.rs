@@ -102,7 +102,7 @@ fn a_disk_follows_its_vm_and_counts_with_the_largest_size_that_it_has_had() {
 }
 
 #[test]
-fn a_checkpoint_needs_room_and_so_does_the_memory_that_its_restore_brings_back() {
+fn pool_quota_covers_a_checkpoints_disk_space_and_the_memory_of_a_revert() {
     let (mut model, web) = pooled(Amounts::disk(255 * MIB));
     run(&mut model, web, TaskKind::Start);
     assert_refused(checkpoint(&mut model, web, TaskKind::Checkpoint), "disk space");

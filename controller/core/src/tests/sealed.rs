@@ -124,7 +124,7 @@ fn the_memory_of_a_sealed_vmm_that_died_is_loaded_from_its_file() {
 }
 
 #[test]
-fn a_takeover_that_came_first_forfeits_the_memory() {
+fn sealed_memory_is_discarded_if_a_takeover_has_already_happened() {
     let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
     let epoch = revoked(&model, vm);
     model.kill_vmm(node, vm, epoch);

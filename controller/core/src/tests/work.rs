@@ -147,7 +147,7 @@ fn a_switchover_excludes_copies_and_is_named_in_place_of_its_save() {
 }
 
 #[test]
-fn a_checkpoint_name_is_taken_only_within_its_vm_and_a_running_plan_stays() {
+fn checkpoint_names_conflict_only_within_a_vm_and_a_running_plan_is_locked() {
     let (mut model, vm) = cluster();
     let checkpoint = |key: &str, vm, name: &str| Work {
         key: key.into(),

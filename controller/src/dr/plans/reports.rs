@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_no_run_or_arrival_needs_is_cleared() {
+    fn interrupted_reports_are_ended_and_unused_arrival_plans_are_cleared() {
         let mut state = State::default();
         for (number, has_ended) in [(1, true), (2, false)] {
             let report = Report { number, plan: "all".into(), has_ended, report: Vec::new() };

@@ -64,7 +64,7 @@ impl Commands {
         let concerned = concerned(task, vm.as_ref());
         let nodes = concerned.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
         let (storage, pre_copy_mib_s) = (storage(&state), state.settings.pre_copy_mib_s);
-        let processor = vm.as_ref().and_then(Vm::processor_to_prepare);
+        let processor = vm.as_ref().and_then(Vm::cpu_to_prepare);
         let known = vm.iter().flat_map(|vm| &vm.checkpoints).map(|it| it.task);
         let checkpoints = known.chain(state.unknown_checkpoints(task.vm)).map(|it| it.0).collect();
         Self {

@@ -164,7 +164,7 @@ fn a_writer_that_does_not_resume_removes_the_sidecar_first() {
 }
 
 #[test]
-fn a_file_that_exists_is_complete() {
+fn resuming_treats_an_existing_target_as_complete() {
     let (dir, disk) = storage();
     create(&disk, None, BYTES, &proceed).unwrap();
     let _running = vm_lock(disk.path(), false);

@@ -105,7 +105,7 @@ fn blank_and_foreign_sectors_are_told_apart() {
 }
 
 #[test]
-fn a_blank_disk_starts_at_one() {
+fn the_first_record_on_a_blank_disk_has_sequence_number_one() {
     let (mut disk, mut journal) = (Disk::blank(8), Journal::new(CONFIG));
     assert_eq!(disk.scan(&mut journal), Scan { records: 0, last: None, bad: 0 });
     assert_eq!(disk.step(&mut journal, 0), Some(Event::Nothing));

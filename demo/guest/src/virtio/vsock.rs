@@ -80,7 +80,7 @@ struct Stream {
     /// The number of received bytes that have been echoed (`fwd_cnt`).
     passed: u32,
     sent: u32,
-    host_room: u32,
+    host_buffer_bytes: u32,
     host_passed: u32,
     /// The host has shut down its sending side.
     is_ending: bool,
@@ -97,14 +97,14 @@ impl Stream {
 
             passed: 0,
             sent: 0,
-            host_room: 0,
+            host_buffer_bytes: 0,
             host_passed: 0,
             is_ending: false,
         }
     }
 
     fn take(&mut self, header: &Header, data: &[u8]) {
-        (self.host_room, self.host_passed) = (header.room, header.passed);
+        (self.host_buffer_bytes, self.host_passed) = (header.room, header.passed);
         match header.op {
             DATA => {
                 let Some(place) = self.bytes.get_mut(self.len..self.len + data.len()) else {
@@ -129,7 +129,7 @@ impl Stream {
     /// Returns the next packet's header, if there is one, and writes its payload to `data`.
     fn next(&mut self, data: &mut [u8]) -> Option<Header> {
         let host_has = self.sent.wrapping_sub(self.host_passed);
-        let room = self.host_room.saturating_sub(host_has) as usize;
+        let room = self.host_buffer_bytes.saturating_sub(host_has) as usize;
         let len = self.len.min(room);
         let op = match core::mem::take(&mut self.owed) {
             0 if len > 0 => DATA,

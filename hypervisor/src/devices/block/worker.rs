@@ -43,7 +43,7 @@ enum Pass {
     Idle,
     Closed,
     /// The failed requests that paused the guest have now completed.
-    Mended,
+    FaultCleared,
     /// No further request may start for this long. Either the disk's rate limits are reached, or the next request is
     /// waiting for a disk move, a restore or changed-block tracking.
     Throttled(Duration),
@@ -66,7 +66,7 @@ pub(super) fn run(shared: &Shared, way: IoBackend) {
         loop {
             match worker.serve() {
                 Pass::Idle if worker.despite.is_none() => break,
-                Pass::Idle | Pass::Mended => worker.clear_fault(),
+                Pass::Idle | Pass::FaultCleared => worker.clear_fault(),
                 Pass::Closed => worker.wait_for_the_gate(),
                 Pass::Throttled(rest) => wait(rest),
             }
@@ -248,7 +248,7 @@ impl<'a> Worker<'a> {
             }
             let next = active.again.pop_front();
             if next.is_none() && self.despite.is_some() {
-                return Some(Pass::Mended);
+                return Some(Pass::FaultCleared);
             }
             let (origin, request) = next.or_else(|| self.pop(active))?;
             if let Some(delay) = self.delay_of(&request) {

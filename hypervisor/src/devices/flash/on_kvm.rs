@@ -175,7 +175,7 @@ fn a_storage_error_pauses_the_guest_until_the_storage_works() {
 }
 
 #[test]
-fn a_disk_that_is_read_after_the_start_replaces_the_template_or_pauses_the_guest() {
+fn a_late_nvram_load_replaces_the_template_or_pauses_the_guest_if_damaged() {
     let file = blank_disk();
     Rig::running(&file).program(100, b"x");
     let start_late = || {

@@ -66,7 +66,7 @@ impl PlugPorts {
         (slots.asked, slots.leaving) = (0, 0);
     }
 
-    pub fn is_let_go(&self, slot: usize) -> bool {
+    pub fn is_ejected_by_guest(&self, slot: usize) -> bool {
         self.lock().let_go & 1 << slot != 0
     }
 

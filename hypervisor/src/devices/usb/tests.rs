@@ -250,7 +250,7 @@ fn the_thread_delivers_a_report_and_interrupts() {
 }
 
 #[test]
-fn the_golden_state_continues() {
+fn the_golden_state_is_restored_and_keeps_working() {
     let source = Driver::configured(Line::unconnected());
     source.poll().unwrap_err();
     source.uhci.point(at(9, 1));

@@ -14,7 +14,7 @@ const CREDIT_UPDATE_BYTES: u32 = BUFFER_BYTES as u32 / 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
     sent: u32,
-    guest_room: u32,
+    guest_buffer_bytes: u32,
     guest_passed: u32,
     taken: u32,
     passed: u32,
@@ -25,13 +25,13 @@ pub struct Flow {
 impl Flow {
     /// Records the credit information that every packet from the guest carries.
     pub fn process_packet(&mut self, header: &Header) {
-        (self.guest_room, self.guest_passed) = (header.room, header.passed);
+        (self.guest_buffer_bytes, self.guest_passed) = (header.room, header.passed);
     }
 
     /// How many bytes the guest can accept. It is 0 if the guest claims to have consumed more than was sent.
     pub fn room(&self) -> usize {
         let under_way = self.sent.wrapping_sub(self.guest_passed);
-        self.guest_room.saturating_sub(under_way) as usize
+        self.guest_buffer_bytes.saturating_sub(under_way) as usize
     }
 
     pub fn send(&mut self, len: usize) {
