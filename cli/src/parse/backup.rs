@@ -1,6 +1,5 @@
-//! Parsers for the values of `bell backup`: IDs, rates, points in time and time zones.
+//! Parsers for the values of `bell backup`: IDs, points in time and time zones.
 
-use bellwether_types::size::parse_mib;
 use bellwether_types::text::excerpt;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
@@ -21,35 +20,6 @@ pub fn backup_id(text: &str) -> Result<String, String> {
             excerpt(text)
         ))
     }
-}
-
-/// A rate from `512K`, `50M`, `1.5GiB/s` or a plain number of MiB; 0 stands for no limit.
-pub fn bytes_per_s(text: &str) -> Result<u64, String> {
-    let lower = text.trim().to_ascii_lowercase();
-    let size = lower.strip_suffix("/s").unwrap_or(&lower);
-    let bytes = match super::split_unit(size) {
-        (number, "k" | "ki" | "kib") => {
-            number.parse::<u64>().ok().and_then(|kib| kib.checked_mul(1 << 10))
-        }
-        _ => parse_mib(size).ok().map(|mib| mib << 20),
-    };
-    bytes.ok_or_else(|| {
-        format!(
-            "`{}` is not a rate; write a whole number of KiB, MiB or GiB per second, like 512K, 50M or 1G",
-            excerpt(text)
-        )
-    })
-}
-
-/// A rate that the cluster stores in whole MiB/s, written as for [`bytes_per_s`].
-pub fn mib_per_s(text: &str) -> Result<u32, String> {
-    // The error of `bytes_per_s` would suggest rates in KiB, which are refused here.
-    let whole = bytes_per_s(text).ok().filter(|bytes| bytes.is_multiple_of(1 << 20));
-    let bytes = whole.ok_or_else(|| {
-        format!("`{}` is not a whole number of MiB/s; write it like 50M or 1G", excerpt(text))
-    })?;
-    u32::try_from(bytes >> 20)
-        .map_err(|_| format!("`{}` is too large; 0 is no limit", excerpt(text)))
 }
 
 /// The IANA name of a time zone, in its proper letter case.
@@ -176,24 +146,5 @@ mod tests {
         }
         assert!(last_ms("2026-10-25 02:30:00", &now).unwrap_err().contains("twice"));
         assert!(instant_ms("1970-01-01T00:00:00.000Z").is_err());
-    }
-
-    #[test]
-    fn rates_are_binary_bytes() {
-        for (text, rate) in [("512K", 512 << 10), ("50", 50 << 20), ("1.5 GiB/s", 3 << 29)] {
-            assert_eq!(bytes_per_s(text), Ok(rate), "{text}");
-        }
-        for bad in ["", "100Mbit", "100Mb/s", "-1M", "99999999999999999K"] {
-            assert!(bytes_per_s(bad).is_err(), "{bad}");
-        }
-        assert_eq!((mib_per_s("1G"), mib_per_s("0")), (Ok(1024), Ok(0)));
-        // Rounding this rate down would give 0, which means no limit.
-        assert!(mib_per_s("512K").unwrap_err().contains("whole number"));
-        for bad in ["1.5M", "100Mbit"] {
-            assert!(
-                mib_per_s(bad).unwrap_err().ends_with("MiB/s; write it like 50M or 1G"),
-                "{bad}"
-            );
-        }
     }
 }

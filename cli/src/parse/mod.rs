@@ -8,13 +8,12 @@ mod hardware;
 use std::time::Duration;
 
 use bellwether_types::network::Cidr;
-use bellwether_types::size::parse_mib;
+pub use bellwether_types::size::{bytes_per_s, mib_per_s};
+use bellwether_types::size::{parse_mib, split_unit};
 use bellwether_types::text::excerpt;
 use bellwether_types::{Arbiter, CpuModel, Failback, LinkState, PreCopy, RestartPolicy, Strength};
 
-pub use self::backup::{
-    backup_id, bytes_per_s, first_instant_ms, instant_ms, mib_per_s, time_zone,
-};
+pub use self::backup::{backup_id, first_instant_ms, instant_ms, time_zone};
 pub use self::devices::{DiskArg, DiskSource, ManagedDisk, NicArg, disk, nic};
 pub use self::dr::{bytes_or_none, mapping, seconds, seconds_or_off};
 pub use self::hardware::{
@@ -75,12 +74,6 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         Some(total) if total <= 3650 * 86_400_000 => Ok(Duration::from_millis(total)),
         _ => Err(format!("`{}` is too long; the maximum is 3650d", excerpt(text))),
     }
-}
-
-fn split_unit(text: &str) -> (&str, &str) {
-    let text = text.trim();
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    (&text[..end], text[end..].trim_start())
 }
 
 /// The size of a disk in bytes, written as for [`disk_mib`].

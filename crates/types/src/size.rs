@@ -1,4 +1,4 @@
-//! Parses the memory and disk sizes that all Bellwether programs accept.
+//! Parses the sizes and rates that all Bellwether programs accept.
 
 use crate::text::excerpt;
 
@@ -54,6 +54,70 @@ fn unit_kib(unit: &str) -> Result<u128, &'static str> {
         }
         _ => Err("has an unknown unit; sizes come in whole MiB, like 256M, 1.5G or 1T"),
     }
+}
+
+/// A rate from `512K`, `50M`, `1.5GiB/s` or a plain number of MiB; 0 stands for no limit.
+pub fn bytes_per_s(text: &str) -> Result<u64, String> {
+    let lower = text.trim().to_ascii_lowercase();
+    let size = lower.strip_suffix("/s").unwrap_or(&lower);
+    let bytes = match split_unit(size) {
+        (number, "k" | "ki" | "kib") => {
+            number.parse::<u64>().ok().and_then(|kib| kib.checked_mul(1 << 10))
+        }
+        _ => parse_mib(size).ok().map(|mib| mib << 20),
+    };
+    bytes.ok_or_else(|| {
+        format!(
+            "`{}` is not a rate; write a whole number of KiB, MiB or GiB per second, like 512K, 50M or 1G",
+            excerpt(text)
+        )
+    })
+}
+
+/// A rate that the cluster stores in whole MiB/s, written as for [`bytes_per_s`].
+pub fn mib_per_s(text: &str) -> Result<u32, String> {
+    // The error of `bytes_per_s` would suggest rates in KiB, which are refused here.
+    let whole = bytes_per_s(text).ok().filter(|bytes| bytes.is_multiple_of(1 << 20));
+    let bytes = whole.ok_or_else(|| {
+        format!("`{}` is not a whole number of MiB/s; write it like 50M or 1G", excerpt(text))
+    })?;
+    u32::try_from(bytes >> 20)
+        .map_err(|_| format!("`{}` is too large; 0 is no limit", excerpt(text)))
+}
+
+/// A rate that the cluster stores in whole Mbit/s, from `100Mbit` or `10Gbit/s`; 0 stands for no limit.
+///
+/// A rate in bytes, written as for [`bytes_per_s`], must come to whole Mbit/s. It is never rounded, because `100M` may
+/// have been meant as 100 Mbit/s.
+pub(crate) fn mbit_per_s(text: &str) -> Result<u32, String> {
+    const BYTES_PER_MBIT: u64 = 125_000;
+    let refuse = |reason: &str| format!("`{}` {reason}", excerpt(text));
+    let not_a_rate =
+        || refuse("is not a rate; write a whole number of Mbit or Gbit, like 100Mbit or 10Gbit");
+    let lower = text.trim().to_ascii_lowercase();
+    let mbit: u64 = match split_unit(lower.strip_suffix("/s").unwrap_or(&lower)) {
+        (number, "mbit") => number.parse().map_err(|_| not_a_rate())?,
+        (number, "gbit") => number.parse::<u64>().map_err(|_| not_a_rate())?.saturating_mul(1000),
+        _ => {
+            let bytes = bytes_per_s(text).map_err(|_| not_a_rate())?;
+            if !bytes.is_multiple_of(BYTES_PER_MBIT) {
+                let near = (bytes / BYTES_PER_MBIT).max(1);
+                return Err(refuse(&format!(
+                    "is a rate in bytes, and does not come to whole Mbit/s; \
+                     write it in Mbit: {near}Mbit is about the same rate"
+                )));
+            }
+            bytes / BYTES_PER_MBIT
+        }
+    };
+    u32::try_from(mbit).map_err(|_| refuse("is too large; 0 is no limit"))
+}
+
+/// Splits a text into its leading digits and the unit that follows them.
+pub fn split_unit(text: &str) -> (&str, &str) {
+    let text = text.trim();
+    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    (&text[..end], text[end..].trim_start())
 }
 
 /// A size for messages, such as `1.5 GiB`.
@@ -112,5 +176,42 @@ mod tests {
             assert!(error.contains(cause), "{text}: {error}");
         }
         assert!(parse_mib(&"9".repeat(900_000)).unwrap_err().len() < 200);
+    }
+
+    #[test]
+    fn rates_are_binary_bytes() {
+        for (text, rate) in [("512K", 512 << 10), ("50", 50 << 20), ("1.5 GiB/s", 3 << 29)] {
+            assert_eq!(bytes_per_s(text), Ok(rate), "{text}");
+        }
+        for bad in ["", "100Mbit", "100Mb/s", "-1M", "99999999999999999K"] {
+            assert!(bytes_per_s(bad).is_err(), "{bad}");
+        }
+        assert_eq!((mib_per_s("1G"), mib_per_s("0")), (Ok(1024), Ok(0)));
+        // Rounding this rate down would give 0, which means no limit.
+        assert!(mib_per_s("512K").unwrap_err().contains("whole number"));
+        for bad in ["1.5M", "100Mbit"] {
+            assert!(
+                mib_per_s(bad).unwrap_err().ends_with("MiB/s; write it like 50M or 1G"),
+                "{bad}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_rate_in_mbit_is_never_rounded() {
+        for (text, mbit) in [("100Mbit", 100), ("10 gbit/s", 10_000), ("15625K", 128), ("0", 0)] {
+            assert_eq!(mbit_per_s(text), Ok(mbit), "{text}");
+        }
+        for (text, cause) in [
+            ("50M", "419Mbit"),
+            ("100", "838Mbit"),
+            ("1K", " 1Mbit"),
+            ("2.5Gbit", "whole number"),
+            ("Mbit", "not a rate"),
+            ("18446744073709551615Gbit", "too large"),
+        ] {
+            let error = mbit_per_s(text).unwrap_err();
+            assert!(error.contains(cause), "{text}: {error}");
+        }
     }
 }

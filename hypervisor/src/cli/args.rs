@@ -75,15 +75,15 @@ pub struct MachineArgs {
     /// Attach a disk (repeatable): path=FILE,format=raw, or format=qcow2,readonly for a read-only image. Options:
     /// readonly, serial=TEXT (20 characters), on-error=stop|report (when the storage is full or fails, pause until
     /// `resume` or report an I/O error to the guest), discard=unmap|ignore, cache=none|host (direct I/O or the
-    /// host's page cache), the limits mib-s=N, iops=N and burst-ms=N, slot=N (its position among the disk
-    /// slots, from 0; by default the argument order), and bus=virtio|sata|cdrom|nvram (nvram: a 4 MiB file of zeros
-    /// at first, which holds the UEFI variables and the TPM state).
+    /// host's page cache), the limits bandwidth=RATE (50M is 50 MiB/s), iops=N and burst-ms=N, slot=N (its position
+    /// among the disk slots, from 0; by default the argument order), and bus=virtio|sata|cdrom|nvram
+    /// (nvram: a 4 MiB file of zeros at first, which holds the UEFI variables and the TPM state).
     #[arg(long = "disk", value_name = "DISK")]
     pub disks: Vec<DiskArg>,
     /// Attach a NIC (repeatable): bridge=NAME for an existing Linux bridge (needs CAP_NET_ADMIN), or tap=NAME for
-    /// an unused tap device. Options: mac=ADDRESS, vlan=N (VLAN of the bridge port), mbit-s=N (rate limit in each
-    /// direction), spoofing=allow (allow other source MAC addresses), isolated=yes (block traffic to and from other
-    /// isolated NICs on the bridge), slot=N, model=virtio|e1000.
+    /// an unused tap device. Options: mac=ADDRESS, vlan=N (VLAN of the bridge port), bandwidth=RATE (limit in
+    /// each direction, such as 100Mbit), spoofing=allow (allow other source MAC addresses), isolated=yes (block traffic
+    /// to and from other isolated NICs on the bridge), slot=N, model=virtio|e1000.
     #[arg(long = "nic", value_name = "NIC")]
     pub nics: Vec<NicSpec>,
     /// Where to send serial output: stdio, or file=FILE to append to a file. By default it is available only

@@ -70,15 +70,15 @@ pub struct CreateArgs {
     ///
     /// Further comma-separated options: readonly, serial=TEXT, on-error=stop|report (on an I/O error, pause the VM
     /// or report the error to the guest), discard=unmap|ignore, cache=none|host (direct I/O or the host's page
-    /// cache), mib-s=N and iops=N (rate limits), burst-ms=N (burst allowance), slot=N, bus=virtio|sata. To put a
-    /// comma in the path, double it: path=/srv/a,,b.raw
+    /// cache), bandwidth=RATE (limit in bytes per second: 50M is 50 MiB/s), iops=N (limit in requests per second),
+    /// burst-ms=N (burst allowance), slot=N, bus=virtio|sata. To put a comma in the path, double it: path=/srv/a,,b.raw
     #[arg(long = "disk", value_name = "DISK", value_parser = parse::disk)]
     pub disks: Vec<DiskArg>,
     /// Add a NIC: network=NAME, bridge=NAME or tap=NAME; can be repeated [default with --image: network=default]
     ///
-    /// Further comma-separated options: mac=ADDRESS, vlan=N, mbit-s=N (rate limit), spoofing=allow (allow other
-    /// source addresses), isolated=yes (block traffic between isolated NICs on the same bridge and node),
-    /// link=down, slot=N, model=virtio|e1000.
+    /// Further comma-separated options: mac=ADDRESS, vlan=N, bandwidth=RATE (limit in each direction, such as
+    /// 100Mbit or 10Gbit), spoofing=allow (allow other source addresses), isolated=yes (block traffic between
+    /// isolated NICs on the same bridge and node), link=down, slot=N, model=virtio|e1000.
     #[arg(long = "nic", value_name = "NIC", value_parser = parse::nic)]
     pub nics: Vec<NicArg>,
     /// Create the VM without a NIC

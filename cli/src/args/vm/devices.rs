@@ -24,7 +24,7 @@ pub enum DiskCommand {
     /// Its name or path identifies the disk. Options that you omit are reset to their defaults, so repeat bus=sata
     /// for a SATA disk.
     #[command(after_help = "Examples:\n  bell vm disk set web-1 name=archive,iops=500\n  \
-        bell vm disk set web-1 path=/srv/bellwether/web-1.raw,format=raw,mib-s=100")]
+        bell vm disk set web-1 path=/srv/bellwether/web-1.raw,format=raw,bandwidth=100M")]
     Set(DiskArgs),
     /// Grow a disk of a running or stopped VM; a running guest sees the new size immediately
     ///
@@ -120,8 +120,8 @@ pub struct DiskArgs {
     ///
     /// Further comma-separated options: readonly, serial=TEXT, on-error=stop|report (on an I/O error, pause the VM
     /// or report the error to the guest), discard=unmap|ignore, cache=none|host (direct I/O or the host's page
-    /// cache), mib-s=N and iops=N (rate limits), burst-ms=N (burst allowance), slot=N, bus=virtio|sata. To put a
-    /// comma in the path, double it: path=/srv/a,,b.raw
+    /// cache), bandwidth=RATE (limit in bytes per second: 50M is 50 MiB/s), iops=N (limit in requests per second),
+    /// burst-ms=N (burst allowance), slot=N, bus=virtio|sata. To put a comma in the path, double it: path=/srv/a,,b.raw
     #[arg(value_parser = parse::disk)]
     pub disk: DiskArg,
 }
@@ -172,9 +172,10 @@ pub struct NicArgs {
     pub vm: String,
     /// The NIC: network=NAME, bridge=NAME or tap=NAME
     ///
-    /// Further comma-separated options: mac=ADDRESS, vlan=N, mbit-s=N (rate limit), spoofing=allow (allow other
-    /// source addresses), isolated=yes (block traffic between isolated NICs on the same bridge and node), link=down
-    /// (only when adding a NIC), slot=N, model=virtio|e1000.
+    /// Further comma-separated options: mac=ADDRESS, vlan=N, bandwidth=RATE (limit in each direction, such as
+    /// 100Mbit or 10Gbit), spoofing=allow (allow other source addresses), isolated=yes (block traffic between
+    /// isolated NICs on the same bridge and node), link=down (only when adding a NIC), slot=N,
+    /// model=virtio|e1000.
     #[arg(value_parser = parse::nic)]
     pub nic: NicArg,
 }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::DiskBus;
+use crate::size::mib_per_s;
 use crate::states::lowercase_names;
 use crate::text::excerpt;
 
@@ -237,14 +238,25 @@ const READ_ONLY_FORMAT: &str = "qcow2 images are supported only read-only: conve
     or add the option readonly";
 
 const FORM: &str = "write path=/srv/web.raw,format=raw|qcow2[,readonly][,serial=TEXT]\
-    [,on-error=stop|report][,discard=unmap|ignore][,cache=none|host][,mib-s=N][,iops=N][,burst-ms=N]\
-    [,slot=N][,bus=virtio|sata]";
+    [,on-error=stop|report][,discard=unmap|ignore][,cache=none|host][,bandwidth=RATE][,iops=N]\
+    [,burst-ms=N][,slot=N][,bus=virtio|sata]";
 const COMMA_IN_PATH: &str = "a comma ends the path, so write a comma that is part of the path twice \
     (path=/srv/a,,b.raw); the other properties are format, readonly, serial, on-error, discard, \
-    cache, mib-s, iops, burst-ms, slot and bus";
-const KEYS: [&str; 12] = [
-    "path", "format", "readonly", "serial", "on-error", "discard", "cache", "mib-s", "iops",
-    "burst-ms", "slot", "bus",
+    cache, bandwidth, iops, burst-ms, slot and bus";
+const KEYS: [&str; 13] = [
+    "path",
+    "format",
+    "readonly",
+    "serial",
+    "on-error",
+    "discard",
+    "cache",
+    "bandwidth",
+    "iops",
+    "burst-ms",
+    "slot",
+    "bus",
+    "mib-s",
 ];
 
 /// The properties parsed so far.
@@ -274,6 +286,7 @@ impl Words {
             ("on-error", Some(word)) => set(&mut self.on_error, DiskErrorPolicy::from_word(word)),
             ("discard", Some(word)) => set(&mut self.discard, Discard::from_word(word)),
             ("cache", Some(word)) => set(&mut self.cache, DiskCache::from_word(word)),
+            // The released spelling of `bandwidth`, which takes no unit.
             ("mib-s", Some(number)) => set(&mut self.mib_s, positive(number)),
             ("iops", Some(number)) => set(&mut self.iops, positive(number)),
             ("burst-ms", Some(number)) => set(&mut self.burst_ms, positive(number)),
@@ -288,8 +301,8 @@ impl Words {
         let format = self
             .format
             .ok_or_else(|| format!("the disk format is missing, and is never guessed; {FORM}"))?;
-        if self.burst_ms.is_some() && self.mib_s.is_none() && self.iops.is_none() {
-            return Err(format!("burst-ms has no effect without mib-s or iops; {FORM}"));
+        if self.burst_ms.is_some() && self.mib_s.unwrap_or(0) == 0 && self.iops.is_none() {
+            return Err(format!("burst-ms has no effect without bandwidth or iops; {FORM}"));
         }
         let limits = DiskLimits {
             mib_s: self.mib_s.unwrap_or(0),
@@ -345,6 +358,7 @@ impl FromStr for DiskSpec {
             }
             let taken = match (key, value) {
                 ("format", Some(word)) => set(&mut words.format, Some(word.parse()?)),
+                ("bandwidth", Some(rate)) => set(&mut words.mib_s, Some(mib_per_s(rate)?)),
                 _ => words.take(key, value),
             };
             taken.ok_or_else(|| {
@@ -401,6 +415,15 @@ mod tests {
     }
 
     #[test]
+    fn bandwidth_sets_the_same_limit_as_the_released_key() {
+        let disk =
+            |option: &str| format!("path=/d,format=raw,{option}").parse::<DiskSpec>().unwrap();
+        assert_eq!(disk("bandwidth=50M"), disk("mib-s=50"));
+        assert_eq!(disk("bandwidth=1G"), disk("mib-s=1024"));
+        assert_eq!(disk("bandwidth=0"), DiskSpec::raw("/d"));
+    }
+
+    #[test]
     fn a_comma_in_a_path_is_written_twice() {
         assert_eq!("format=raw,path=/a,,b.raw".parse(), Ok(DiskSpec::raw("/a,b.raw")));
         for path in ["/a,b.raw", "/ends,", "/a,,b", "/a,readonly", "/a,format=qcow2"] {
@@ -439,7 +462,10 @@ mod tests {
             ("path=/a,format=raw,readonly=yes", "wrong form"),
             ("path=/a,format=raw,on-error=ignore", "wrong form"),
             ("path=/a,format=raw,iops=0", "wrong form"),
-            ("path=/a,format=raw,burst-ms=5", "without mib-s"),
+            ("path=/a,format=raw,burst-ms=5", "without bandwidth"),
+            ("path=/a,format=raw,bandwidth=0,burst-ms=5", "without bandwidth"),
+            ("path=/a,format=raw,bandwidth=512K", "whole number of MiB/s"),
+            ("path=/a,format=raw,bandwidth=5M,mib-s=5", "twice"),
             ("path=/a,format=raw,cache=writeback", "wrong form"),
             ("path=/a,format=raw,aio=native", "aio"),
         ] {

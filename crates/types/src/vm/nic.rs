@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NicModel;
 use crate::ids::VmId;
+use crate::size::mbit_per_s;
 use crate::states::lowercase_names;
 use crate::text::excerpt;
 
@@ -256,7 +257,7 @@ impl From<NicRecord> for NicSpec {
 }
 
 const FORM: &str = "write bridge=br0 or tap=tap7, and optionally mac=02:00:5e:10:00:01, vlan=N, \
-    mbit-s=N, spoofing=allow, isolated=yes, link=down, slot=N, model=e1000";
+    bandwidth=100Mbit, spoofing=allow, isolated=yes, link=down, slot=N, model=e1000";
 
 impl FromStr for NicSpec {
     type Err = String;
@@ -282,7 +283,9 @@ impl FromStr for NicSpec {
                     nic.mac = Some(value.parse().map_err(|error: MacError| error.to_string())?)
                 }
                 "vlan" => options.vlan = value.parse().ok().filter(is_vlan).ok_or_else(bad)?,
-                "mbit-s" => {
+                "bandwidth" if !seen.contains("mbit-s") => options.mbit_s = mbit_per_s(value)?,
+                // The released spelling of `bandwidth`, which takes no unit.
+                "mbit-s" if !seen.contains("bandwidth") => {
                     let limit = value.parse().ok().filter(|limit| *limit > 0);
                     options.mbit_s = limit.ok_or_else(bad)?;
                 }
@@ -404,6 +407,8 @@ mod tests {
         let options =
             NicOptions { tap, vlan: 7, mbit_s: 100, spoofing, isolated, link, slot, model };
         assert_eq!(nic.options, options);
+        let same = "bridge=br0,vlan=7,bandwidth=100Mbit,spoofing=allow,isolated=yes";
+        assert_eq!(same.parse(), Ok(nic));
         for text in [
             "bridge=br0,link=down",
             "bridge=br0,link=down,slot=2",
@@ -429,6 +434,9 @@ mod tests {
             "bridge=a,isolated=maybe",
             "bridge=a,vlan=4095",
             "bridge=a,mbit-s=0",
+            "bridge=a,bandwidth=50M",
+            "bridge=a,bandwidth=5Mbit,mbit-s=5",
+            "bridge=a,mbit-s=5,bandwidth=5Mbit",
             "bridge=a,slot=x",
         ] {
             assert!(bad.parse::<NicSpec>().is_err(), "{bad}");
