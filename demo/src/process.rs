@@ -55,10 +55,10 @@ impl Daemon {
     }
 
     /// Sends SIGTERM as a service manager does, and SIGKILL if the process does not exit in time.
-    pub fn terminate(mut self, patience: Duration) -> Result<bool> {
+    pub fn terminate(mut self, timeout: Duration) -> Result<bool> {
         let held = Held::open(self.child.id())?;
         held.signal(Signal::TERM);
-        let ended = held.wait_gone(patience);
+        let ended = held.wait_gone(timeout);
         self.kill_and_reap();
         Ok(ended)
     }
@@ -102,8 +102,8 @@ impl Held {
     }
 
     /// Whether the process has ended within the time.
-    fn wait_gone(&self, patience: Duration) -> bool {
-        let Ok(timeout) = Timespec::try_from(patience) else { return false };
+    fn wait_gone(&self, timeout: Duration) -> bool {
+        let Ok(timeout) = Timespec::try_from(timeout) else { return false };
         let ready = poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&timeout));
         matches!(ready, Ok(1..))
     }

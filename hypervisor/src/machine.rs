@@ -124,7 +124,7 @@ pub struct Machine {
     /// The MSRs in a vCPU's saved state. The list never changes, so it is queried once.
     pub msrs: Vec<u32>,
     /// The CPU that this host can offer. Probed once, to keep it out of a migration's downtime.
-    pub host_processor: Processor,
+    pub host_cpu: Processor,
     /// The encryption key for state files, if any.
     pub state_key: Option<StateKey>,
     /// The rate limit for loading the remaining memory in the background after an on-demand restore.
@@ -198,7 +198,7 @@ impl Machine {
             None
         };
         let bus: Arc<dyn GuestBus> = Arc::new(bus);
-        let (vcpus, host_processor) = build_vcpus(&vm, &spec, processor)?;
+        let (vcpus, host_cpu) = build_vcpus(&vm, &spec, processor)?;
         let vcpus = Vcpus::start(vcpus, &gate, &bus, on_end);
         let vcpus = vcpus.map_err(self::host("start a vCPU's thread"))?;
         let msrs = vm.msrs_to_save()?;
@@ -222,7 +222,7 @@ impl Machine {
             vsock,
             guest,
             msrs,
-            host_processor,
+            host_cpu,
             state_key: None,
             fill_bytes_per_s_max: None,
         })

@@ -136,7 +136,7 @@ mod tests {
         }
         // The abort signal must end the throttling even if the guard's owner is blocked.
         given_up.set();
-        eventually("it goes on", || Arc::strong_count(&given_up) == 1);
+        eventually("the thread is still running", || Arc::strong_count(&given_up) == 1);
         throttle.pass();
         let throttle_guard =
             ThrottleGuard::start(Arc::clone(&throttle), 99, Arc::default()).unwrap();

@@ -75,8 +75,8 @@ impl Vcpus {
         gate.set_kick(kicker(&slots, Arc::clone(&threads)));
         throttle.set_kick(kicker(&slots, threads));
         // `available_parallelism` reads files, so call it now rather than during a migration's downtime.
-        let processors = thread::available_parallelism().map_or(1, usize::from);
-        let crew = (slots.len() / VCPUS_PER_THREAD_MIN).clamp(1, processors);
+        let cpus = thread::available_parallelism().map_or(1, usize::from);
+        let crew = (slots.len() / VCPUS_PER_THREAD_MIN).clamp(1, cpus);
         Ok(Self { slots, crew, throttle, exits })
     }
 

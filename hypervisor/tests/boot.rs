@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::{Config, Vmm, assert_refused, disk, guest, host_processor};
+use crate::common::{Config, Vmm, assert_refused, disk, guest, host_cpu};
 use bellwether_proto::v1::{AdjustRequest, DiskSize, Nic, PauseRequest, ResumeRequest};
 use tempfile::tempdir;
 use tonic::Code;
@@ -175,7 +175,7 @@ async fn a_disk_is_resized_online_and_keeps_its_size_after_a_restore() {
 #[tokio::test]
 async fn unsupported_cpu_features_and_tsc_frequencies_are_refused() {
     let directory = tempdir().unwrap();
-    let host = host_processor();
+    let host = host_cpu();
     assert!(!host.vendor.is_empty() && host.features.0.iter().any(|word| *word != 0), "{host:?}");
     let mut vmm = Vmm::spawn(directory.path()).await;
     let mut config = Config::new();

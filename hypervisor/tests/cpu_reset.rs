@@ -8,7 +8,7 @@ use bellwether_vmm::devices::saved::{decode, section_name};
 use bellwether_vmm::kvm::msr::MSR_IA32_MISC_ENABLE;
 use bellwether_vmm::kvm::vcpu_state::VcpuStateV1;
 
-use crate::common::{Config, Vmm, disk, host_processor};
+use crate::common::{Config, Vmm, disk, host_cpu};
 
 async fn saved_vcpus(directory: &Path, mut config: Config) -> [VcpuStateV1; 2] {
     config.spec().vcpus = 2;
@@ -46,7 +46,7 @@ async fn a_host_reports_and_accepts_a_feature_that_new_guests_do_not_get() {
     /// The CPU feature `kvm_async_pf_vmexit`. Every KVM supports it, but it is useful only for nested virtualisation,
     /// so new guests do not get it.
     const HIDDEN: u32 = 1 << 10;
-    let (directory, host) = (tempfile::tempdir().unwrap(), host_processor());
+    let (directory, host) = (tempfile::tempdir().unwrap(), host_cpu());
     assert_ne!(host.features.word(Word::KvmEax) & HIDDEN, 0);
     let mut config = Config::new();
     config.request.processor = Some((&host).into());

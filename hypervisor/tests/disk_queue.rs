@@ -347,7 +347,7 @@ fn nothing_is_submitted_without_permission() {
                 driver.put(slot, WRITE, u64::from(slot) * BYTES / SECTOR, BYTES as u32);
             }
             device.ring();
-            eventually("the disk goes on", || device.gate.is_held(Hold::Lease));
+            eventually("the disk is not held", || device.gate.is_held(Hold::Lease));
             assert!(device.gate.wait_disks_idle(LONG));
             let left = driver.under_way();
             assert!(left > 0, "{words}: all was written with only {} permits", 30 + round);

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::{Config, Vmm, assert_refused, disk, host_processor};
+use crate::common::{Config, Vmm, assert_refused, disk, host_cpu};
 use bellwether_proto::v1::{LoadRequest, Nic, SaveRequest, StateFile};
 use bellwether_statefile::Inspection;
 use bellwether_test_support::own_network::{in_a_network_of_its_own, run};
@@ -147,7 +147,7 @@ fn save_a_golden_guest() {
             let directory = tempdir().unwrap();
             let mut config = config(directory.path());
             // Expose as few features as possible, so that other CPUs of this vendor can resume the guest.
-            let shown = CpuModel::V2.shown(&host_processor(), std::iter::empty());
+            let shown = CpuModel::V2.shown(&host_cpu(), std::iter::empty());
             config.request.processor = Some((&shown).into());
             let mut vmm = Vmm::running(directory.path(), &config, 1).await;
             vmm.console().await.wait_for("tick 200 ").await;

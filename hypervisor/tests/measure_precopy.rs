@@ -56,7 +56,7 @@ const WAYS: [Way; 3] = [Way::StopAndCopy, Way::PreCopy, Way::Tail];
 /// The measurements of one migration. Times are in microseconds.
 struct Move {
     /// The downtime: the largest gap between two guest ticks, minus the normal tick interval.
-    outage: u64,
+    downtime: u64,
     /// The source's share: stopping the guest, the final write, and sealing.
     source: u64,
     load: u64,
@@ -150,7 +150,7 @@ async fn move_once(
     }
     let gap = ticks.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
     let moved = Move {
-        outage: gap.saturating_sub(TICK_MS * 1_000_000) / 1000,
+        downtime: gap.saturating_sub(TICK_MS * 1_000_000) / 1000,
         source: timings.stop_us + timings.save_us + timings.seal_us,
         load,
         predicted,
@@ -173,7 +173,7 @@ fn summary(moves: &[Move]) -> Value {
     let of = |field: fn(&Move) -> u64| quantiles(moves.iter().map(field).collect());
     json!({
         "moves": moves.len(),
-        "outage_ms": of(|m| m.outage), "source_ms": of(|m| m.source), "load_ms": of(|m| m.load),
+        "outage_ms": of(|m| m.downtime), "source_ms": of(|m| m.source), "load_ms": of(|m| m.load),
         "predicted_ms": of(|m| m.predicted), "total_ms": of(|m| m.total),
         "rounds_max": moves.iter().map(|m| m.rounds).max(),
         "written_mib": moves.iter().map(|m| m.written).sum::<u64>() / moves.len() as u64,
@@ -205,9 +205,9 @@ async fn cell(memory_mib: u64, dirty_mib_s: u64, moves: u64) -> Value {
     console.wait_for("verified fill_mib=").await;
     console.wait_for("pattern ").await;
     let median = |moves: &[Move]| {
-        let mut outages: Vec<_> = moves.iter().map(|m| m.outage).collect();
-        outages.sort_unstable();
-        outages[outages.len() / 2].max(1) as f64
+        let mut downtimes: Vec<_> = moves.iter().map(|m| m.downtime).collect();
+        downtimes.sort_unstable();
+        downtimes[downtimes.len() / 2].max(1) as f64
     };
     let [stop, pre, tail] = &moved;
     let ratio = |moves: &[Move]| (median(stop) / median(moves) * 10.0).round() / 10.0;

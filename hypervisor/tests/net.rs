@@ -168,7 +168,7 @@ impl TestNic {
     }
 
     fn wait_status(&self, wanted: u16) {
-        retry_every(Duration::ZERO, "the card's status", LONG, || {
+        retry_every(Duration::ZERO, "the NIC's status", LONG, || {
             let status = self.status();
             anyhow::ensure!(status == wanted, "it stays {status}");
             Ok(Some(()))
@@ -185,7 +185,7 @@ impl TestNic {
         };
         write_queue(&self.ram, chain, &[0], 1);
         activate(Some(number));
-        eventually(&format!("the card does not serve queue {number}"), || used(&self.ram) != 0);
+        eventually(&format!("the NIC does not serve queue {number}"), || used(&self.ram) != 0);
         activate(None);
     }
 
@@ -202,7 +202,9 @@ impl TestNic {
         let heads: Vec<u16> = (0..packets.len() as u16).collect();
         write_queue(&self.ram, &table, &heads, heads.len() as u16);
         self.net.activate(1 << 32, vec![None, Some(queue())]);
-        eventually("the card takes nothing", || usize::from(used(&self.ram)) >= packets.len());
+        eventually("the NIC does not accept the packets", || {
+            usize::from(used(&self.ram)) >= packets.len()
+        });
         self.net.reset();
     }
 }
@@ -438,7 +440,7 @@ fn a_restored_nic_asks_its_guest_to_announce_itself() {
         acknowledge(&fourth.ram);
         fourth.net.restore(&state).unwrap();
         fourth.net.connect();
-        eventually("the card does not hear its driver", || used(&fourth.ram) != 0);
+        eventually("the NIC misses its driver's notification", || used(&fourth.ram) != 0);
         fourth.wait_status(UP | ANNOUNCE);
     });
 }

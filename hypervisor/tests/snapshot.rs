@@ -146,7 +146,7 @@ async fn a_guest_survives_repeated_migrations() {
         console = vmm.console().await;
         journal += 3;
         console
-            .wait_until("the journal goes on", |line| {
+            .wait_until("the journal continues", |line| {
                 line.starts_with("journal ") && number(line) >= journal
             })
             .await;
@@ -421,8 +421,8 @@ async fn the_command_line_saves_and_restores() {
         .args(["--serial", &format!("file={}", serial.display())])
         .spawn()
         .unwrap();
-    let goes_on = || std::fs::read_to_string(&serial).is_ok_and(|log| log.contains("journal "));
-    wait_until("the guest does not go on", goes_on).await;
+    let has_resumed = || std::fs::read_to_string(&serial).is_ok_and(|log| log.contains("journal "));
+    wait_until("the guest does not resume", has_resumed).await;
     let status = client("status", &socket, &[]);
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!((status["state"].as_str(), status["epoch"].as_u64()), (Some("running"), Some(2)));

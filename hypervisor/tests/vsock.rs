@@ -20,7 +20,7 @@ fn config() -> Config {
 }
 
 async fn soon<T>(what: &str, it: impl Future<Output = T>) -> T {
-    timeout(LONG, it).await.unwrap_or_else(|_| panic!("{what} takes for ever"))
+    timeout(LONG, it).await.unwrap_or_else(|_| panic!("{what} timed out"))
 }
 
 async fn connect(vmm: &Vmm, port: u32) -> BufReader<UnixStream> {

@@ -235,7 +235,7 @@ fn make_node(
         owner_fencing,
         status_cache: StatusCache::default(),
         status_interval: Duration::from_millis(config.status_interval_ms),
-        patience: config.patience,
+        timeout_multiplier: config.patience,
         address: member.address,
         migration_ports: config.migration_ports,
     })

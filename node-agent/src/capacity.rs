@@ -28,8 +28,8 @@ pub fn capacity(config: &AgentConfig) -> io::Result<Capacity> {
             total_mib(&text)?.saturating_sub(config.memory_reserve_mib)
         }
     };
-    let processors = u32::try_from(std::thread::available_parallelism()?.get()).unwrap_or(u32::MAX);
-    Ok(Capacity { memory_mib, vcpus: processors.saturating_mul(config.vcpu_overcommit) })
+    let cpus = u32::try_from(std::thread::available_parallelism()?.get()).unwrap_or(u32::MAX);
+    Ok(Capacity { memory_mib, vcpus: cpus.saturating_mul(config.vcpu_overcommit) })
 }
 
 /// The timeout for a query to the VMM's executable, which normally answers within milliseconds.

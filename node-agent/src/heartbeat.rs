@@ -164,27 +164,29 @@ impl HeartbeatTask {
             Readers::All
         };
         let dir = heartbeat_dir(storage);
-        let (written, sight) = tokio::join!(
+        let (written, observation) = tokio::join!(
             tokio::time::timeout(STORAGE_MAX, &mut writing),
             self.peers.look(&dir, self.node.id, &readers, READ_MAX),
         );
-        let sight = match written {
-            Ok(Ok(written)) => written.map(|()| sight).map_err(|error| error.to_string()),
+        let observation = match written {
+            Ok(Ok(written)) => written.map(|()| observation).map_err(|error| error.to_string()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => {
                 self.pending = Some((begun, writing));
                 Err(format!("timed out after {} s", STORAGE_MAX.as_secs()))
             }
         };
-        let (problem, beats) = match &sight {
-            Ok(sight) => {
+        let (problem, beats) = match &observation {
+            Ok(observation) => {
                 self.taken = begun;
-                (String::new(), sight.beats.clone())
+                (String::new(), observation.beats.clone())
             }
             Err(fault) => (fault.clone(), Vec::new()),
         };
         self.node.session.note_access(Access { taken: self.taken, problem, beats });
-        let pulse = sight.map(|sight| sight.pulse).map_err(|fault| self.note_fault(storage, fault));
+        let pulse = observation
+            .map(|observation| observation.pulse)
+            .map_err(|fault| self.note_fault(storage, fault));
         let (contact, silent_ms) = self.node.session.contact();
         self.isolation.look(clock::now(), contact, silent_ms.saturating_mul(1_000_000), pulse)
     }
@@ -328,12 +330,12 @@ impl Peers {
         dir: &Path,
         own: NodeId,
         readers: &Readers,
-        patience: Duration,
+        timeout: Duration,
     ) -> PeerHeartbeats {
         let nodes = match readers {
             Readers::Watched(nodes) => nodes,
             Readers::All => {
-                let listing = self.listings.all(&[dir.to_owned()], patience).await.pop();
+                let listing = self.listings.all(&[dir.to_owned()], timeout).await.pop();
                 if let Some(Some(Ok(listed))) = listing {
                     self.listed = listed;
                 }
@@ -342,7 +344,7 @@ impl Peers {
         };
         let paths: Vec<PathBuf> =
             nodes.iter().filter(|it| **it != own).map(|it| dir.join(it.to_string())).collect();
-        let found = self.heartbeats.all(&paths, patience).await;
+        let found = self.heartbeats.all(&paths, timeout).await;
         // Skip heartbeats that are damaged or could not be read.
         let seen = found.into_iter().filter_map(|found| found?.ok()?);
         match readers {
@@ -440,13 +442,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (dir, mut peers) = (dir.path(), Peers::new());
         write(&dir.join("1"), &heartbeat(1, 1, 99)).unwrap();
-        let sight = peers.look(dir, NodeId(1), &Readers::All, LONG_TIMEOUT).await;
-        assert_eq!(sight, PeerHeartbeats::default(), "only our own");
+        let observation = peers.look(dir, NodeId(1), &Readers::All, LONG_TIMEOUT).await;
+        assert_eq!(observation, PeerHeartbeats::default(), "only our own");
         write(&dir.join("2"), &heartbeat(2, 1, 5)).unwrap();
         write(&dir.join("3"), &heartbeat(3, 1, 6)).unwrap();
         std::fs::write(dir.join("4"), "damaged").unwrap();
-        let sight = peers.look(dir, NodeId(1), &Readers::All, LONG_TIMEOUT).await;
-        assert_eq!(sight.pulse, Some(Pulse { term: u64::MAX, ms: 6 }));
+        let observation = peers.look(dir, NodeId(1), &Readers::All, LONG_TIMEOUT).await;
+        assert_eq!(observation.pulse, Some(Pulse { term: u64::MAX, ms: 6 }));
         write(&dir.join("unmounted/1"), &heartbeat(1, 3, 1)).unwrap_err();
     }
 
@@ -457,7 +459,7 @@ mod tests {
         write(&dir.join("2"), &heartbeat(2, 7, 5)).unwrap();
         write(&dir.join("3"), &heartbeat(3, 8, 6)).unwrap();
         let asked = Readers::Watched(vec![NodeId(3), NodeId(9)]);
-        let sight = Peers::new().look(dir, NodeId(1), &asked, LONG_TIMEOUT).await;
-        assert_eq!(sight.beats, [to_beat(heartbeat(3, 8, 6))], "9 has never written any");
+        let observation = Peers::new().look(dir, NodeId(1), &asked, LONG_TIMEOUT).await;
+        assert_eq!(observation.beats, [to_beat(heartbeat(3, 8, 6))], "9 has never written any");
     }
 }

@@ -28,20 +28,20 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
         Self { look, pending: Mutex::default() }
     }
 
-    /// Returns the result for each path, or `None` for a lookup that takes longer than `patience`. Such a lookup keeps
+    /// Returns the result for each path, or `None` for a lookup that takes longer than `timeout`. Such a lookup keeps
     /// running, and a later call collects its result.
-    pub async fn all(&self, paths: &[PathBuf], patience: Duration) -> Vec<Option<Found<T>>> {
+    pub async fn all(&self, paths: &[PathBuf], timeout: Duration) -> Vec<Option<Found<T>>> {
         self.change(|pending| {
             pending.retain(|_, it| it.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < KEPT));
         });
-        join_all(paths.iter().map(|path| self.one(path, patience))).await
+        join_all(paths.iter().map(|path| self.one(path, timeout))).await
     }
 
-    async fn one(&self, path: &Path, patience: Duration) -> Option<Found<T>> {
+    async fn one(&self, path: &Path, timeout: Duration) -> Option<Found<T>> {
         let mut pending = self.change(|pending| {
             pending.entry(path.to_owned()).or_insert_with(|| self.begin(path)).clone()
         });
-        let ended = tokio::time::timeout(patience, pending.wait_for(Option::is_some)).await.ok()?;
+        let ended = tokio::time::timeout(timeout, pending.wait_for(Option::is_some)).await.ok()?;
         let found = ended.ok().and_then(|ended| Option::clone(&ended));
         self.change(|pending| pending.remove(path));
         found.map(|(_, found)| found)

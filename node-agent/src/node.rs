@@ -38,15 +38,15 @@ pub struct Node {
     pub status_cache: StatusCache,
     pub status_interval: Duration,
     /// The timeout multiplier from `agent.toml`.
-    pub patience: u32,
+    pub timeout_multiplier: u32,
     pub address: IpAddr,
     /// The first and last TCP port for incoming migrations, from `agent.toml`.
     pub migration_ports: [u16; 2],
 }
 
 impl Node {
-    /// Scales a timeout that suits an ordinary host by this node's `patience`.
+    /// Scales a timeout that suits an ordinary host by this node's `timeout_multiplier`.
     pub fn allow(&self, usual: Duration) -> Duration {
-        usual.saturating_mul(self.patience)
+        usual.saturating_mul(self.timeout_multiplier)
     }
 }

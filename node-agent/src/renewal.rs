@@ -166,7 +166,7 @@ impl Renewal {
                 }
                 Err(status) => self.failed(&status),
             };
-            let trial = async {
+            let probe = async {
                 if has_renewed && let Err(status) = self.try_home().await {
                     let reason = status.message();
                     tracing::debug!(node_id = %node.id, reason, "cannot move to the home controller");
@@ -176,7 +176,7 @@ impl Renewal {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = node.status_cache.changed() => {}
-                () = trial => {}
+                () = probe => {}
             }
         }
     }

@@ -119,9 +119,9 @@ impl Vmm {
         let mut client = self.client();
         let call = client.status(v1::StatusRequest {});
         let status = bounded("status", STATUS_MAX, None, call).await?;
-        let sight = wire::vmm_report(&status)
+        let report = wire::vmm_report(&status)
             .map_err(|error| CallError::Lost { what: "status", detail: error.to_string() })?;
-        Ok((status, sight))
+        Ok((status, report))
     }
 
     pub fn client(&self) -> VmmClient<Channel> {

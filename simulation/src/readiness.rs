@@ -54,7 +54,7 @@ impl World {
 pub fn healthy(seed: u64) -> HostLossRun {
     let mut rng = Rng::of(seed, "readiness");
     let cluster = Cluster::of(rng.within(3, 5), &["a", "b", "c", "d", "e"]);
-    trial(seed, cluster, Vec::new(), BTreeSet::new())
+    run_host_loss(seed, cluster, Vec::new(), BTreeSet::new())
 }
 
 /// Runs the loss of a host in the seed's cluster, with less capacity, more rules, missing disks and other faults.
@@ -96,10 +96,10 @@ pub fn impaired(seed: u64) -> HostLossRun {
         _ => None,
     };
     events.extend(event.map(|event| Timed { at_ms: 1_000, event }));
-    trial(seed, cluster, events, missing)
+    run_host_loss(seed, cluster, events, missing)
 }
 
-fn trial(
+fn run_host_loss(
     seed: u64,
     cluster: Cluster,
     mut events: Vec<Timed>,

@@ -34,9 +34,9 @@ impl Rng {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True with a probability of `chance` in 1,000.
-    pub fn permille(&mut self, chance: u32) -> bool {
-        self.below(1_000) < u64::from(chance)
+    /// True with a probability of `probability` in 1,000.
+    pub fn permille(&mut self, probability: u32) -> bool {
+        self.below(1_000) < u64::from(probability)
     }
 
     pub fn index(&mut self, len: usize) -> usize {

@@ -76,13 +76,13 @@ pub fn minimise(scenario: &Scenario) -> Scenario {
         while at < events.len() {
             let mut fewer = events.clone();
             fewer.drain(at..(at + chunk).min(fewer.len()));
-            let (still, go_on) = fails(&fewer);
+            let (still, may_continue) = fails(&fewer);
             if still {
                 (events, removed) = (fewer, true)
             } else {
                 at += chunk
             }
-            if !go_on {
+            if !may_continue {
                 return Scenario { events, ..scenario.clone() };
             }
         }

@@ -242,9 +242,9 @@ impl Storage {
         let mut queue = state.queues.remove(&host).unwrap_or_default();
         // The operation in flight arrives whole, in part, or not at all. The others were never sent.
         let first = queue.pop_front();
-        let fate = state.rng.below(3);
+        let outcome = state.rng.below(3);
         let server = &mut state.server;
-        match (first, fate) {
+        match (first, outcome) {
             (Some(waiting), 0) => (waiting.job)(server),
             (Some(Waiting { torn: Some(torn), .. }), 1) => {
                 torn(server);

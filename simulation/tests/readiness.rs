@@ -26,9 +26,9 @@ fn check(seed: u64, HostLossRun { run, statuses, displaced }: &HostLossRun) {
 #[test]
 fn healthy_vms_are_ready() {
     for seed in seeds(1..=3) {
-        let trial = healthy(seed);
-        check(seed, &trial);
-        let statuses = &trial.statuses;
+        let loss = healthy(seed);
+        check(seed, &loss);
+        let statuses = &loss.statuses;
         assert!(statuses.len() == 5 && statuses.values().all(Status::is_ready), "{statuses:?}");
     }
 }
@@ -46,10 +46,10 @@ fn readiness_predicts_failover_in_more_clusters() {
 fn lose_hosts(usual: RangeInclusive<u64>) {
     let (mut restarted, mut stayed_down) = (0, 0);
     for seed in seeds(usual) {
-        let trial = impaired(seed);
-        check(seed, &trial);
-        restarted += trial.displaced.keys().filter(|vm| trial.statuses[*vm].is_ready()).count();
-        stayed_down += trial.displaced.values().filter(|runs| !**runs).count();
+        let loss = impaired(seed);
+        check(seed, &loss);
+        restarted += loss.displaced.keys().filter(|vm| loss.statuses[*vm].is_ready()).count();
+        stayed_down += loss.displaced.values().filter(|runs| !**runs).count();
     }
     assert!(restarted > 0 && stayed_down > 0, "{restarted} ready, {stayed_down} stayed down");
 }

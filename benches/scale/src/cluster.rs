@@ -110,7 +110,7 @@ impl Cluster {
         });
         let report = NodeReport {
             boot_id: boot_of(node),
-            heard_at: self.now,
+            received_at: self.now,
             nonce: self.now,
             vms: running.collect(),
         };

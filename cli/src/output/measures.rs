@@ -41,13 +41,13 @@ fn label(name: &str) -> String {
 
 /// The downtime and all other measurements, to the microsecond.
 pub(super) fn exact_measures(task: &v1::Task) -> Vec<String> {
-    let outage = task.measures.get("outage_us").map(|us| format!("downtime {us} us"));
+    let downtime = task.measures.get("outage_us").map(|us| format!("downtime {us} us"));
     let parts = if task.measures.contains_key("commit_us") {
         measures(task, exact_measure_beside_commit)
     } else {
         measures(task, exact_measure)
     };
-    outage.into_iter().chain(parts).collect()
+    downtime.into_iter().chain(parts).collect()
 }
 
 /// Like `exact_measure`, but marks the load phase as part of the commit phase. Otherwise a reader who adds up the
@@ -103,12 +103,12 @@ pub fn copied(task: &v1::Task) -> String {
         return format!(", {} of {} of disk data copied", mebibytes(bytes), mebibytes(total));
     }
     let values = (part("precopy_rounds"), part("precopy_bytes"), part("predicted_outage_us"));
-    let (Some(rounds), Some(bytes), Some(outage)) = values else { return String::new() };
+    let (Some(rounds), Some(bytes), Some(downtime)) = values else { return String::new() };
     if task.step != "pre-copy" {
         return String::new();
     }
     // The dirty rate and the estimated downtime are unknown until the first pre-copy round has ended.
-    if outage == 0 {
+    if downtime == 0 {
         return format!(", round {rounds}: {} written", mebibytes(bytes));
     }
     let dirty = part("dirty_bytes_per_s").unwrap_or(0);
@@ -116,7 +116,7 @@ pub fn copied(task: &v1::Task) -> String {
         ", round {rounds}: {} written, dirty rate {}/s, estimated downtime {}",
         mebibytes(bytes),
         mebibytes(dirty),
-        duration_us(outage)
+        duration_us(downtime)
     )
 }
 

@@ -146,7 +146,7 @@ impl State {
             Change::NoteAccess { node, boot_id, news } => self.note_access(at, node, boot_id, news),
             Change::SetLink { vm, mac, link } => self.set_link(at, vm, mac, link),
             Change::NoteProcessor { node, boot_id, processor } => {
-                self.note_processor(node, boot_id, processor)
+                self.note_cpu(node, boot_id, processor)
             }
             Change::NoteCapabilities { node, boot_id, capabilities } => {
                 Ok(self.note_capabilities(node, boot_id, capabilities))

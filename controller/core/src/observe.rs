@@ -45,7 +45,7 @@ impl VmReport {
 pub struct NodeReport {
     pub boot_id: BootId,
     /// The leader's clock when the report came in, milliseconds.
-    pub heard_at: u64,
+    pub received_at: u64,
     /// Increases with every report of one boot, so that a delayed report is recognised as stale.
     pub nonce: u64,
     pub vms: Vec<VmReport>,
@@ -149,7 +149,7 @@ impl Observed {
     /// The time of a node's last report, in any boot. The result is never earlier than this leader's election, because
     /// the node could not report to this leader before then.
     pub(crate) fn silent_since(&self, node: NodeId, leading_since: u64) -> u64 {
-        self.nodes.get(&node).map_or(0, |report| report.heard_at).max(leading_since)
+        self.nodes.get(&node).map_or(0, |report| report.received_at).max(leading_since)
     }
 
     /// Discards all reports. A new leader starts without any.

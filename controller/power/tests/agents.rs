@@ -130,7 +130,7 @@ fn child_processes_are_killed_with_the_agent() {
         let host = Host::running();
         let _ = host.switch(manner).off();
         let pid = std::fs::read_to_string(host.plug().with_extension("child")).unwrap();
-        assert!(ends(pid.trim().parse().unwrap()), "{manner}: process {pid} goes on");
+        assert!(ends(pid.trim().parse().unwrap()), "{manner}: process {pid} is still running");
     }
 }
 

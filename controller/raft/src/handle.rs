@@ -139,7 +139,7 @@ impl RaftHandle {
         self.check(&command)?;
         let begun = Instant::now();
         let deadline = begun + self.config.timers.propose_timeout;
-        let patience = begun + self.config.timers.election_timeout_max;
+        let retry_until = begun + self.config.timers.election_timeout_max;
         loop {
             let write = self.raft.client_write(Proposal(command.clone()));
             let error = match timeout_at(deadline, write).await {
@@ -153,7 +153,7 @@ impl RaftHandle {
             };
             let settling =
                 matches!(&error, ProposeError::NotLeader { leader } if self.may_lead(leader));
-            if !settling || Instant::now() >= patience.min(deadline) {
+            if !settling || Instant::now() >= retry_until.min(deadline) {
                 return Err(error);
             }
             self.pause_before_retry().await;

@@ -86,7 +86,7 @@ impl RaftHandle {
     async fn bounded(&self, change: impl Fn(Raft) -> Change) -> Result<(), MembershipError> {
         let waited = self.config.timers.admin_timeout;
         let deadline = Instant::now() + waited;
-        let patience = deadline.min(Instant::now() + self.config.timers.election_timeout_max);
+        let retry_until = deadline.min(Instant::now() + self.config.timers.election_timeout_max);
         loop {
             let Ok(result) = timeout_at(deadline, change(self.raft.clone())).await else {
                 let reason = format!("no commit after {waited:?}");
@@ -101,7 +101,7 @@ impl RaftHandle {
                 MembershipError::Busy(_) => true,
                 _ => false,
             };
-            if !settling || Instant::now() >= patience {
+            if !settling || Instant::now() >= retry_until {
                 return Err(error);
             }
             self.pause_before_retry().await;

@@ -52,7 +52,7 @@ pub fn node(
         vcpus: node.vcpus,
         vcpus_used: node.vcpus - free.vcpus,
         version: node.version.clone(),
-        heard_ms_ago: report.map(|report| now.saturating_sub(report.heard_at)),
+        heard_ms_ago: report.map(|report| now.saturating_sub(report.received_at)),
         reason: phase_reason(state, node, &vms),
         vms,
         quarantine_left_s: node

@@ -100,7 +100,7 @@ impl NodesApi {
     }
 
     /// Commits a node's CPU features if they have changed, which is rare. Every leader needs them.
-    async fn note_processor(
+    async fn note_cpu(
         &self,
         node: NodeId,
         boot_id: BootId,
@@ -187,7 +187,7 @@ impl Nodes for NodesApi {
         let contact = Contact::registration(registration, message.nonce, vms);
         let answer = self.take(contact, Duration::ZERO).await?;
         if let Some(processor) = processor.filter(|_| answer.known.is_none()) {
-            self.note_processor(node, boot_id, processor).await?;
+            self.note_cpu(node, boot_id, processor).await?;
         }
         let state = self.controller.state();
         let storage = state.cluster.as_ref().map(|cluster| cluster.storage.display().to_string());

@@ -71,8 +71,8 @@ fn compare(
                     before.get(&vm.id).filter(|(was_certain, _)| *was_certain == is_certain);
                 let since = earlier.map_or(now, |(_, since)| *since);
                 failing.insert(vm.id, (is_certain, since));
-                let patience = if is_certain { LOST_AFTER } else { unknown_max(state) };
-                lost.extend((now - since >= patience).then(|| (vm.id, status.detail().to_owned())));
+                let delay = if is_certain { LOST_AFTER } else { unknown_max(state) };
+                lost.extend((now - since >= delay).then(|| (vm.id, status.detail().to_owned())));
             }
             Status::Ready(_) if is_announced => regained.push(vm.id),
             Status::Off(_) if is_announced => ended.push(vm.id),

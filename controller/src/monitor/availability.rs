@@ -71,8 +71,9 @@ impl AdminApi {
         loop {
             let missing: Vec<(String, bool)> = {
                 let (state, observed) = (controller.state(), controller.observed());
-                let heard_at = |node: &Node| observed.nodes.get(&node.id).map(|it| it.heard_at);
-                let missing = state.nodes.values().filter(|node| heard_at(node) <= Some(since));
+                let received_at =
+                    |node: &Node| observed.nodes.get(&node.id).map(|it| it.received_at);
+                let missing = state.nodes.values().filter(|node| received_at(node) <= Some(since));
                 missing.map(|node| (node.name.clone(), node.is_online())).collect()
             };
             let is_over = controller.clock.now_ms().abs_diff(since) > controller.timing.lease_ms;

@@ -37,7 +37,7 @@ pub struct ProbeReport {
 
 /// The reader's observation, and the offset of its clock from this controller's.
 struct Seen {
-    sight: v1::TrialSight,
+    observation: v1::TrialSight,
     wall_offset_ms: i128,
 }
 
@@ -77,11 +77,16 @@ impl Probe<'_> {
         let first =
             first.ok_or_else(|| Fault::Unfinished(format!("{}: no response", holder.name)))?;
         let seen = self.look(reader, request.clone()).await;
-        judge_held(&holder.name, &reader.name, &first.word, seen.as_ref().map(|it| &it.sight))?;
+        judge_held(
+            &holder.name,
+            &reader.name,
+            &first.word,
+            seen.as_ref().map(|it| &it.observation),
+        )?;
         let wall_offset_ms = seen.map_err(by(reader))?.wall_offset_ms;
         drop(held);
         let begun = Instant::now();
-        while self.look(reader, request.clone()).await.map_err(by(reader))?.sight.locked {
+        while self.look(reader, request.clone()).await.map_err(by(reader))?.observation.locked {
             if begun.elapsed() > LOCK_RELEASE_TIMEOUT {
                 let (holder, reader) = (&holder.name, &reader.name);
                 let text = format!(
@@ -107,10 +112,10 @@ impl Probe<'_> {
         let mut request = Request::new(request);
         request.set_timeout(RPC_TIMEOUT);
         let asked_us = self.controller.clock.now_us();
-        let sight = agent.look_at_trial(request).await?.into_inner();
+        let observation = agent.look_at_trial(request).await?.into_inner();
         let middle_us = asked_us.midpoint(self.controller.clock.now_us());
-        let wall_offset_ms = i128::from(sight.wall_ms) - i128::from(middle_us / 1000);
-        Ok(Seen { sight, wall_offset_ms })
+        let wall_offset_ms = i128::from(observation.wall_ms) - i128::from(middle_us / 1000);
+        Ok(Seen { observation, wall_offset_ms })
     }
 }
 
@@ -143,10 +148,10 @@ fn judge_held(
             error_text(status)
         ),
         Err(status) => return Err(Fault::Unfinished(format!("{reader}: {}", error_text(status)))),
-        Ok(sight) if sight.word != word => {
+        Ok(observation) if observation.word != word => {
             format!("{reader} read different data from what {holder} wrote and flushed")
         }
-        Ok(sight) if !sight.locked => format!(
+        Ok(observation) if !observation.locked => format!(
             "{reader} acquired a lock that {holder} holds: this storage does not enforce locks \
              across hosts, so a VM could run twice (split brain)"
         ),
@@ -159,7 +164,7 @@ fn judge_held(
 mod tests {
     use super::*;
 
-    fn sight(word: &str, locked: bool) -> v1::TrialSight {
+    fn observation(word: &str, locked: bool) -> v1::TrialSight {
         v1::TrialSight { word: word.into(), locked, wall_ms: 0 }
     }
 
@@ -174,9 +179,9 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(judge(Ok(&sight("w", true))), Ok(()));
-        assert!(apart(Ok(&sight("w", false))).contains("a VM could run twice"));
-        assert!(apart(Ok(&sight("v", true))).contains("different data"));
+        assert_eq!(judge(Ok(&observation("w", true))), Ok(()));
+        assert!(apart(Ok(&observation("w", false))).contains("a VM could run twice"));
+        assert!(apart(Ok(&observation("v", true))).contains("different data"));
         let missing = Status::not_found("/s/claims/trial-x: No such file or directory");
         assert!(apart(Err(&missing)).contains("different storage"));
         let other = Status::failed_precondition("it is mounted with \"nolock\"");

@@ -166,7 +166,7 @@ fn to_message(state: &State, predicted: Forecast, quorum: Option<Quorum>) -> v1:
         from: one.from.and_then(name).unwrap_or_default(),
         to: name(one.to).unwrap_or_default(),
         at_ms: one.at_ms,
-        outage_ms: one.outage_ms,
+        outage_ms: one.downtime_ms,
         why: one.why,
     });
     let stuck = predicted.stuck.into_iter().map(|one| v1::ForecastStuck {

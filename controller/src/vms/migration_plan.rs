@@ -85,7 +85,7 @@ fn effort(effort: MigrationCost) -> v1::MigrationEffort {
         rounds: effort.rounds,
         bytes: effort.bytes,
         duration_ms: effort.duration_ms,
-        outage_us: effort.outage_us,
+        outage_us: effort.downtime_us,
         bandwidth_bytes_per_s: effort.bandwidth_bytes_per_s,
         dirtying: effort.dirtying.as_ref().map(view::dirtying),
         slowed_percent: effort.slowed_percent.into(),

@@ -24,8 +24,8 @@ const PREFIX: &str = "trial-";
 const STALE_AGE: Duration = Duration::from_secs(3600);
 
 /// The path of a probe file: next to the claims, on the same mount.
-pub fn probe_path(storage: &Path, trial: Uuid) -> PathBuf {
-    storage.join("claims").join(format!("{PREFIX}{trial}"))
+pub fn probe_path(storage: &Path, probe: Uuid) -> PathBuf {
+    storage.join("claims").join(format!("{PREFIX}{probe}"))
 }
 
 /// A probe file that is locked until this is dropped or the process exits. The file remains for other hosts to
@@ -99,10 +99,10 @@ mod tests {
         let storage = tempfile::tempdir().unwrap();
         fs::create_dir(storage.path().join("claims")).unwrap();
         let (path, word) = (probe_path(storage.path(), Uuid::from_u128(1)), Uuid::from_u128(7));
-        let trial = ProbeFile::begin(&path, word).unwrap();
+        let probe = ProbeFile::begin(&path, word).unwrap();
         assert_eq!(read_probe(&path).unwrap(), ProbeFileState { word, locked: true });
         assert!(ProbeFile::begin(&path, word).is_err(), "a probe must not reuse a file");
-        drop(trial);
+        drop(probe);
         assert_eq!(read_probe(&path).unwrap(), ProbeFileState { word, locked: false });
     }
 

@@ -41,7 +41,7 @@ pub struct Estimate {
     pub bytes: u64,
     pub took: Duration,
     /// The downtime, until the guest's state file is sealed.
-    pub outage: Duration,
+    pub downtime: Duration,
     /// How much the guest is throttled beforehand, in percent.
     pub brake: u8,
 }
@@ -49,13 +49,14 @@ pub struct Estimate {
 impl Measured {
     pub fn pre_copy(&self, limits: Limits) -> Estimate {
         let mut convergence = Convergence::new(limits, self.memory_bytes);
-        let next = |so_far: &Convergence| self.round(so_far.residue, so_far.brake());
+        let next = |so_far: &Convergence| self.round(so_far.remaining, so_far.brake());
         let mut verdict = convergence.after_round_zero(&self.round(self.memory_bytes, 0));
         while verdict == RoundDecision::Continue {
             verdict = convergence.after_round(&next(&convergence));
         }
         let mut last = LastRounds::default();
-        while verdict == RoundDecision::Converged && last.wants_another_round(convergence.residue) {
+        while verdict == RoundDecision::Converged && last.wants_another_round(convergence.remaining)
+        {
             convergence.after_round(&next(&convergence));
         }
         Estimate {
@@ -63,17 +64,17 @@ impl Measured {
             rounds: 1 + convergence.rounds,
             bytes: self.memory_bytes.saturating_add(convergence.bytes),
             took: convergence.elapsed,
-            outage: convergence.outage(convergence.residue),
+            downtime: convergence.downtime(convergence.remaining),
             brake: convergence.brake(),
         }
     }
 
     /// The estimate without a pre-copy: all memory is written while the guest is paused.
     pub fn stop_and_copy(&self) -> Estimate {
-        let outage =
+        let downtime =
             predicted_downtime(self.memory_bytes, self.bandwidth_bytes_per_s as f64, self.sync);
         let (rounds, bytes, took) = (0, 0, Duration::ZERO);
-        Estimate { verdict: RoundDecision::Converged, rounds, bytes, took, outage, brake: 0 }
+        Estimate { verdict: RoundDecision::Converged, rounds, bytes, took, downtime, brake: 0 }
     }
 
     fn round(&self, bytes: u64, brake: u8) -> Round {
@@ -85,8 +86,8 @@ impl Measured {
         let took = busy.max(self.rate_bytes_per_s.map_or(Duration::ZERO, at)) + self.sync;
         let runs = f64::from(100 - brake.min(100)) / 100.0;
         let changed = (took.as_secs_f64() * self.dirty_bytes_per_s as f64 * runs) as u64;
-        let residue = changed.min(self.working_set_bytes).min(self.memory_bytes);
-        Round { bytes, took, busy, residue, sync: self.sync }
+        let remaining = changed.min(self.working_set_bytes).min(self.memory_bytes);
+        Round { bytes, took, busy, remaining, sync: self.sync }
     }
 }
 
@@ -117,10 +118,10 @@ mod tests {
         );
         assert_eq!(busy.verdict, RoundDecision::Converged);
         assert!(busy.rounds > 4 && busy.took > calm.took * 18 / 10, "{busy:?}");
-        assert!(busy.outage <= limits.downtime && busy.outage > calm.outage);
+        assert!(busy.downtime <= limits.downtime && busy.downtime > calm.downtime);
         let wild = guest(2_000).pre_copy(limits);
         assert_eq!(wild.verdict, RoundDecision::Stuck);
-        assert!(wild.outage >= guest(0).stop_and_copy().outage, "{wild:?}");
+        assert!(wild.downtime >= guest(0).stop_and_copy().downtime, "{wild:?}");
         let slowed = guest(2_000).pre_copy(limits.slowing());
         assert_eq!((slowed.verdict, slowed.brake), (RoundDecision::Converged, 75), "{slowed:?}");
     }

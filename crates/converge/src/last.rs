@@ -33,14 +33,14 @@ impl Default for LastRounds {
 }
 
 impl LastRounds {
-    /// Whether to write the remaining `residue` bytes in another round before the guest is paused.
-    pub fn wants_another_round(&mut self, residue: u64) -> bool {
-        let has_shrunk = residue as f64 <= self.least as f64 * PROGRESS_RATIO;
+    /// Whether to write the `remaining` bytes in another round before the guest is paused.
+    pub fn wants_another_round(&mut self, remaining: u64) -> bool {
+        let has_shrunk = remaining as f64 <= self.least as f64 * PROGRESS_RATIO;
         self.missed = if has_shrunk { 0 } else { self.missed + 1 };
-        self.least = self.least.min(residue);
-        let is_as_small_as_it_gets = self.missed >= MISSED_MAX && residue / 3 <= self.least / 2;
+        self.least = self.least.min(remaining);
+        let is_as_small_as_it_gets = self.missed >= MISSED_MAX && remaining / 3 <= self.least / 2;
         let goes_on =
-            residue > NEGLIGIBLE_BYTES && !is_as_small_as_it_gets && self.made < ROUNDS_MAX;
+            remaining > NEGLIGIBLE_BYTES && !is_as_small_as_it_gets && self.made < ROUNDS_MAX;
         self.made += u32::from(goes_on);
         goes_on
     }
@@ -51,9 +51,12 @@ mod tests {
     use super::*;
 
     /// The number of rounds that run if they leave these amounts of dirty memory, in KiB.
-    fn rounds(residues: &[u64]) -> usize {
+    fn rounds(remainders: &[u64]) -> usize {
         let mut last = LastRounds::default();
-        residues.iter().take_while(|residue| last.wants_another_round(**residue << 10)).count()
+        remainders
+            .iter()
+            .take_while(|remaining| last.wants_another_round(**remaining << 10))
+            .count()
     }
 
     #[test]
@@ -72,8 +75,8 @@ mod tests {
 
     #[test]
     fn rounds_are_bounded_on_a_storage_that_keeps_slowing() {
-        let residues: Vec<u64> = (0..40).map(|round| 1000 + 4000 * (round % 2)).collect();
-        assert!(rounds(&residues) <= ROUNDS_MAX as usize);
+        let remainders: Vec<u64> = (0..40).map(|round| 1000 + 4000 * (round % 2)).collect();
+        assert!(rounds(&remainders) <= ROUNDS_MAX as usize);
         let growing: Vec<u64> = (0..40).map(|round| 1000 << (round / 2)).collect();
         assert_eq!(rounds(&growing), ROUNDS_MAX as usize);
     }

@@ -1,11 +1,11 @@
 //! Decides from each round's measurements when a pre-copy should stop. Pure: no I/O, no clock.
 //!
 //! ```text
-//! after a round:  the remaining dirty memory (`residue`) fits the downtime budget,
+//! after a round:  the remaining dirty memory fits the downtime budget,
 //!                 and is small or has stopped shrinking fast                       -> Converged
 //!                 it has not shrunk four times in a row,
 //!                 or the limit on rounds, bytes or time is reached                 -> Stuck
-//!                 otherwise                                                        -> GoOn
+//!                 otherwise                                                        -> Continue
 //! ```
 //!
 //! The budget is an upper bound, not a target: as long as each round leaves much less than the previous one, another
@@ -79,13 +79,13 @@ impl Limits {
 pub struct Round {
     /// The bytes written.
     pub bytes: u64,
-    /// The round's duration, including waits for a rate limit and for the destination. `residue` was dirtied in this
+    /// The round's duration, including waits for a rate limit and for the destination. `remaining` was dirtied in this
     /// time.
     pub took: Duration,
     /// The average time that each thread was busy with the round.
     pub busy: Duration,
     /// The bytes that were dirty at the end of the round.
-    pub residue: u64,
+    pub remaining: u64,
     /// How long the data took to become durable.
     pub sync: Duration,
 }
@@ -111,7 +111,7 @@ pub struct Convergence {
     /// The guest's dirty rate, in bytes per second.
     dirty_rate: f64,
     sync: Duration,
-    residue: u64,
+    remaining: u64,
     /// The remaining dirty memory after the previous round.
     before: u64,
     /// Consecutive rounds after which the remaining dirty memory was barely smaller.
@@ -167,7 +167,7 @@ impl Convergence {
             bandwidth: 0.0,
             dirty_rate: 0.0,
             sync: Duration::ZERO,
-            residue: u64::MAX,
+            remaining: u64::MAX,
             before: u64::MAX,
             stalled: 0,
             brake: 0,
@@ -188,8 +188,8 @@ impl Convergence {
         self.rounds += 1;
         self.bytes += round.bytes;
         self.measure(round);
-        let is_stalled = self.residue as f64 >= self.before as f64 * PROGRESS_RATIO;
-        let fits = self.outage(self.residue) <= self.limits.downtime;
+        let is_stalled = self.remaining as f64 >= self.before as f64 * PROGRESS_RATIO;
+        let fits = self.downtime(self.remaining) <= self.limits.downtime;
         self.stalled = match is_stalled {
             true if !fits && self.press() => 0,
             true => self.stalled + 1,
@@ -215,22 +215,22 @@ impl Convergence {
             self.bandwidth = rate(round.bytes.max(1), round.busy);
         }
         self.elapsed += round.took;
-        self.dirty_rate = rate(round.residue, round.took);
+        self.dirty_rate = rate(round.remaining, round.took);
         (self.sync, self.braked) = (round.sync, self.brake);
-        self.before = std::mem::replace(&mut self.residue, round.residue);
+        self.before = std::mem::replace(&mut self.remaining, round.remaining);
     }
 
     fn verdict(&self) -> RoundDecision {
         let Limits { downtime, rounds_max, time_max, .. } = self.limits;
-        let fits = self.outage(self.residue) <= downtime;
+        let fits = self.downtime(self.remaining) <= downtime;
         if fits
-            && (self.is_small(self.residue)
-                || self.residue as f64 > self.before as f64 * WORTHWHILE_RATIO)
+            && (self.is_small(self.remaining)
+                || self.remaining as f64 > self.before as f64 * WORTHWHILE_RATIO)
         {
             return RoundDecision::Converged;
         }
         let is_over =
-            self.rounds >= rounds_max || !self.has_room(self.residue) || self.elapsed >= time_max;
+            self.rounds >= rounds_max || !self.has_room(self.remaining) || self.elapsed >= time_max;
         match is_over || self.stalled >= STALLED_MAX {
             true if fits => RoundDecision::Converged,
             true => RoundDecision::Stuck,
@@ -238,17 +238,18 @@ impl Convergence {
         }
     }
 
-    /// Whether `residue` bytes can be written quickly enough to count as small.
-    pub fn is_small(&self, residue: u64) -> bool {
-        self.writing(residue) <= SMALL_WRITE_TIME
+    /// Whether `remaining` bytes can be written quickly enough to count as small.
+    pub fn is_small(&self, remaining: u64) -> bool {
+        self.writing(remaining) <= SMALL_WRITE_TIME
     }
 
-    /// Whether another round is worthwhile with `residue` bytes of dirty memory. It is if that amount is not
+    /// Whether another round is worthwhile with `remaining` bytes of dirty memory. It is if that amount is not
     /// negligible, and the round would leave clearly less. The prediction uses the rates of the last round.
-    pub fn is_worth_a_round(&self, residue: u64) -> bool {
-        let took = self.writing(residue) + self.sync;
+    pub fn is_worth_a_round(&self, remaining: u64) -> bool {
+        let took = self.writing(remaining) + self.sync;
         let left = self.dirty_rate * took.as_secs_f64();
-        self.writing(residue) > NEGLIGIBLE_WRITE_TIME && left < residue as f64 * WORTHWHILE_RATIO
+        self.writing(remaining) > NEGLIGIBLE_WRITE_TIME
+            && left < remaining as f64 * WORTHWHILE_RATIO
     }
 
     /// How many bytes the destination may lag behind at the end of a round. This does not apply to round 0, which the
@@ -258,8 +259,8 @@ impl Convergence {
     }
 
     /// Whether writing this much would by itself exceed the downtime budget.
-    pub fn exceeds_budget(&self, residue: u64) -> bool {
-        residue >= BANDWIDTH_SAMPLE_BYTES_MIN && self.writing(residue) > self.limits.downtime
+    pub fn exceeds_budget(&self, remaining: u64) -> bool {
+        remaining >= BANDWIDTH_SAMPLE_BYTES_MIN && self.writing(remaining) > self.limits.downtime
     }
 
     /// Whether a round may write `bytes` more without exceeding the byte limit. For the final rounds, see
@@ -275,8 +276,8 @@ impl Convergence {
     }
 
     /// The downtime if the guest were paused now with this much left to write.
-    pub fn outage(&self, residue: u64) -> Duration {
-        predicted_downtime(residue, self.bandwidth, self.sync)
+    pub fn downtime(&self, remaining: u64) -> Duration {
+        predicted_downtime(remaining, self.bandwidth, self.sync)
     }
 
     fn writing(&self, bytes: u64) -> Duration {
@@ -399,13 +400,13 @@ mod tests {
         // The guest rewrites 512 MiB at 300 MiB/s.
         let round = |bytes: u64, storage_mib_s: u64| {
             let took = Duration::from_millis(bytes * 1000 / MIB / storage_mib_s);
-            let residue = (bytes * 300 / storage_mib_s).min(512 * MIB);
-            Round { bytes, took, busy: took, residue, sync: MS }
+            let remaining = (bytes * 300 / storage_mib_s).min(512 * MIB);
+            Round { bytes, took, busy: took, remaining, sync: MS }
         };
         let mut verdict = convergence.after_round_zero(&round(1024 * MIB, 600));
         let mut slow = [300; 3].into_iter();
         while verdict == RoundDecision::Continue {
-            let next = round(convergence.residue, slow.next().unwrap_or(600));
+            let next = round(convergence.remaining, slow.next().unwrap_or(600));
             verdict = convergence.after_round(&next);
         }
         assert_eq!(verdict, RoundDecision::Converged);
@@ -427,11 +428,11 @@ mod tests {
     #[test]
     fn reported_dirty_rate_compensates_for_throttling() {
         let mut convergence = Convergence::new(limits().slowing(), 800 * MIB);
-        let round = |residue| Round {
+        let round = |remaining| Round {
             bytes: 800 * MIB,
             took: 1000 * MS,
             busy: 1000 * MS,
-            residue,
+            remaining,
             sync: MS,
         };
         convergence.after_round_zero(&round(800 * MIB));
@@ -460,17 +461,17 @@ mod tests {
             bytes: 100 * MIB,
             took: 400 * MS,
             busy: 100 * MS,
-            residue: 30 * MIB,
+            remaining: 30 * MIB,
             sync: 4 * MS,
         };
         assert_eq!(convergence.after_round_zero(&round), RoundDecision::Continue);
-        assert_eq!(convergence.outage(30 * MIB), 5 * MS + 8 * MS + 30 * MS);
+        assert_eq!(convergence.downtime(30 * MIB), 5 * MS + 8 * MS + 30 * MS);
         assert_eq!((convergence.bandwidth(), convergence.dirty_rate()), (1000 * MIB, 75 * MIB));
         // The downtime fits the budget. The pre-copy converges after the next round if little dirty memory remains, or
         // if the amount has stopped shrinking.
-        let next = |residue| {
+        let next = |remaining| {
             let mut next = convergence;
-            next.after_round(&Round { residue, ..round })
+            next.after_round(&Round { remaining, ..round })
         };
         assert_eq!(next(4 * MIB), RoundDecision::Converged);
         assert_eq!(next(20 * MIB), RoundDecision::Continue);
@@ -481,9 +482,9 @@ mod tests {
     fn final_round_runs_only_if_it_leaves_clearly_less_dirty_memory() {
         let after = |dirty_mib_s: u64| {
             let mut convergence = Convergence::new(limits(), 100 * MIB);
-            let residue = dirty_mib_s * MIB / 10;
+            let remaining = dirty_mib_s * MIB / 10;
             let round =
-                Round { bytes: 100 * MIB, took: 100 * MS, busy: 100 * MS, residue, sync: 2 * MS };
+                Round { bytes: 100 * MIB, took: 100 * MS, busy: 100 * MS, remaining, sync: 2 * MS };
             convergence.after_round_zero(&round);
             convergence
         };
@@ -501,16 +502,18 @@ mod tests {
         // The source writes 1,000 MiB/s, the destination reads 300, and the guest dirties 255.
         let round = |bytes: u64| {
             let busy = MS * (bytes / MIB) as u32;
-            Round { bytes, took: busy * 10 / 3, busy, residue: bytes / 100 * 85, sync: MS }
+            Round { bytes, took: busy * 10 / 3, busy, remaining: bytes / 100 * 85, sync: MS }
         };
         let mut verdict = convergence.after_round_zero(&round(10_000 * MIB));
         while verdict == RoundDecision::Continue {
-            verdict = convergence.after_round(&round(convergence.residue));
+            verdict = convergence.after_round(&round(convergence.remaining));
         }
-        let residue = convergence.residue;
-        assert!(verdict == RoundDecision::Stuck && convergence.exceeds_budget(residue));
-        assert!(!convergence.has_room(residue));
-        assert!(convergence.is_worth_a_round(residue) && convergence.has_room_at_last(2 * residue));
+        let remaining = convergence.remaining;
+        assert!(verdict == RoundDecision::Stuck && convergence.exceeds_budget(remaining));
+        assert!(!convergence.has_room(remaining));
+        assert!(
+            convergence.is_worth_a_round(remaining) && convergence.has_room_at_last(2 * remaining)
+        );
     }
 
     proptest! {

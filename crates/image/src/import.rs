@@ -52,7 +52,7 @@ pub enum ImportError {
     #[error("{operation} `{}`: {source}", path.display())]
     Write { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("import cancelled; the partial disk was removed")]
-    CalledOff,
+    Cancelled,
 }
 
 /// The result of an import.
@@ -203,7 +203,7 @@ impl Import<'_> {
                 return Err(ImportError::NoSpace { path, needed: total >> 20, free: free >> 20 });
             }
             if report(0, 0).is_break() {
-                return Err(ImportError::CalledOff);
+                return Err(ImportError::Cancelled);
             }
         }
         Ok(total)
@@ -234,7 +234,7 @@ impl Import<'_> {
                 synced = written;
             }
             if report(done, total).is_break() {
-                return Err(ImportError::CalledOff);
+                return Err(ImportError::Cancelled);
             }
         }
         Ok(written)

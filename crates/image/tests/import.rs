@@ -128,13 +128,13 @@ fn a_failed_or_cancelled_import_leaves_no_file() {
     let refused = fixture.import(&source, source.bytes() + 1).unwrap_err();
     assert!(matches!(refused, ImportError::Odd { .. }), "{refused}");
     for when in [0, 1, bytes.len() as u64 / 10] {
-        let called_off = Import { source: &source, target: &fixture.target, bytes: source.bytes() }
+        let cancelled = Import { source: &source, target: &fixture.target, bytes: source.bytes() }
             .run(
                 |done, _| {
                     if done >= when { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 },
             );
-        assert!(matches!(called_off, Err(ImportError::CalledOff)), "{called_off:?}");
+        assert!(matches!(cancelled, Err(ImportError::Cancelled)), "{cancelled:?}");
         assert_eq!(fixture.leftovers(), 0);
     }
     // Truncate the image so that its tables stay intact, and some of its data is lost.

@@ -81,9 +81,9 @@ pub fn connect_channel_with(
     times: ChannelTimes,
 ) -> Channel {
     let tls = tls.into();
-    let patience = times.connect_timeout;
+    let timeout = times.connect_timeout;
     let connector = service_fn(move |_uri| {
-        connect_within(patience, connect(addr, tls.current(), server, Cutoff::default()))
+        connect_within(timeout, connect(addr, tls.current(), server, Cutoff::default()))
     });
     endpoint(times).connect_with_connector_lazy(connector)
 }
@@ -120,13 +120,13 @@ fn endpoint(times: ChannelTimes) -> Endpoint {
 /// Connects with a timeout. tonic's own `connect_timeout` is unsuitable: its error is not a [`tonic::ConnectError`],
 /// so a caller could not tell that nothing was sent.
 async fn connect_within(
-    patience: Duration,
+    timeout: Duration,
     connecting: impl Future<Output = io::Result<TokioIo<Explained>>>,
 ) -> io::Result<TokioIo<Explained>> {
-    tokio::time::timeout(patience, connecting).await.unwrap_or_else(|_| {
+    tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| {
         let reason = format!(
             "no connection within {} s: the host is down or unresponsive, or a firewall drops the packets",
-            patience.as_secs_f64()
+            timeout.as_secs_f64()
         );
         Err(io::Error::new(io::ErrorKind::TimedOut, reason))
     })

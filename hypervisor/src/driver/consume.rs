@@ -60,14 +60,14 @@ fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
     remove_file(path)
 }
 
-/// Truncates the file in steps until `go_on` returns false. `go_on` receives the bytes that each step freed, so the
-/// holes in a sparse file do not count against the rate limit.
-fn shrink(file: &File, mut go_on: impl FnMut(u64) -> bool) -> io::Result<()> {
-    let room = || file.metadata().map(|metadata| metadata.blocks() * 512);
+/// Truncates the file in steps until `may_continue` returns false. `may_continue` receives the bytes that each step
+/// freed, so the holes in a sparse file do not count against the rate limit.
+fn shrink(file: &File, mut may_continue: impl FnMut(u64) -> bool) -> io::Result<()> {
+    let allocated = || file.metadata().map(|metadata| metadata.blocks() * 512);
     for step in (0..file.metadata()?.len().div_ceil(STEP_BYTES)).rev() {
-        let before = room()?;
+        let before = allocated()?;
         bellwether_broker::fs::set_len(file, step * STEP_BYTES)?;
-        if !go_on(before.saturating_sub(room()?)) {
+        if !may_continue(before.saturating_sub(allocated()?)) {
             break;
         }
     }

@@ -232,7 +232,7 @@ fn save_kind(error: &SaveError) -> Kind {
     match error {
         SaveError::File(error)
         | SaveError::Memory(MemoryError::File(error))
-        | SaveError::Residue(PreCopyError::File(error)) => file_kind(error),
+        | SaveError::RemainingMemory(PreCopyError::File(error)) => file_kind(error),
         SaveError::Sync { source, .. } => io_kind(source),
         SaveError::GuestEnded => Kind::Precondition,
         _ => Kind::Internal,

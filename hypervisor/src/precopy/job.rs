@@ -90,9 +90,14 @@ pub enum JobError {
     #[error(
         "pre-copy: cannot converge: the guest's dirty rate is {dirty_mib_s} MiB/s and the \
          copy reaches {bandwidth_mib_s} MiB/s{held_back}; the downtime would be about \
-         {outage_ms} ms. Finish anyway, allow more downtime, or reduce the guest's load"
+         {downtime_ms} ms. Finish anyway, allow more downtime, or reduce the guest's load"
     )]
-    CannotConverge { dirty_mib_s: u64, bandwidth_mib_s: u64, held_back: HeldBack, outage_ms: u128 },
+    CannotConverge {
+        dirty_mib_s: u64,
+        bandwidth_mib_s: u64,
+        held_back: HeldBack,
+        downtime_ms: u128,
+    },
     #[error("pre-copy: no save was requested within {} s", WAIT_MAX.as_secs())]
     NoSave,
     #[error("pre-copy: the destination has read nothing for {} s", WAIT_MAX.as_secs())]
@@ -347,8 +352,8 @@ impl Run {
             self.last_rounds(verdict == RoundDecision::Converged)?;
             // Check the downtime budget again, because the dirty rate may have risen since the pre-copy was declared
             // ready.
-            if self.convergence.exceeds_budget(self.residue()) {
-                self.accept_longer_outage()?;
+            if self.convergence.exceeds_budget(self.remaining()) {
+                self.accept_longer_downtime()?;
             }
         }
         let Self { output, rest, round, throttle_guard, hinting, spent, watched, .. } = self;
@@ -455,30 +460,30 @@ impl Run {
         let flow = FlowControl::new(&self.watched, &self.signals);
         let window = if self.options.is_distant { 0 } else { self.convergence.window() };
         flow.await_destination(window, WAIT_MAX)?;
-        let residue = self.collect()?;
+        let remaining = self.collect()?;
         let RoundStats { bytes, busy, .. } = *stats;
-        Ok(Round { bytes, took: begun.elapsed(), busy, residue, sync })
+        Ok(Round { bytes, took: begun.elapsed(), busy, remaining, sync })
     }
 
     /// Collects the newly dirty pages, and returns the remaining dirty memory in bytes.
     fn collect(&mut self) -> Result<u64, JobError> {
         collect_dirty(&self.machine.ram, &self.spent.log, &mut self.rest).map_err(JobError::Log)?;
-        Ok(self.residue())
+        Ok(self.remaining())
     }
 
     /// The remaining dirty memory in bytes.
-    fn residue(&self) -> u64 {
+    fn remaining(&self) -> u64 {
         self.rest.count() * PAGE_SIZE
     }
 
     fn show(&self, round: &Round) {
-        let outage = self.convergence.outage(round.residue);
-        tracing::debug!(number = self.round, ?round, ?outage, "round");
+        let downtime = self.convergence.downtime(round.remaining);
+        tracing::debug!(number = self.round, ?round, ?downtime, "round");
         self.watched.update(|progress| {
-            progress.residue_bytes = round.residue;
+            progress.residue_bytes = round.remaining;
             progress.dirty_bytes_per_s = self.convergence.dirty_rate();
             progress.bandwidth_bytes_per_s = self.convergence.bandwidth();
-            progress.outage_us = outage.as_micros() as u64;
+            progress.outage_us = downtime.as_micros() as u64;
             progress.slowed_percent = self.convergence.brake().into();
             progress.elapsed_us = self.begun.elapsed().as_micros() as u64;
         });
@@ -488,14 +493,14 @@ impl Run {
     fn decide(&self, verdict: RoundDecision) -> Result<(), JobError> {
         let converged = verdict == RoundDecision::Converged;
         if !converged {
-            self.accept_longer_outage()?;
+            self.accept_longer_downtime()?;
         }
         self.watched.update(|progress| progress.phase = Phase::Ready { converged });
         Ok(())
     }
 
     /// Fails with `CannotConverge`, unless `finish_anyway` is set.
-    fn accept_longer_outage(&self) -> Result<(), JobError> {
+    fn accept_longer_downtime(&self) -> Result<(), JobError> {
         if self.options.finish_anyway {
             return Ok(());
         }
@@ -504,7 +509,7 @@ impl Run {
             dirty_mib_s: self.convergence.dirty_rate() >> 20,
             bandwidth_mib_s: self.convergence.bandwidth() >> 20,
             held_back: HeldBack { percent: so_far.held_back_us * 100 / so_far.elapsed_us.max(1) },
-            outage_ms: self.convergence.outage(self.residue()).as_millis(),
+            downtime_ms: self.convergence.downtime(self.remaining()).as_millis(),
         })
     }
 
@@ -514,14 +519,14 @@ impl Run {
         let ready = Instant::now();
         // Start a round only if dirty memory has grown, so that a guest that did not converge is not copied
         // repeatedly for no gain.
-        let usual = self.residue() * 5 / 4;
+        let usual = self.remaining() * 5 / 4;
         while !signals.finish.wait(READY_INTERVAL) {
             if ready.elapsed() >= WAIT_MAX {
                 return Err(JobError::NoSave);
             }
-            let residue = self.collect()?;
-            let is_worth_it = !self.convergence.is_small(residue) && residue > usual;
-            if is_worth_it && self.convergence.has_room(residue) {
+            let remaining = self.collect()?;
+            let is_worth_it = !self.convergence.is_small(remaining) && remaining > usual;
+            if is_worth_it && self.convergence.has_room(remaining) {
                 self.next_round(rate, &signals.finish)?;
             }
         }
@@ -538,15 +543,15 @@ impl Run {
             // Check the connection first, so that the guest is not paused for a destination that has already failed.
             self.output.flush()?;
         }
-        let mut residue = self.collect()?;
-        let is_hopeless = !converged && !self.convergence.is_worth_a_round(residue);
+        let mut remaining = self.collect()?;
+        let is_hopeless = !converged && !self.convergence.is_worth_a_round(remaining);
         while !is_hopeless
-            && self.convergence.has_room_at_last(residue)
-            && last.wants_another_round(residue)
+            && self.convergence.has_room_at_last(remaining)
+            && last.wants_another_round(remaining)
         {
             self.signals.is_to_end()?;
             self.next_round(None, &signals.abort)?;
-            residue = self.residue();
+            remaining = self.remaining();
         }
         self.signals.is_to_end().map(drop)
     }

@@ -168,7 +168,11 @@ impl Machine {
         let (mut sections, path) = (Sections::new(name, sections), name.display().to_string());
         self.check_hardware(&mut sections, &path)?;
         let (state, disk_files) = self.load_devices(sections, &path, options)?;
-        Ok(Loaded { memory: None, platform: self.restore_vcpus_and_interrupt_controllers(state)?, disk_files })
+        Ok(Loaded {
+            memory: None,
+            platform: self.restore_vcpus_and_interrupt_controllers(state)?,
+            disk_files,
+        })
     }
 
     /// Decodes and checks all sections, and sets the state of the devices.
@@ -199,7 +203,10 @@ impl Machine {
 
     /// Restores the vCPUs and the interrupt controllers. Returns the platform state, from which the clock is set when
     /// the guest starts.
-    fn restore_vcpus_and_interrupt_controllers(&self, mut state: State) -> Result<PlatformStateV1, LoadError> {
+    fn restore_vcpus_and_interrupt_controllers(
+        &self,
+        mut state: State,
+    ) -> Result<PlatformStateV1, LoadError> {
         let (saved, caps) = (&state.vcpus, &self.vm.caps);
         self.vcpus.map_stopped(|vcpu| vcpu.restore(&saved[usize::from(vcpu.id)], caps))?;
         for (vcpu, hyperv) in self.vcpus.stopped().zip(&state.hyperv) {
@@ -335,7 +342,7 @@ impl Machine {
     /// Checks that this host supports all CPU features that the guest has seen.
     fn check_cpu_features(&self, state: &State, path: &str) -> Result<(), LoadError> {
         let Some(first) = state.vcpus.first() else { return Ok(()) };
-        let Some(refusal) = self.host_processor.refusal(&first.processor()) else { return Ok(()) };
+        let Some(refusal) = self.host_cpu.refusal(&first.processor()) else { return Ok(()) };
         tracing::warn!(source = ?state.machine.capabilities, host = ?self.vm.caps, "incompatible CPU");
         Err(LoadError::Processor { path: path.to_owned(), refusal })
     }

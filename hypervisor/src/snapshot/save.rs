@@ -44,7 +44,7 @@ pub enum SaveError {
     #[error(transparent)]
     Memory(#[from] MemoryError),
     #[error(transparent)]
-    Residue(#[from] PreCopyError),
+    RemainingMemory(#[from] PreCopyError),
     #[error("save: {0}")]
     Kvm(#[from] KvmError),
     #[error("save: {0}")]

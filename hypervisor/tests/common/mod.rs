@@ -44,7 +44,7 @@ pub fn guest() -> PathBuf {
 }
 
 /// Returns the CPU features that this host can expose to guests.
-pub fn host_processor() -> Processor {
+pub fn host_cpu() -> Processor {
     let program = env!("CARGO_BIN_EXE_bellwether-vmm");
     let output = Command::new(program).arg("processor").output().unwrap();
     serde_json::from_slice(&output.stdout).unwrap()

@@ -104,7 +104,7 @@ pub struct Stamped {
 impl Stamped {
     /// Refuses a command that was meant for another boot of this host. Such a command may be for an epoch that this
     /// node has already released. The floor cannot detect that, because a reboot erases it (docs/dev/model.md,
-    /// `OrdersWithoutBoot`).
+    /// `CommandsWithoutBoot`).
     pub fn check_boot(&self, vm: VmId, here: BootId) -> Result<(), Refusal> {
         let (order, meant) = (self.order.word(), self.boot);
         if meant == here { Ok(()) } else { Err(Refusal::OtherBoot { vm, order, meant, here }) }

@@ -64,8 +64,9 @@ impl<T: PartialEq> Rotation<T> {
     /// Returns this node's preferred (*home*) controller if it is time to try switching back to it. If that probe
     /// fails, the caller has nothing to report: the node stays with its current controller.
     pub fn begin_home_probe(&mut self) -> Option<&T> {
-        let home =
-            self.home().filter(|home| *home != self.next && self.successes_until_home_probe == 0)?;
+        let home = self
+            .home()
+            .filter(|home| *home != self.next && self.successes_until_home_probe == 0)?;
         self.successes_until_home_probe = SUCCESSES_PER_PROBE;
         self.controllers.get(home)
     }

@@ -57,7 +57,7 @@ pub async fn hold(
             let _hung_up = tokio::time::timeout(HOLD_MAX, sender.closed()).await;
         }
         // Unlocking may block on the storage.
-        let _let_go = tokio::task::spawn_blocking(move || drop(held)).await;
+        let _released = tokio::task::spawn_blocking(move || drop(held)).await;
     });
     Ok(stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|item| (item, receiver))

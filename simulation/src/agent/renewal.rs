@@ -41,14 +41,14 @@ pub async fn run(agent: This) {
             }
             None => nanos(renewal.rotation.failed()),
         };
-        let trial = async {
+        let probe = async {
             if has_renewed && agent.world.cluster.tries_home {
                 renewal.try_home().await;
             }
             std::future::pending::<()>().await;
         };
         let hurry = agent.hurry.changed_since(seen);
-        first(first(agent.world.sleep(agent.host(), pause), hurry), trial).await;
+        first(first(agent.world.sleep(agent.host(), pause), hurry), probe).await;
     }
 }
 

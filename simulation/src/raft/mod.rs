@@ -177,7 +177,7 @@ struct Core {
     answered: BTreeMap<u64, u64>,
     first_of_term: u64,
     last_contact_at: Nanos,
-    patience: Nanos,
+    election_timeout: Nanos,
     beat_at: Nanos,
 }
 
@@ -252,7 +252,7 @@ impl Raft {
             answered: BTreeMap::new(),
             first_of_term: 0,
             last_contact_at: kernel.now(),
-            patience: 0,
+            election_timeout: 0,
             beat_at: 0,
         };
         let raft = Self {
@@ -269,7 +269,7 @@ impl Raft {
             on_fatal: parts.on_fatal,
             snapshots: Rc::default(),
         };
-        raft.be_patient();
+        raft.reset_election_timer();
         raft
     }
 
@@ -302,11 +302,11 @@ impl Raft {
         self.peers.len().div_ceil(2) + 1
     }
 
-    fn be_patient(&self) {
-        let patience = self.rng.borrow_mut().within(ELECTION_MIN, ELECTION_MAX);
+    fn reset_election_timer(&self) {
+        let election_timeout = self.rng.borrow_mut().within(ELECTION_MIN, ELECTION_MAX);
         let mut core = self.core.borrow_mut();
         core.last_contact_at = self.kernel.boottime(self.host());
-        core.patience = patience;
+        core.election_timeout = election_timeout;
     }
 
     /// Runs elections and heartbeats; the only task that looks at the clock.
@@ -318,7 +318,7 @@ impl Raft {
                 let core = self.core.borrow();
                 (
                     core.role,
-                    now.saturating_sub(core.last_contact_at) > core.patience,
+                    now.saturating_sub(core.last_contact_at) > core.election_timeout,
                     now >= core.beat_at,
                 )
             };
@@ -376,7 +376,7 @@ impl Raft {
     // --- elections ---
 
     fn stand(&self) {
-        self.be_patient();
+        self.reset_election_timer();
         let (term, last) = {
             let mut core = self.core.borrow_mut();
             core.role = Role::Candidate;
@@ -484,7 +484,7 @@ impl Raft {
         let term = core.image.term;
         drop(core);
         if granted {
-            self.be_patient();
+            self.reset_election_timer();
         }
         self.persist(move |raft| {
             raft.send(from, Message::Voted { from: raft.me, term, granted });
@@ -528,7 +528,7 @@ impl Raft {
     }
 
     fn follow(&self, leader: u64) {
-        self.be_patient();
+        self.reset_election_timer();
         let mut core = self.core.borrow_mut();
         core.role = Role::Follower;
         let is_new_leader = core.leader.replace(leader) != Some(leader);

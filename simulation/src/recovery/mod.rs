@@ -110,7 +110,7 @@ pub fn run(scenario: &Scenario, loss: QuorumLoss) -> Run {
         let end_ms = scenario.heal_at_ms.max(loss.others_return_at_ms) + 20_000;
         at(loss.log_until_ms, Box::new(move |world| cut_log(world, loss)));
         at(loss.lost_at_ms, Box::new(|world| lose(world, vec![1, 2, 3])));
-        at(loss.others_return_at_ms + 1, Box::new(bring_back));
+        at(loss.others_return_at_ms + 1, Box::new(restart_lost_controllers));
         let others = (1..=3).filter(|id| *id != loss.survivor).collect();
         at(end_ms, Box::new(|world| lose(world, others)));
     })
@@ -128,7 +128,7 @@ fn lose(world: &Shared, controllers: Vec<u64>) {
     world.recovery.borrow_mut().down = controllers;
 }
 
-fn bring_back(world: &Shared) {
+fn restart_lost_controllers(world: &Shared) {
     world.say("fault", "the lost controllers return");
     world.recovery.borrow_mut().down.clear();
     (1..=3).for_each(|id| faults::start_controller(world, id));
@@ -138,7 +138,7 @@ fn recover(world: &Shared, id: u64, image: &Image) {
     let (mut state, term, index) = image.replay();
     let Some(cluster) = &mut state.cluster else {
         // The real `recover` command refuses a controller that never received the cluster's state.
-        return bring_back(world);
+        return restart_lost_controllers(world);
     };
     // The simulated storage names its files by relative paths.
     cluster.storage = "".into();

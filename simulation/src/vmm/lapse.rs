@@ -46,7 +46,7 @@ impl Vmm {
             let locks = self.state.borrow_mut().locks.take();
             self.state.borrow_mut().unlocked = locks.map(|locks| locks.epoch);
             self.unlock();
-            self.world.hit("agent", "locks let go");
+            self.world.hit("agent", "locks released");
         }
     }
 
@@ -56,7 +56,11 @@ impl Vmm {
         match self.retake(epoch).await {
             Ok(locks) => {
                 let mut state = self.state.borrow_mut();
-                let how = if state.is_revoked { "locks taken anew" } else { "locks taken back" };
+                let how = if state.is_revoked {
+                    "locks taken after revocation"
+                } else {
+                    "locks taken back"
+                };
                 (state.locks, state.unlocked, state.is_revoked) = (Some(locks), None, false);
                 drop(state);
                 self.world.hit("agent", how);

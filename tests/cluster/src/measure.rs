@@ -47,7 +47,7 @@ pub fn available_mib() -> Result<u64> {
 ///
 /// Guest time cannot be subtracted. The scheduler measures the total precisely, but most kernels sample guest time at
 /// each tick, so a guest that wakes in step with the ticks is charged more than its whole process has run.
-pub fn processor_s(root: &Path) -> f64 {
+pub fn cpu_time_s(root: &Path) -> f64 {
     let programs: Vec<u32> = processes_of(root).iter().map(|found| found.pid).collect();
     // An exiting VMM has no command line while its memory is being freed, so `processes_of` misses it. Recognise it by
     // its parent instead.

@@ -37,12 +37,12 @@ impl Stalls {
         let allowed = sched_getaffinity(None).context("read this thread's CPU affinity")?;
         // On an error, dropping this stops the threads that have already started.
         let mut stalls = Self { late: Vec::new(), has_ended: Arc::default() };
-        for processor in (0..CpuSet::MAX_CPU).filter(|number| allowed.is_set(*number)) {
+        for cpu in (0..CpuSet::MAX_CPU).filter(|number| allowed.is_set(*number)) {
             let (spans, end) = (Arc::default(), Arc::clone(&stalls.has_ended));
             stalls.late.push(Arc::clone(&spans));
             let (sender, begins) = std::sync::mpsc::sync_channel(1);
             thread::spawn(move || {
-                let begun = stay_on(processor);
+                let begun = stay_on(cpu);
                 let may_watch = begun.is_ok();
                 if sender.send(begun).is_ok() && may_watch {
                     watch(&spans, &end);
@@ -67,10 +67,10 @@ impl Drop for Stalls {
     }
 }
 
-fn stay_on(processor: usize) -> Result<()> {
+fn stay_on(cpu: usize) -> Result<()> {
     let mut only = CpuSet::new();
-    only.set(processor);
-    sched_setaffinity(None, &only).with_context(|| format!("pin the thread to CPU {processor}"))?;
+    only.set(cpu);
+    sched_setaffinity(None, &only).with_context(|| format!("pin the thread to CPU {cpu}"))?;
     be_on_time(PRIORITY).context("set real-time priority to detect machine stalls")
 }
 

@@ -48,7 +48,7 @@ async fn balloon_target_survives_migration_save_and_restart() -> Result<()> {
     bell.text(&["vm", "restore", VM]).await?;
     gives(&cluster, 20).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     bell.text(&["vm", "stop", VM, "--yes"]).await?;
     bell.text(&["vm", "start", VM]).await?;
     gives(&cluster, 20).await?;

@@ -200,7 +200,7 @@ async fn spares_during_a_stall(ceph: &Ceph, site: &mut Site, web: &Subject) -> R
     signal(osd, Signal::STOP)?;
     signal(agent, Signal::STOP)?;
     let has_refused = async || -> Result<Option<()>> { Ok((refusals() > before).then_some(())) };
-    let refused = wait_for("an eviction to be called off", SOON, has_refused).await;
+    let refused = wait_for("an eviction to be cancelled", SOON, has_refused).await;
     signal(agent, Signal::CONT)?;
     let is_back = site.cluster.wait_whole().await;
     signal(osd, Signal::CONT)?;

@@ -118,7 +118,7 @@ async fn start_on(cluster: &Cluster, spec: &v1::VmSpec, node: &str) -> Result<Wa
 /// Checks that the guest keeps running with its memory intact, and has booted only once.
 async fn goes_on(watch: &Watch) -> Result<()> {
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "VM {} booted anew", watch.vm_id());
+    ensure!(watch.record().boots() == 1, "VM {} booted again", watch.vm_id());
     watch.check()
 }
 

@@ -84,7 +84,7 @@ async fn refusals(cluster: &Cluster) -> Result<()> {
 async fn undisturbed(watch: &Watch) -> Result<()> {
     watch.ticks_on(SOON).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     watch.check()
 }
 
@@ -100,7 +100,7 @@ async fn came_back(cluster: &Cluster, moment: &Moment) -> Result<()> {
     watch.ticks_on(SOON).await?;
     let first = watch.record().ticks(0).next().map(|tick| tick.number);
     let first = first.context("no tick")?;
-    ensure!(moment.contains(&first), "it goes on with tick {first}, not one of {moment:?}");
+    ensure!(moment.contains(&first), "it resumes at tick {first}, not one of {moment:?}");
     watch.verifies_again(SOON).await?;
     let journal = |line: &Line| matches!(line, Line::Journal(_));
     watch.await_line_since(watch.mark(), "a record on the disk", SOON, journal).await?;
@@ -120,7 +120,10 @@ async fn leader_dies(cluster: &mut Cluster) -> Result<()> {
     cluster.node(leader).kill_controller();
     hold.release();
     create.await??;
-    ensure!(checkpoints(cluster).await? == ["one", "two"], "the next leader did not go on");
+    ensure!(
+        checkpoints(cluster).await? == ["one", "two"],
+        "the next leader did not continue the task"
+    );
     cluster.node(leader).start_controller()?;
     cluster.wait_whole().await
 }

@@ -53,7 +53,7 @@ async fn guest_saved_for_a_day_resumes_with_the_correct_time() -> Result<()> {
         // Wait for more output, because the first tick that the guest prints after the restore may date from before the
         // save.
         watch.verifies_again(SOON).await?;
-        let gap = watch.largest_gap(mark).context("the guest never stood still")?;
+        let gap = watch.largest_gap(mark).context("the guest never paused")?;
         ensure!((passed..passed + SOON).contains(&gap.inside), "{seconds} s: {gap:?}");
     }
     watch.check()?;
@@ -66,7 +66,7 @@ async fn jump(cluster: &mut Cluster, watch: &Watch, node: usize, seconds: i64) -
     let mark = watch.mark();
     cluster.node(node).set_clock(seconds)?;
     let ticks = LEASES.as_millis() as usize / 20;
-    wait_for("the guest to go on for some leases", SOON, async || {
+    wait_for("the guest to keep running for several lease periods", SOON, async || {
         Ok((watch.record().ticks(mark).count() > ticks).then_some(()))
     })
     .await?;

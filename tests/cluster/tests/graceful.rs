@@ -55,7 +55,7 @@ impl Guests {
     fn undisturbed(&self) -> Result<()> {
         for watch in [&self.web, &self.db] {
             watch.check()?;
-            ensure!(watch.record().boots() == 1, "a guest booted anew");
+            ensure!(watch.record().boots() == 1, "a guest booted again");
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ async fn disk_that_boots(cluster: &Cluster) -> Result<()> {
     ensure!(seen.contains("sector 1 of"), "the console shows: {seen}");
     bell.text(&["vm", "migrate", "loader"]).await?;
     let seen = bell.text(&[&console[..], &[" of the disk"]].concat()).await?;
-    ensure!(!seen.contains("BIOS") && !seen.contains("sector 1 of"), "it booted anew: {seen}");
+    ensure!(!seen.contains("BIOS") && !seen.contains("sector 1 of"), "it booted again: {seen}");
     cluster.remove("loader").await
 }
 
@@ -138,7 +138,7 @@ async fn pause(cluster: &Cluster, guests: &Guests) -> Result<()> {
     let output = bell.text(&["vm", "pause", "web"]).await?;
     ensure!(output.contains("paused"), "the answer tells the state before the pause: {output}");
     cluster.admin().settled("web", &["paused"], SOON).await?;
-    wait_for("the guest to stand still", SOON, async || {
+    wait_for("the guest to pause", SOON, async || {
         Ok(cluster.running_instances(guests.web.vm_id()).await.is_empty().then_some(()))
     })
     .await?;
@@ -257,7 +257,7 @@ async fn confirm_down(cluster: &mut Cluster, guests: &Guests) -> Result<()> {
     ensure!(events.contains("admin"), "no event says who confirmed it: {events}");
     for vm in ["web", "db"] {
         let vm = cluster.admin().settled(vm, &["running"], SOON).await?;
-        ensure!(vm.node != name, "it is still said to be on {name}");
+        ensure!(vm.node != name, "it is still reported on {name}");
     }
     guests.tick().await?;
     cluster.node(node).power_on()?;

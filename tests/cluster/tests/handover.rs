@@ -46,7 +46,7 @@ async fn check_resumed_elsewhere(
     ensure!(vm.node != format!("node{not}"), "it runs on {}", vm.node);
     watch.ticks_on(SOON).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == boots, "the guest booted anew");
+    ensure!(watch.record().boots() == boots, "the guest booted again");
     watch.check()
 }
 
@@ -100,7 +100,7 @@ async fn contact_back(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     watch.ticks_on(SOON).await?;
     cluster.admin().settled(VM, &["running"], SOON).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == boots, "the guest booted anew");
+    ensure!(watch.record().boots() == boots, "the guest booted again");
     comes_back(cluster, watch, home).await
 }
 
@@ -138,7 +138,7 @@ async fn no_quorum(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     }
     cluster.admin().settled(VM, &["running"], SOON).await?;
     ensure!(cluster.home_of(VM).await? == home, "it was moved");
-    ensure!(watch.record().boots() == boots, "the guest booted anew");
+    ensure!(watch.record().boots() == boots, "the guest booted again");
     comes_back(cluster, watch, home).await
 }
 

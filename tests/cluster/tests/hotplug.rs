@@ -118,7 +118,7 @@ async fn leader_dies(cluster: &mut Cluster, watch: &Watch, path: &Path) -> Resul
     cluster.node(leader).kill_controller();
     hold.release();
     add.await??;
-    ensure!(disks(cluster).await? == (1, 0), "the next leader did not go on");
+    ensure!(disks(cluster).await? == (1, 0), "the next leader did not continue the task");
     wait_for_new_journal_records(watch).await?;
     cluster.node(leader).start_controller()?;
     cluster.wait_whole().await
@@ -141,6 +141,6 @@ async fn agent_dies(cluster: &mut Cluster, path: &Path) -> Result<()> {
 
 async fn undisturbed(watch: &Watch) -> Result<()> {
     watch.ticks_on(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     watch.check()
 }

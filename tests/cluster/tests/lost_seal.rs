@@ -47,7 +47,7 @@ async fn silent(cluster: &mut Cluster, watch: &Watch, kill_vmm: bool) -> Result<
     cluster.admin().settled(VM, &["running"], SOON).await?;
     watch.ticks_on(SOON).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == boots, "the guest booted anew");
+    ensure!(watch.record().boots() == boots, "the guest booted again");
     watch.check()?;
     for node in 1..=3 {
         cluster.bell().text(&["node", "resume", &format!("node{node}")]).await?;

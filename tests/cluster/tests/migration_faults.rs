@@ -148,7 +148,7 @@ async fn a_guest_keeps_its_memory_when_its_destination_is_lost_before_it_runs() 
     cluster.ensure_running()?;
     cluster.wait_whole().await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     watch.check()?;
     cluster.finish()
 }

@@ -67,7 +67,7 @@ async fn busy_guest_migrates_back_and_forth_and_is_saved() -> Result<()> {
     let task = cluster.admin().restore(VM, "").await?;
     cluster.admin().task_done(task, SOON).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     watch.check()?;
     nothing_left(&cluster, SOON).await?;
     cluster.finish()
@@ -122,7 +122,7 @@ async fn rules_say_whether_and_how() -> Result<()> {
     ensure!(!task.measures.contains_key("precopy_bytes"), "{:?}", task.measures);
 
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     watch.check()?;
     cluster.finish()
 }
@@ -147,7 +147,7 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
     destination.release();
     cluster.admin().task_done(task, SOON).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     cluster.finish()
 }
 
@@ -235,7 +235,7 @@ async fn in_the_rounds(cluster: &mut Cluster, watch: &Watch, victim: Victim) -> 
     match victim {
         Victim::SourceVmm => ensure!(watch.record().boots() == boots + 1, "no failover"),
         // With any other victim, the guest notices at most a migration.
-        _ => ensure!(watch.record().boots() == boots, "the guest booted anew"),
+        _ => ensure!(watch.record().boots() == boots, "the guest booted again"),
     }
     if victim == Victim::DestinationVmm {
         ensure!(!moved && cluster.number_of(&vm.node)? == home, "{}", task.error);

@@ -105,7 +105,7 @@ async fn forecast(cluster: &mut Cluster) -> Result<()> {
     })
     .await?;
     let vm = cluster.bell().json(&["explain", "vm", "web"]).await?;
-    ensure!(vm["node"] == expected.as_str(), "told {expected}, came {vm}");
+    ensure!(vm["node"] == expected.as_str(), "expected node {expected}, got {vm}");
     ensure!(
         vm["placed"]["kind"] == "failover" && vm["placed"]["requested_by"] == "cluster",
         "{vm}"

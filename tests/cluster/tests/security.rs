@@ -49,7 +49,7 @@ async fn must_not_join(cluster: &Cluster, token: &str, name: &str, words: &[&str
     let Err(error) = join(cluster, token, name).await else { bail!("{name} was let in") };
     let text = format!("{error:#}").to_lowercase();
     for word in words {
-        ensure!(text.contains(word), "{name} is not told `{word}`: {text}");
+        ensure!(text.contains(word), "the error for {name} lacks `{word}`: {text}");
     }
     ensure!(!newcomer(cluster, name).exists(), "{name} was refused and has a data directory");
     let nodes = cluster.admin().nodes().await?;

@@ -108,7 +108,7 @@ impl<'a> Saved<'a> {
         self.cluster.bell().text(&["vm", "restore", "alpha", "--on", &to]).await?;
         self.watch.ticks_on(SOON).await?;
         self.watch.verifies_again(SOON).await?;
-        ensure!(self.watch.record().boots() == self.boots, "the guest booted anew");
+        ensure!(self.watch.record().boots() == self.boots, "the guest booted again");
         ensure!(self.cluster.admin().vm("alpha").await?.node == to, "it is not on {to}");
         self.watch.check()?;
         wait_for("the consumed file to be removed", SOON, async || {
@@ -118,7 +118,7 @@ impl<'a> Saved<'a> {
         std::fs::copy(&self.good, &self.file).context("lay the consumed file there again")?;
         let again = self.cluster.bell().run(&["vm", "restore", "alpha"]).await?;
         let running = self.cluster.running_instances(self.watch.vm_id()).await.len();
-        ensure!(running == 1, "restored twice: {running} run; bell said {again:?}");
+        ensure!(running == 1, "restored twice: {running} run; bell printed {again:?}");
         self.watch.check()
     }
 }
@@ -258,8 +258,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
     cluster.admin().settled("gamma", &["paused", "saved"], SOON).await?;
     let bell = cluster.bell();
     bell.text(&["vm", "stop", "gamma", "--yes"]).await.context("give the memory up")?;
-    bell.text(&["vm", "start", "gamma"]).await.context("start it anew")?;
-    wait_for("the VM to boot anew", SOON, async || {
+    bell.text(&["vm", "start", "gamma"]).await.context("start it again")?;
+    wait_for("the VM to boot again", SOON, async || {
         Ok((watch.record().boots() > boots).then_some(()))
     })
     .await?;
@@ -273,7 +273,7 @@ async fn await_damage_report(cluster: &Cluster, task: &v1::Task) -> Result<()> {
         let text = text.to_lowercase();
         ["damaged", "checksum"].iter().any(|word| text.contains(word))
     };
-    wait_for("the damage to be told", SOON, async || {
+    wait_for("the damage to be reported", SOON, async || {
         let vm = cluster.admin().vm("gamma").await?;
         let events = cluster.bell().text(&["event", "list"]).await?;
         let is_reported =

@@ -34,7 +34,7 @@ async fn a_full_storage_stops_no_guest() -> Result<()> {
     cluster.migrate(VM, to).await.context("with room the same move works")?;
     watch.ticks_on(SOON).await?;
     watch.verifies_again(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     watch.check()?;
     drop(watch);
     cluster.finish()
@@ -48,7 +48,7 @@ async fn fails_for_space(cluster: &Cluster, watch: &Watch, task: u64, home: usiz
     let vm = cluster.admin().settled(VM, &["running"], SOON).await?;
     ensure!(cluster.number_of(&vm.node)? == home, "it is on {} now", vm.node);
     watch.ticks_on(SOON).await?;
-    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    ensure!(watch.record().boots() == 1, "the guest booted again");
     let left = state_files(cluster.storage())?;
     ensure!(left.is_empty(), "files that nobody can use are left: {left:?}");
     ensure!(cluster.running_instances(watch.vm_id()).await.len() == 1);

@@ -14,7 +14,7 @@ async fn validation_tests_failover_prerequisites_and_names_faults() -> Result<()
     let options = Options { wall_clocks: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     for node in ["node1", "node2", "node3"] {
-        wait_for("the trial of a node that has registered", SOON, async || {
+        wait_for("the storage check of a node that has registered", SOON, async || {
             let shown = cluster.bell().run(&["node", "show", node]).await?;
             let expected = ["check passed: ", "owner-fencing", "storage default: locks"];
             Ok(expected.iter().all(|text| shown.out.contains(text)).then_some(()))

@@ -101,7 +101,7 @@ impl DeviceState {
                 let mut vcpus: [VcpuStateV1; 2] = [checked(section)?, decode(other).ok()?];
                 align_counters(&mut vcpus);
                 vcpus[0].touched_pages().for_each(drop);
-                machine.host_processor.refusal(&vcpus[0].processor());
+                machine.host_cpu.refusal(&vcpus[0].processor());
             }
             "machine" => _ = checked::<MachineV1>(section)?,
             "disk-files" => _ = checked::<DiskFilesV1>(section)?,

@@ -49,8 +49,8 @@ pub fn bell(lab: &Lab, host: &str, words: &[&str]) -> Result<String> {
 
 pub fn bell_within(lab: &Lab, host: &str, words: &[&str], limit: Duration) -> Result<String> {
     // `bell`'s default timeout of 15 s is too short for emulated hosts.
-    let patience = format!("{}s", limit.as_secs().saturating_sub(5));
-    let mut argv = vec!["bell", "--timeout", &patience];
+    let timeout = format!("{}s", limit.as_secs().saturating_sub(5));
+    let mut argv = vec!["bell", "--timeout", &timeout];
     argv.extend(words);
     lab.exec_ok(host, &argv, limit)
 }

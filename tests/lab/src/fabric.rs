@@ -308,10 +308,10 @@ mod tests {
 
     /// Reads frames up to the one with the text `last`. Returns true if any earlier frame had a text other than
     /// `hello`.
-    fn drain(card: &mut TestNic, last: &[u8]) -> bool {
+    fn drain(nic: &mut TestNic, last: &[u8]) -> bool {
         let mut other = false;
         loop {
-            match card.receive() {
+            match nic.receive() {
                 text if text == last => return other,
                 text => other |= text != b"hello",
             }

@@ -30,7 +30,7 @@ pub struct Spec {
     pub index: u8,
     pub role: Role,
     pub memory_mib: u32,
-    pub processors: u32,
+    pub cpus: u32,
     /// The size of its own disk.
     pub disk_mib: u64,
     /// Further disks, from `/dev/vdd` on: test programs, or guests' images. The host's writes to them are discarded.
@@ -49,7 +49,7 @@ pub struct ExtraDisk {
 impl Spec {
     /// The hardware that a host needs for its role.
     pub fn of(role: Role, name: &str, index: u8) -> Self {
-        let (memory_mib, processors, disk_mib) = match role {
+        let (memory_mib, cpus, disk_mib) = match role {
             Role::Storage => (448, 1, 1024),
             // The scenario `dr` keeps a Debian guest and its memory on this disk.
             Role::Node => (768, 1, 2048),
@@ -62,7 +62,7 @@ impl Spec {
             index,
             role,
             memory_mib,
-            processors,
+            cpus,
             disk_mib,
             extra_disks: Vec::new(),
             ceph_key: None,
@@ -160,11 +160,11 @@ impl Machine {
             // Linux would otherwise copy and clear memory by `rep movsb`, which QEMU emulates a byte at a time.
             "-cpu max,+svm,+npt,-erms -machine q35,usb=off,vmport=off".to_owned(),
             "-nodefaults -no-user-config -display none".to_owned(),
-            format!("-m {} -smp {}", self.spec.memory_mib, self.spec.processors),
+            format!("-m {} -smp {}", self.spec.memory_mib, self.spec.cpus),
             "-device virtio-rng-pci -device i6300esb -action watchdog=reset".to_owned(),
         ];
         words.push(self.ports());
-        words.extend(Network::ALL.map(|network| self.card(network)));
+        words.extend(Network::ALL.map(|network| self.nic(network)));
         let mut arguments: Vec<String> =
             words.iter().flat_map(|line| line.split(' ')).map(str::to_owned).collect();
         // The following arguments may contain spaces, so they are not split.
@@ -191,7 +191,7 @@ impl Machine {
         .join(" ")
     }
 
-    fn card(&self, network: Network) -> String {
+    fn nic(&self, network: Network) -> String {
         let name = network.name();
         let mac = mac_text(mac(network, self.spec.index));
         let socket = self.socket(name);

@@ -82,9 +82,9 @@ pub enum VmmAct {
     /// The handover is recorded under the claim's lock.
     HandOverRecord,
     /// The VMM exits after a handover.
-    LetGo,
+    Exit,
     /// The node regains contact before the VMM has exited, so it cancels the handover and resumes the guest.
-    CallOff,
+    Cancel,
     /// An injected flaw: a sealed guest resumes by itself.
-    GoOn,
+    Resume,
 }

@@ -13,7 +13,7 @@ impl Protocol {
     /// tells the leader no more than a timeout does.
     pub(crate) fn deliver(&self, s: &mut State, id: VmId, order: AgentCommand) -> Option<()> {
         let AgentCommand { node, epoch, kind, boot } = order;
-        let current = s.node(node).boot == boot || self.config.has(Flaw::OrdersWithoutBoot);
+        let current = s.node(node).boot == boot || self.config.has(Flaw::CommandsWithoutBoot);
         current.then_some(())?;
         if kind == CommandKind::Release {
             return self.obey_release(s, id, node, epoch);

@@ -290,9 +290,11 @@ impl Protocol {
                 let (from, file) = (Some(from), Some(file));
                 self.enter(s, id, Step::Activate { attempt, from, file })
             }
-            Commit::Failed if !is_activate_sent || self.config.has(Flaw::TakenBackWhenTold) => {
+            Commit::Failed
+                if !is_activate_sent || self.config.has(Flaw::TakenBackAfterActivate) =>
+            {
                 s.vm_mut(id).place = Place::Sealed { file, sealer: Some(from) };
-                self.mark(Mark::NeverTold);
+                self.mark(Mark::NeverActivated);
                 self.not_loaded(s, id, task, attempt)
             }
             Commit::Activated => {
@@ -462,7 +464,7 @@ impl Protocol {
 
     /// Sends a command. It may arrive at once, late, several times or never.
     pub(crate) fn order(&self, s: &mut State, id: VmId, to: Attempt, kind: CommandKind) {
-        let boot = if self.config.has(Flaw::OrdersWithoutBoot) {
+        let boot = if self.config.has(Flaw::CommandsWithoutBoot) {
             Boot(0)
         } else {
             s.node(to.node).known_boot

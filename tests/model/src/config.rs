@@ -53,7 +53,7 @@ pub enum Flaw {
     /// The agent's floor, the highest epoch that it has released, is lost when the agent dies.
     FloorNotDurable,
     /// A command is executed even if it was meant for an earlier boot.
-    OrdersWithoutBoot,
+    CommandsWithoutBoot,
     /// `Activate` does not name the state file from which the guest must resume.
     ActivateNamesNoFile,
     /// The leader accepts the watchdog as a fence proof one tick too early.
@@ -67,21 +67,21 @@ pub enum Flaw {
     /// A start with an unknown outcome is treated as failed.
     UnknownIsFailed,
     /// A leader that cannot know whether `Activate` was sent to the attempt assumes that it was not sent.
-    TakenBackWhenTold,
+    TakenBackAfterActivate,
     /// The old runner is reported as released before its process has exited.
     ReleasedTooEarly,
     /// A failover loads the state file from which the lost runner had already resumed, although that file is stale.
     ConsumedFileAgain,
     /// The source resumes by itself when it does not learn the outcome of its seal.
-    SourceGoesOn,
+    SourceResumes,
     /// A handover is not recorded in the claim, so a failover loads any file that the lost runner has sealed.
     NoHandoverRecord,
     /// The handover record is not erased when the guest next runs.
     RecordKept,
     /// A handover is cancelled without erasing its record.
-    CalledOffWithRecord,
+    CancelledWithRecord,
     /// A handover is cancelled, although the leader may already have been told that the guest is sealed.
-    CalledOffAfterPromise,
+    CancelledAfterPromise,
 }
 
 impl Flaw {
@@ -92,21 +92,21 @@ impl Flaw {
         Self::NoEpochCompare,
         Self::ActivateBeforeSealed,
         Self::FloorNotDurable,
-        Self::OrdersWithoutBoot,
+        Self::CommandsWithoutBoot,
         Self::ActivateNamesNoFile,
         Self::WaitTooShort,
         Self::WaitIgnoresElection,
         Self::LeaseFromArrival,
         Self::SilenceIsReboot,
         Self::UnknownIsFailed,
-        Self::TakenBackWhenTold,
+        Self::TakenBackAfterActivate,
         Self::ReleasedTooEarly,
         Self::ConsumedFileAgain,
-        Self::SourceGoesOn,
+        Self::SourceResumes,
         Self::NoHandoverRecord,
         Self::RecordKept,
-        Self::CalledOffWithRecord,
-        Self::CalledOffAfterPromise,
+        Self::CancelledWithRecord,
+        Self::CancelledAfterPromise,
     ];
 }
 

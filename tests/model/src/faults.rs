@@ -1,9 +1,9 @@
 //! Models faults, and the handover that a node performs on its own when it is cut off from the controllers.
 //!
 //! ```text
-//!   running --HandOver--> sealed --HandOverRecord--> recorded --LetGo--> gone, locks free
+//!   running --HandOver--> sealed --HandOverRecord--> recorded --Exit--> gone, locks free
 //!      ^                    |                           |
-//!      +------ CallOff -----+----- CallOff (erases) ----+      never after a seal was promised
+//!      +------ Cancel ------+----- Cancel (erases) -----+      never after a seal was promised
 //! ```
 
 use crate::action::VmmAct;
@@ -103,28 +103,28 @@ impl Protocol {
                 // If the state was only sent over the network, the handover first writes it to a file.
                 vm.files.seal(vmm.epoch);
             }
-            VmmAct::LetGo => {
+            VmmAct::Exit => {
                 let allowed = recorded || self.config.has(Flaw::NoHandoverRecord);
                 (vmm.handing && allowed).then_some(())?;
                 vm.release(node, vmm.epoch);
             }
-            VmmAct::CallOff => {
-                let free = !vmm.promised || self.config.has(Flaw::CalledOffAfterPromise);
+            VmmAct::Cancel => {
+                let free = !vmm.promised || self.config.has(Flaw::CancelledAfterPromise);
                 (vmm.handing && !vmm.cut && free).then_some(())?;
-                if !self.config.has(Flaw::CalledOffWithRecord) {
+                if !self.config.has(Flaw::CancelledWithRecord) {
                     vm.claim.handed = None;
                 }
-                self.mark(Mark::HandoverCalledOff);
-                self.go_on(s, id, node, vmm);
+                self.mark(Mark::HandoverCancelled);
+                self.resume_sealed(s, id, node, vmm);
             }
-            VmmAct::GoOn => self.go_on(s, id, node, vmm),
+            VmmAct::Resume => self.resume_sealed(s, id, node, vmm),
             VmmAct::Run | VmmAct::GiveUp => return None,
         }
         Some(())
     }
 
     /// Resumes a sealed guest under the same epoch.
-    fn go_on(&self, s: &mut State, id: VmId, node: NodeId, vmm: Vmm) {
+    fn resume_sealed(&self, s: &mut State, id: VmId, node: NodeId, vmm: Vmm) {
         let vm = s.vm_mut(id);
         vm.files.fresh = None;
         let vmm = Vmm { phase: Phase::Running, handing: false, promised: false, ..vmm };

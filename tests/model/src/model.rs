@@ -179,9 +179,9 @@ impl Protocol {
             let acts: &[VmmAct] = match vmm.phase {
                 Phase::Starting => &[VmmAct::Run, VmmAct::GiveUp],
                 Phase::Sealed if vmm.handing => {
-                    &[VmmAct::HandOverRecord, VmmAct::LetGo, VmmAct::CallOff]
+                    &[VmmAct::HandOverRecord, VmmAct::Exit, VmmAct::Cancel]
                 }
-                Phase::Sealed if self.config.has(Flaw::SourceGoesOn) => &[VmmAct::GoOn],
+                Phase::Sealed if self.config.has(Flaw::SourceResumes) => &[VmmAct::Resume],
                 _ => &[],
             };
             actions.extend(acts.iter().map(|act| Action::Vmm(id, node, *act)));

@@ -30,14 +30,14 @@ impl Protocol {
             }
             self.tidy_files(vm);
         }
-        if !self.config.has(Flaw::OrdersWithoutBoot) {
+        if !self.config.has(Flaw::CommandsWithoutBoot) {
             self.node_ids().for_each(|node| renumber_boots(s, node));
         }
     }
 
     /// Removes the commands that no agent will ever execute.
     fn tidy_orders(&self, vm: &mut Vm, boots: &[Boot]) {
-        if self.config.has(Flaw::OrdersWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
+        if self.config.has(Flaw::CommandsWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
             return;
         }
         let (agents, task, place) = (vm.agents, vm.task, vm.place);
@@ -55,7 +55,7 @@ impl Protocol {
     /// commands that each floor forbids, and resets the floor. The reset is safe because only `Prepare` creates a VMM,
     /// and no `Prepare` is sent twice under one epoch.
     fn tidy_agents(&self, vm: &mut Vm) {
-        if self.config.has(Flaw::OrdersWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
+        if self.config.has(Flaw::CommandsWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
             return;
         }
         let place = vm.place;

@@ -26,7 +26,7 @@ fn moves() {
             Mark::Restored,
             Mark::Stopped,
             Mark::ClaimedBack,
-            Mark::NeverTold,
+            Mark::NeverActivated,
             Mark::ClaimBackRefused,
             Mark::SealFailed,
             Mark::TakenOver,
@@ -64,7 +64,7 @@ fn failover() {
 fn handover() {
     holds(
         configs::HANDOVER,
-        &[Mark::HandedOver, Mark::HandoverCalledOff, Mark::HandoverCrashed, Mark::Migrated],
+        &[Mark::HandedOver, Mark::HandoverCancelled, Mark::HandoverCrashed, Mark::Migrated],
     );
 }
 

@@ -32,7 +32,7 @@ fn without_tidying_a_flaw_is_found_after_as_many_steps() {
         (configs::MOVES, Flaw::ActivateNamesNoFile),
         (configs::MOVES, Flaw::UnknownIsFailed),
         (configs::FAILOVER, Flaw::NoClaimLock),
-        (configs::HANDOVER, Flaw::CalledOffAfterPromise),
+        (configs::HANDOVER, Flaw::CancelledAfterPromise),
     ];
     for (config, flaw) in found {
         let config = small(config).with(flaw);

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use bellwether_cluster_tests::measure::processor_s;
+use bellwether_cluster_tests::measure::cpu_time_s;
 use bellwether_cluster_tests::migration::nothing_left;
 use bellwether_cluster_tests::watch::Pause;
 use bellwether_cluster_tests::{Watch, wait_for};
@@ -20,7 +20,7 @@ const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(3);
 
 /// One migration.
 struct Migration {
-    outage_ms: f64,
+    downtime_ms: f64,
     /// The downtime, minus the time for which the whole host stalled.
     without_stalls_ms: f64,
     /// The longest pause that ended at the destination: the migration's own pause, or a later wait for memory to load.
@@ -29,7 +29,7 @@ struct Migration {
     /// The CPU time that both hosts and the controllers used until the state file was gone. Their usual CPU use without
     /// a migration is not subtracted, because part of it is the guest's, which stops while the guest is paused or
     /// waiting.
-    processor_s: f64,
+    cpu_time_s: f64,
     /// The guest's actual dirty rate, which is lower than requested if its CPU is too slow.
     dirtied_mib_s: f64,
     measures: BTreeMap<String, u64>,
@@ -37,11 +37,11 @@ struct Migration {
 
 impl fmt::Display for Migration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { outage_ms, without_stalls_ms, switchover_ms, total_s, measures, .. } = self;
+        let Self { downtime_ms, without_stalls_ms, switchover_ms, total_s, measures, .. } = self;
         let parts = parts(measures);
         write!(
             f,
-            "{outage_ms:.1} ms, {without_stalls_ms:.1} without stalls, {switchover_ms:.1} at the switchover, in {total_s:.1} s {parts}"
+            "{downtime_ms:.1} ms, {without_stalls_ms:.1} without stalls, {switchover_ms:.1} at the switchover, in {total_s:.1} s {parts}"
         )
     }
 }
@@ -55,7 +55,7 @@ impl Run<'_> {
     ) -> Result<()> {
         let dirty = (self.plain.writer_mib_s * fraction).round() as u64;
         self.set_rate(watch, "dirty_mib_s", dirty).await?;
-        let at_rest = self.processors_at_rest().await;
+        let at_rest = self.cpus_at_rest().await;
         let rules = [("finish", self.moves), ("never", self.baseline_moves)];
         for (rule, moves) in rules.into_iter().filter(|(_, moves)| *moves > 0) {
             self.set_pre_copy(rule).await?;
@@ -78,17 +78,17 @@ impl Run<'_> {
     }
 
     /// How many CPUs the cluster keeps busy while a guest runs and nothing migrates.
-    async fn processors_at_rest(&self) -> f64 {
-        let (begun, taken_s) = (Instant::now(), processor_s(self.cluster.root()));
+    async fn cpus_at_rest(&self) -> f64 {
+        let (begun, taken_s) = (Instant::now(), cpu_time_s(self.cluster.root()));
         tokio::time::sleep(IDLE_SAMPLE_TIME).await;
-        (processor_s(self.cluster.root()) - taken_s) / begun.elapsed().as_secs_f64()
+        (cpu_time_s(self.cluster.root()) - taken_s) / begun.elapsed().as_secs_f64()
     }
 
     async fn move_once(&self, watch: &Watch) -> Result<Migration> {
         let cluster = self.cluster;
         let home = cluster.home_of(VM).await?;
         let to = cluster.other_than(&[home])?;
-        let taken_s = processor_s(cluster.root());
+        let taken_s = cpu_time_s(cluster.root());
         let (from_s, from_mib) = self.rewritten(watch).await?;
         let mark = watch.mark();
         let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
@@ -101,16 +101,16 @@ impl Run<'_> {
         let source = watch.record().lines[..mark].last().map(|it| it.who);
         let pauses = pauses_of_move(watch, mark, source).await?;
         let inside = |pause: &Pause| pause.inside;
-        let outage = pauses.iter().map(inside).max().context("the guest never paused")?;
+        let downtime = pauses.iter().map(inside).max().context("the guest never paused")?;
         let stalled = |pause: &Pause| {
             let stalls = self.stalls.as_ref();
             stalls.map_or(Duration::ZERO, |stalls| stalls.within(pause.from, pause.to))
         };
         let its_own = |pause: &Pause| pause.inside.saturating_sub(stalled(pause));
-        let without_stalls = pauses.iter().map(its_own).max().unwrap_or(outage);
+        let without_stalls = pauses.iter().map(its_own).max().unwrap_or(downtime);
         let switchover = pauses.iter().filter(|pause| Some(pause.who) != source).map(inside).max();
         let stood: u64 = PAUSED_PHASES.iter().filter_map(|part| task.measures.get(*part)).sum();
-        let inside = u64::try_from(outage.as_micros())?;
+        let inside = u64::try_from(downtime.as_micros())?;
         // The guest's longest pause is the migration itself, or a later wait for memory to load. Both count as
         // downtime. If that pause is far shorter than the one that the task reports, the guest's clock must have
         // stopped while the guest was paused, so the measurement is invalid.
@@ -121,17 +121,17 @@ impl Run<'_> {
                 task.measures
             );
         }
-        let [outage_ms, without_stalls_ms, switchover_ms] =
-            [outage, without_stalls, switchover.unwrap_or(outage)]
+        let [downtime_ms, without_stalls_ms, switchover_ms] =
+            [downtime, without_stalls, switchover.unwrap_or(downtime)]
                 .map(|time| time.as_secs_f64() * 1_000.0);
-        let processor_s = processor_s(cluster.root()) - taken_s;
+        let cpu_time_s = cpu_time_s(cluster.root()) - taken_s;
         let measures = task.measures;
         Ok(Migration {
-            outage_ms,
+            downtime_ms,
             without_stalls_ms,
             switchover_ms,
             total_s,
-            processor_s,
+            cpu_time_s,
             dirtied_mib_s,
             measures,
         })
@@ -139,7 +139,7 @@ impl Run<'_> {
 }
 
 fn cell(memory_mib: u64, dirty_fraction: f64, at_rest: f64, moved: Vec<Migration>) -> Value {
-    let outage = |of: fn(&Migration) -> f64| distribution(moved.iter().map(of).collect());
+    let downtime = |of: fn(&Migration) -> f64| distribution(moved.iter().map(of).collect());
     let median = |of: fn(&Migration) -> f64| spread(moved.iter().map(of).collect())[0];
     let part = |key: &str| {
         let of = |one: &Migration| one.measures.get(key).copied().unwrap_or(0) as f64;
@@ -150,11 +150,11 @@ fn cell(memory_mib: u64, dirty_fraction: f64, at_rest: f64, moved: Vec<Migration
         "memory_mib": memory_mib,
         "dirty_fraction": dirty_fraction,
         "moves": moved.len(),
-        "outage_ms": outage(|one| one.outage_ms),
-        "outage_without_stalls_ms": outage(|one| one.without_stalls_ms),
-        "switchover_ms": outage(|one| one.switchover_ms),
+        "outage_ms": downtime(|one| one.downtime_ms),
+        "outage_without_stalls_ms": downtime(|one| one.without_stalls_ms),
+        "switchover_ms": downtime(|one| one.switchover_ms),
         "total_s": median(|one| one.total_s),
-        "processor_s": median(|one| one.processor_s),
+        "processor_s": median(|one| one.cpu_time_s),
         "processors_at_rest": at_rest,
         "dirtied_mib_s": median(|one| one.dirtied_mib_s),
         "bytes_written": part("memory_bytes"),

@@ -26,7 +26,7 @@ impl Run<'_> {
         let admin = self.cluster.admin();
         let request =
             v1::CheckpointRequest { vm: VM.into(), name: "now".into(), ..Default::default() };
-        let mut outages = Vec::new();
+        let mut downtimes = Vec::new();
         for number in 1..=count {
             let mark = watch.mark();
             let taken = admin.ask(async |mut it| it.take_checkpoint(request.clone()).await).await?;
@@ -38,9 +38,9 @@ impl Run<'_> {
             let longest = watch.record().pauses(mark).iter().map(|pause| pause.inside).max();
             let ms = longest.unwrap_or(Duration::from_millis(2 * TICK_MS)).as_secs_f64() * 1e3;
             eprintln!("{memory_mib:5} MiB, checkpoint {number:2}: {ms:.1} ms");
-            outages.push(ms);
+            downtimes.push(ms);
         }
-        let [p50, _, max] = spread(outages);
+        let [p50, _, max] = spread(downtimes);
         let cell = json!({ "memory_mib": memory_mib, "outage_ms": { "p50": p50, "max": max } });
         self.cells.checkpoints.push(cell);
         Ok(())

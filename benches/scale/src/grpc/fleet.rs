@@ -176,7 +176,7 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
         owner_fencing: OwnerFencing::open(runtime_dir, false, false),
         status_cache: StatusCache::default(),
         status_interval: Duration::from_secs(1),
-        patience: 1,
+        timeout_multiplier: 1,
         address: std::net::Ipv4Addr::LOCALHOST.into(),
         migration_ports: [7420, 7483],
     })

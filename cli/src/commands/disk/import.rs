@@ -163,7 +163,7 @@ fn failure(target: &Path, error: &ImportError, exit: Exit) -> Failure {
     let exit = match error {
         ImportError::Exists { .. } | ImportError::UnderWay { .. } => Exit::Conflict,
         ImportError::Smaller { .. } | ImportError::Odd { .. } => Exit::Usage,
-        ImportError::CalledOff => exit,
+        ImportError::Cancelled => exit,
         _ => Exit::Refused,
     };
     Failure::new(exit, format!("cannot create the disk `{}`: {error}", target.display()))

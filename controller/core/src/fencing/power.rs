@@ -119,7 +119,7 @@ impl FenceDeviceStatus {
 pub fn is_of_another_host(observed: &Observed, node: NodeId) -> bool {
     let denied_at = observed.fence_devices.get(&node).and_then(|switch| switch.denied_at);
     let report = observed.nodes.get(&node);
-    denied_at.zip(report).is_some_and(|(denied_at, report)| report.heard_at > denied_at)
+    denied_at.zip(report).is_some_and(|(denied_at, report)| report.received_at > denied_at)
 }
 
 /// Why a node's fence device cannot give a proof now. `None` if it may give one soon, or if the node has no device.

@@ -44,7 +44,7 @@ pub struct LeaderTiming {
     /// `None` if this controller's timing settings allow no watchdog proof.
     pub timing: Option<WatchdogTiming>,
     pub lease_ms: u64,
-    /// When this controller became leader, on the same clock as `NodeReport::heard_at`.
+    /// When this controller became leader, on the same clock as `NodeReport::received_at`.
     pub leading_since: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Processes one message from an agent: a registration, or a lease renewal with a report.
 //!
 //! ```text
-//!   unconfirmed --a quorum confirms leadership--> confirmed --> noted --> heard --> settled
+//!   unconfirmed --a quorum confirms leadership--> confirmed --> noted --> online --> settled
 //!                                                    |            |         (commit: its watchdog)
 //!                                                    |            (commit: registered, or online again)
 //!                                                    \--> the node has to register first
@@ -64,7 +64,7 @@ enum Stage {
     Unconfirmed,
     Confirmed { term: u64 },
     Noted { term: u64 },
-    Heard { term: u64 },
+    Online { term: u64 },
     Settled { term: u64 },
 }
 
@@ -121,7 +121,7 @@ impl Contact {
                 }
             },
             Stage::Noted { term } => {
-                self.stage = Stage::Heard { term };
+                self.stage = Stage::Online { term };
                 let (node, boot_id) = self.sender();
                 let is_old = observed.has_newer(node, boot_id, self.nonce);
                 match self.change(state).filter(|_| !is_old) {
@@ -129,7 +129,7 @@ impl Contact {
                     None => self.next(state, observed, now),
                 }
             }
-            Stage::Heard { term } => {
+            Stage::Online { term } => {
                 self.stage = Stage::Settled { term };
                 match self.watchdog_update(state, observed) {
                     Some(change) => Next::Commit(change),
@@ -173,10 +173,10 @@ impl Contact {
         }
     }
 
-    fn note(&mut self, heard_at: u64) -> Next {
+    fn note(&mut self, received_at: u64) -> Next {
         let ((node, boot_id), nonce) = (self.sender(), self.nonce);
         let vms = std::mem::take(&mut self.vms);
-        Next::Note { node, report: NodeReport { boot_id, heard_at, nonce, vms } }
+        Next::Note { node, report: NodeReport { boot_id, received_at, nonce, vms } }
     }
 
     fn change(&self, state: &State) -> Option<Change> {

@@ -75,7 +75,7 @@ impl State {
         }
     }
 
-    pub(crate) fn note_processor(
+    pub(crate) fn note_cpu(
         &mut self,
         node: NodeId,
         boot_id: BootId,

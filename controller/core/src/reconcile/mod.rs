@@ -125,7 +125,7 @@ fn silence(
     node: &Node,
 ) -> Option<Change> {
     let boot_id = node.boot_id.filter(|_| node.liveness == Liveness::Online)?;
-    let reported = observed.nodes.get(&node.id).map_or(0, |report| report.heard_at);
+    let reported = observed.nodes.get(&node.id).map_or(0, |report| report.received_at);
     let last_seen = reported.max(leading_since);
     let silent = now.saturating_sub(last_seen) > timing.suspect_after_ms;
     silent.then_some(Change::NodeUnknown { node: node.id, boot_id })
@@ -221,7 +221,7 @@ fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now:
         // An older report may have been made before this runner was committed, so count only a report that arrived
         // after `settled_at`.
         Seen::Absent | Seen::Waiting => {
-            observed.nodes.get(&runner.node).is_some_and(|report| report.heard_at > settled_at)
+            observed.nodes.get(&runner.node).is_some_and(|report| report.received_at > settled_at)
         }
         Seen::Alive | Seen::Unsure | Seen::NoReport => false,
     }

@@ -179,7 +179,8 @@ impl State {
         if let Place::Runner(runner) | Place::Revoked(runner) = &verdict.place {
             self.expect_runner(at, runner);
             if verdict.has_run {
-                vm.shown = vm.shown.take().or_else(|| self.plan_cpu_features(&vm.spec, runner.node));
+                vm.shown =
+                    vm.shown.take().or_else(|| self.plan_cpu_features(&vm.spec, runner.node));
                 vm.needs = self.needs_after_running_on(runner.node);
                 vm.placed = vm.placed.take().filter(|placed| placed.node == runner.node);
                 vm.profile.reverting = None;

@@ -535,11 +535,11 @@ pub(crate) fn await_guest(observed: &Observed, vm: &Vm) -> Action {
     let Some(runner) = vm.place.runner() else {
         return Action::Advance(StepEvent::GuestEnded);
     };
-    let heard_at = observed.nodes.get(&runner.node).map_or(0, |report| report.heard_at);
+    let received_at = observed.nodes.get(&runner.node).map_or(0, |report| report.received_at);
     match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
         Seen::Ended => Action::Advance(StepEvent::GuestEnded),
         // The VMM is gone. Only a report newer than the request counts: an older one may predate the VMM.
-        Seen::Absent if heard_at > vm.changed_at => Action::Advance(StepEvent::GuestEnded),
+        Seen::Absent if received_at > vm.changed_at => Action::Advance(StepEvent::GuestEnded),
         _ => Action::Wait { until: u64::MAX },
     }
 }

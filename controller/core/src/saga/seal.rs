@@ -292,14 +292,14 @@ fn pre_copy_summary(measures: &Measures) -> Option<String> {
     let part = |name: &str| measures.get(name).copied();
     let (rounds, bytes) = (part("precopy_rounds")?, part("precopy_bytes")?);
     let plural = if rounds == 1 { "" } else { "s" };
-    let (dirty, outage) = (part("dirty_bytes_per_s")?, part("predicted_outage_us")?);
+    let (dirty, downtime) = (part("dirty_bytes_per_s")?, part("predicted_outage_us")?);
     let slowed = part("slowed_percent")
         .map_or_else(String::new, |percent| format!(", vCPUs throttled by {percent} %"));
     Some(format!(
         "pre-copy wrote {} MiB in {rounds} round{plural}; dirty rate {} MiB/s{slowed}, predicted downtime {}.{} ms",
         bytes >> 20,
         dirty >> 20,
-        outage / 1_000,
-        outage % 1_000 / 100
+        downtime / 1_000,
+        downtime % 1_000 / 100
     ))
 }

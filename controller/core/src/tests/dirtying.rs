@@ -80,7 +80,7 @@ fn a_forecast_shows_that_a_high_dirty_rate_slows_or_prevents_migration() {
         let scenario = Scenario::Drain([node].into());
         let predicted =
             forecast(&model.state, &Timing::default(), &Pace::default(), scenario, model.now);
-        predicted.moves.first().map(|one| (one.at_ms, one.outage_ms))
+        predicted.moves.first().map(|one| (one.at_ms, one.downtime_ms))
     };
     let (calm, busy) = (moved(0, PreCopy::Finish).unwrap(), moved(75, PreCopy::Finish).unwrap());
     let longer = busy.0 - calm.0;

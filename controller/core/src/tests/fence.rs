@@ -62,7 +62,7 @@ fn until_proven(model: &mut Model, vm: VmId, node: NodeId) -> u64 {
     for _ in 0..400 {
         model.settle(1);
         if model.state.vms[&vm].last_proof.is_some() {
-            return model.now - model.observed.nodes[&node].heard_at;
+            return model.now - model.observed.nodes[&node].received_at;
         }
     }
     panic!("no proof within 100 s: {:?}", model.state.vms[&vm].pending);
@@ -295,9 +295,9 @@ fn a_host_whose_agent_restarts_keeps_its_power() {
     model.hosts.get_mut(&node).unwrap().agent = false;
     model.settle(8);
     assert!(matches!(model.place(vm), Place::Revoked(_)));
-    let heard_at = model.observed.nodes[&node].heard_at;
-    while model.now < heard_at + after_ms {
-        assert_eq!(wanted(&model), [], "{} ms", model.now - heard_at);
+    let received_at = model.observed.nodes[&node].received_at;
+    while model.now < received_at + after_ms {
+        assert_eq!(wanted(&model), [], "{} ms", model.now - received_at);
         model.settle(1);
     }
     assert_eq!(wanted(&model), [node]);
@@ -482,9 +482,9 @@ fn a_dead_host_is_powered_off_and_blocked_from_storage_until_it_returns() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
     with_gates(&mut model);
     fall_silent(&mut model, node);
-    let heard_at = model.observed.nodes[&node].heard_at;
-    while model.now < heard_at + Timing::default().switch_off_after_ms() {
-        assert_eq!(wanted(&model), [], "{} ms", model.now - heard_at);
+    let received_at = model.observed.nodes[&node].received_at;
+    while model.now < received_at + Timing::default().switch_off_after_ms() {
+        assert_eq!(wanted(&model), [], "{} ms", model.now - received_at);
         model.settle(1);
     }
     assert!(matches!(model.place(vm), Place::Revoked(_)));

@@ -41,7 +41,7 @@ fn the_forecast_of_a_node_loss_matches_the_actual_failover() {
     assert_eq!(result.moves.len(), lost);
     // The downtime is the detection timeout, then the prepare, the takeover and the start, each with its commit.
     for one in &result.moves {
-        assert!((1_500..2_500).contains(&one.outage_ms), "{one:?}");
+        assert!((1_500..2_500).contains(&one.downtime_ms), "{one:?}");
     }
     model.power_off(NodeId(1));
     model.power_off(NodeId(2));
@@ -72,7 +72,9 @@ fn a_drain_forecast_respects_the_limit_of_parallel_migrations() {
     let (model, _) = busy(3, 12);
     let result = of(&model, Scenario::Drain(nodes(&[3])));
     assert_eq!(result.moves.len(), 4);
-    assert!(result.moves.iter().all(|one| one.kind == TaskKind::Migrate && one.outage_ms < 1_000));
+    assert!(
+        result.moves.iter().all(|one| one.kind == TaskKind::Migrate && one.downtime_ms < 1_000)
+    );
     // Two at a time: the third begins when one of the first two has come up.
     assert!(result.moves[2].at_ms > result.moves[1].at_ms, "{result:?}");
     let drained = result.nodes.iter().find(|node| node.node == NodeId(3)).unwrap();

@@ -275,7 +275,7 @@ impl Model {
             balloon: None,
         });
         let (boot_id, vms) = (host.boot, vms.collect());
-        let report = NodeReport { boot_id, heard_at: self.now, nonce: self.now, vms };
+        let report = NodeReport { boot_id, received_at: self.now, nonce: self.now, vms };
         self.observed.take(node, report, &self.state);
     }
 

@@ -211,7 +211,7 @@ fn the_forecast_counts_on_a_fence_proof_exactly_if_there_would_be_one() {
     };
     assert_eq!(what_if(None).stuck.len(), 1);
     let result = what_if(Some(9_000));
-    assert!(result.stuck.is_empty() && result.moves[0].outage_ms >= 9_000, "{result:?}");
+    assert!(result.stuck.is_empty() && result.moves[0].downtime_ms >= 9_000, "{result:?}");
 }
 
 #[test]

@@ -47,13 +47,13 @@ fn the_wait_ends_with_the_lease_or_the_last_write() {
 fn a_new_leader_counts_the_lease_from_its_election() {
     let (mut model, vm, node) = with_runner();
     let old = model.place(vm).runner().unwrap().clone();
-    let heard_at = model.observed.nodes[&node].heard_at;
+    let received_at = model.observed.nodes[&node].received_at;
     let at = |model: &Model| {
-        commit_at(&model.observed, &Timing::default(), &old, promise(0), heard_at + 2_000)
+        commit_at(&model.observed, &Timing::default(), &old, promise(0), received_at + 2_000)
     };
-    assert_eq!(at(&model), heard_at + 3_800);
-    model.observed.leader_timing.as_mut().unwrap().leading_since = heard_at + 1_500;
-    assert_eq!(at(&model), heard_at + 5_300);
+    assert_eq!(at(&model), received_at + 3_800);
+    model.observed.leader_timing.as_mut().unwrap().leading_since = received_at + 1_500;
+    assert_eq!(at(&model), received_at + 5_300);
 }
 
 #[test]

@@ -152,13 +152,15 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
     vms.sort_by_key(bellwether_core::placement::planner::urgency);
     let (mut planner, tried) = (Planner::new(state), BTreeSet::new());
     for vm in &vms {
-        let wish = PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };
-        let choice = planner.choose(&wish).map_err(|none| {
+        let placement =
+            PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };
+        let choice = planner.choose(&placement).map_err(|none| {
             let booted = Vm { place: Place::Stopped, ..vm.clone() };
-            let remedy = match planner.choose(&PlacementRequest { vm: &booted, ..wish.clone() }) {
-                Ok(_) => "switch over with --cold",
-                Err(_) => "make room there, or add a node",
-            };
+            let remedy =
+                match planner.choose(&PlacementRequest { vm: &booted, ..placement.clone() }) {
+                    Ok(_) => "switch over with --cold",
+                    Err(_) => "make room there, or add a node",
+                };
             Status::failed_precondition(format!("at the recovery site, {none}; {remedy}"))
         })?;
         planner.take(choice.node, vm);

@@ -40,7 +40,7 @@ pub struct Contact {
     /// Why the site is unreachable; empty if it is reachable or has not been contacted yet.
     pub problem: String,
     /// When the site last answered, or 0 if it never has.
-    pub heard_ms: u64,
+    pub last_seen_ms: u64,
     pub round_trip_us: u64,
 }
 
@@ -255,7 +255,7 @@ pub fn contact(controller: &Arc<Controller>, site: ClusterId) -> Contact {
 
 /// Records the round trip of an exchange, in microseconds, or why it has failed.
 pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Result<u64, &Status>) {
-    let (peer, heard_ms) = (peer(controller, site), controller.clock.now_ms());
+    let (peer, last_seen_ms) = (peer(controller, site), controller.clock.now_ms());
     let mut known = lock(&peer.known);
     let contact = &mut known.contact;
     match result {
@@ -263,7 +263,8 @@ pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Res
             if !contact.reachable {
                 tracing::info!(%site, "the site is reachable");
             }
-            *contact = Contact { reachable: true, problem: String::new(), heard_ms, round_trip_us };
+            *contact =
+                Contact { reachable: true, problem: String::new(), last_seen_ms, round_trip_us };
         }
         Err(status) => {
             if contact.problem.is_empty() {

@@ -160,7 +160,7 @@ mod tests {
         presence.note_up(0);
         presence.note_quorum(GAP_MS_MAX);
         presence.note_up(1);
-        assert!(is_recent(presence.up_at, 2 * GAP_MS_MAX), "older news changes nothing");
+        assert!(is_recent(presence.up_at, 2 * GAP_MS_MAX), "an older update changes nothing");
         presence.note_quorum(2 * GAP_MS_MAX + 1);
         assert!(!is_recent(presence.up_at, 2 * GAP_MS_MAX + 2));
     }

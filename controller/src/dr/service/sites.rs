@@ -98,7 +98,7 @@ impl AdminApi {
             addresses: site.addresses.clone(),
             reachable: contact.reachable,
             problem: contact.problem,
-            heard_ms: contact.heard_ms,
+            heard_ms: contact.last_seen_ms,
             round_trip_us: contact.round_trip_us,
             quota_bytes: site.quota_bytes,
             used_bytes: state.site_used_bytes(site.id),

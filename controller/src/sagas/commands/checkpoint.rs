@@ -29,14 +29,14 @@ pub async fn take(commands: &Commands, runner: &Runner, progress: &Progress) -> 
         if disks.done {
             let (file, bytes) = (commands.kept_file(runner, reply.file)?, reply.bytes);
             let timings = reply.timings.unwrap_or_default();
-            let outage = timings.stop_us + timings.save_us + timings.seal_us + reply.keep_us;
+            let downtime = timings.stop_us + timings.save_us + timings.seal_us + reply.keep_us;
             let mut measures = copied(disks);
             measures.extend([
                 ("stop_us".into(), timings.stop_us),
                 ("save_us".into(), timings.save_us),
                 ("seal_us".into(), timings.seal_us),
                 ("keep_us".into(), reply.keep_us),
-                ("outage_us".into(), outage),
+                ("outage_us".into(), downtime),
             ]);
             return Ok(StepEvent::Kept { file, bytes, measures });
         }

@@ -150,7 +150,7 @@ impl Commands {
 
     /// Measures the phases of a migration's downtime that follow the seal, and the total downtime as this leader saw
     /// it.
-    fn outage(
+    fn downtime(
         &self,
         timings: &v1::ActivateTimings,
         committed_at: u64,
@@ -166,8 +166,8 @@ impl Commands {
         if let Some(sealed_at) = known.get("sealed_at_us") {
             measures.insert("commit_us".into(), committed_at.saturating_sub(*sealed_at));
             let source = part("stop_us") + part("save_us") + part("seal_us");
-            let outage = source + running_at.saturating_sub(*sealed_at);
-            measures.insert("outage_us".into(), outage);
+            let downtime = source + running_at.saturating_sub(*sealed_at);
+            measures.insert("outage_us".into(), downtime);
         }
         measures
     }
@@ -293,7 +293,7 @@ impl Agents for Commands {
         match agent.activate(within(SHORT, request)).await {
             Ok(reply) => {
                 let timings = reply.into_inner().timings.unwrap_or_default();
-                let measures = self.outage(&timings, committed_at, self.now_us());
+                let measures = self.downtime(&timings, committed_at, self.now_us());
                 Ok(StepEvent::Activated { measures })
             }
             Err(status) => uncertain(status),

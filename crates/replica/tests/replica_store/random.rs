@@ -39,10 +39,10 @@ fn run(seed: u64) {
         let mut open = receiver.take().unwrap_or_else(|| site.open().unwrap());
         let point = site.cut(&open.base(0));
         let frames = site.offer(&mut open, &point);
-        let fate = rng.random_range(0..6u8);
-        let sent = if fate == 0 { rng.random_range(0..=frames.len()) } else { frames.len() };
+        let outcome = rng.random_range(0..6u8);
+        let sent = if outcome == 0 { rng.random_range(0..=frames.len()) } else { frames.len() };
         frames[..sent].iter().for_each(|pages| open.pages(pages).unwrap());
-        if fate == 0 {
+        if outcome == 0 {
             drop(open);
             // A power loss tears the log, which was never flushed.
             let log = File::options().write(true).open(site.path("staging")).unwrap();
@@ -51,7 +51,7 @@ fn run(seed: u64) {
         } else {
             let before = model.insert(site.commit(&mut open).number, site.files.clone());
             assert!(before.is_none_or(|it| it == site.files), "seed {seed}, step {step}");
-            if fate > 1 {
+            if outcome > 1 {
                 open.apply().unwrap();
                 receiver = Some(open);
             } else {

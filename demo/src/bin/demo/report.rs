@@ -12,7 +12,7 @@ pub struct Report {
     checks: usize,
     rows: Vec<(String, String)>,
     failure: Option<String>,
-    pub migration_outage_ms: Option<f64>,
+    pub migration_downtime_ms: Option<f64>,
     pub failover_s: Option<f64>,
     pub fence_proof: Option<String>,
     pub leader_gap_s: Option<f64>,
@@ -30,7 +30,7 @@ impl Report {
             checks: 0,
             rows: Vec::new(),
             failure: None,
-            migration_outage_ms: None,
+            migration_downtime_ms: None,
             failover_s: None,
             fence_proof: None,
             leader_gap_s: None,
@@ -102,7 +102,7 @@ impl Report {
     pub fn to_json(&self) -> Value {
         json!({
             "ok": self.is_ok(),
-            "migration_outage_ms": self.migration_outage_ms,
+            "migration_outage_ms": self.migration_downtime_ms,
             "failover_s": self.failover_s,
             "fence_proof": self.fence_proof,
             "leader_gap_s": self.leader_gap_s,

@@ -135,7 +135,7 @@ impl Demo {
             "longest pause",
             format!("{longest:.1} ms between two ticks, around the migration"),
         );
-        report.migration_outage_ms = Some(longest);
+        report.migration_downtime_ms = Some(longest);
         Ok(())
     }
 

@@ -80,13 +80,13 @@ impl OldContent {
         }
     }
 
-    /// Copies all remaining blocks and syncs the file. `may_go_on` is called with each block's length, and cancels the
-    /// copy by returning false. Returns the space that the file uses.
-    pub fn complete(&self, disk: &File, may_go_on: impl Fn(u64) -> bool) -> io::Result<u64> {
+    /// Copies all remaining blocks and syncs the file. `may_continue` is called with each block's length, and cancels
+    /// the copy by returning false. Returns the space that the file uses.
+    pub fn complete(&self, disk: &File, may_continue: impl Fn(u64) -> bool) -> io::Result<u64> {
         let mut next = if self.is_cloned.load(Ordering::SeqCst) { None } else { Some(0) };
         let mut unsynced = 0;
         while let Some(block) = next.and_then(|next| self.next_data(disk, next)) {
-            if !may_go_on(BLOCK) {
+            if !may_continue(BLOCK) {
                 return Err(io::Error::other("the copy was cancelled"));
             }
             self.check()?;

@@ -28,7 +28,7 @@ const CENTURY: u8 = 0x32;
 /// The registers for the size of memory from 16 MiB to the PCI hole, and above 4 GiB, in units of 64 KiB.
 const MEMORY_LOW: usize = 0x34;
 const MEMORY_HIGH: usize = 0x5b;
-const PROCESSORS: usize = 0x5f;
+const CPU_COUNT: usize = 0x5f;
 
 const UPDATE_IN_PROGRESS: u8 = 0x80;
 const BINARY: u8 = 4;
@@ -61,7 +61,7 @@ impl Cmos {
         let low = (low.saturating_sub(BELOW) >> 16) as u16;
         registers[MEMORY_LOW..][..2].copy_from_slice(&low.to_le_bytes());
         registers[MEMORY_HIGH..][..3].copy_from_slice(&(high >> 16).to_le_bytes()[..3]);
-        registers[PROCESSORS] = vcpus.saturating_sub(1);
+        registers[CPU_COUNT] = vcpus.saturating_sub(1);
     }
 
     /// Reads a byte of the CMOS memory. The RTC of `pc-1` calls this, because it serves the I/O ports itself.

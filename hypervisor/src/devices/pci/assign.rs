@@ -90,10 +90,11 @@ mod tests {
         config.add_memory_bar(2, 0x100_0000, true);
         config.add_io_bar(4, 32);
         config.set_interrupt_pin(4);
-        let (card, bus) = (Arc::new(TestDevice(Mutex::new(config))), Arc::new(PciBus::new(vec![])));
-        bus.set_function(1, 2, Some(Arc::clone(&card) as _));
+        let (device, bus) =
+            (Arc::new(TestDevice(Mutex::new(config))), Arc::new(PciBus::new(vec![])));
+        bus.set_function(1, 2, Some(Arc::clone(&device) as _));
         bus.assign([5, 10, 10, 11]);
-        let bars = [0, 1, 2].map(|index| lock_config(&card.0).memory_bar(index));
+        let bars = [0, 1, 2].map(|index| lock_config(&device.0).memory_bar(index));
         assert_eq!(bars, [Some(0xe000_0000), None, Some(0xe100_0000)]);
         let mut data = [[0]; 4];
         bus.io_read(0xc007, &mut data[0]);

@@ -254,7 +254,7 @@ mod tests {
             13,
             "paused between two counts"
         );
-        assert_eq!(left(Some(20 * SECOND), 99 * SECOND), 8, "the host stood still");
+        assert_eq!(left(Some(20 * SECOND), 99 * SECOND), 8, "the host stalled");
     }
 
     #[test]

@@ -20,13 +20,13 @@ impl Run {
         let signals = std::sync::Arc::clone(&self.signals);
         let (mut least, mut stalled, mut is_ready) = (u64::MAX, 0, false);
         while !signals.is_to_end()? {
-            let residue = self.collect()?;
-            stalled = if residue / PROGRESS_TENTHS > least / 10 { stalled + 1 } else { 0 };
-            least = least.min(residue);
-            let is_worth_a_round = residue > SMALL_BYTES && self.convergence.has_room(residue);
+            let remaining = self.collect()?;
+            stalled = if remaining / PROGRESS_TENTHS > least / 10 { stalled + 1 } else { 0 };
+            least = least.min(remaining);
+            let is_worth_a_round = remaining > SMALL_BYTES && self.convergence.has_room(remaining);
             if !is_ready && (!is_worth_a_round || stalled >= STALLED_MAX) {
                 is_ready = true;
-                let converged = self.convergence.is_small(residue);
+                let converged = self.convergence.is_small(remaining);
                 self.watched.update(|progress| progress.phase = Phase::Ready { converged });
             }
             if self.watched.silence().unwrap_or_else(|| self.begun.elapsed()) >= WAIT_MAX {

@@ -122,9 +122,9 @@ impl Part {
             self.write(index)?;
         }
         for step in 1_u64.. {
-            let chance = mix(self.thread << 48 ^ step);
-            let index = (chance >> 8) as usize % self.generations.len();
-            if chance.is_multiple_of(2) {
+            let random = mix(self.thread << 48 ^ step);
+            let index = (random >> 8) as usize % self.generations.len();
+            if random.is_multiple_of(2) {
                 self.write(index)?
             } else {
                 self.check(index)?

@@ -109,7 +109,7 @@ fn plan_host(state: &State, timing: &Timing, node: NodeId, now: u64) -> HostPlan
     HostPlan {
         vms: away().count(),
         migration_ms: 2 * away().map(|it| it.at_ms).max().unwrap_or(0),
-        downtime_ms: away().map(|it| it.outage_ms).max().unwrap_or(0),
+        downtime_ms: away().map(|it| it.downtime_ms).max().unwrap_or(0),
         obstacle: obstacle(state, node, &predicted),
     }
 }

@@ -36,7 +36,7 @@ pub struct MigrationCost {
     /// From the command until the guest runs on the destination node.
     pub duration_ms: u64,
     /// The guest's downtime.
-    pub outage_us: u64,
+    pub downtime_us: u64,
     pub bandwidth_bytes_per_s: u64,
     /// True if no pre-copy of any VM has measured the bandwidth.
     pub is_bandwidth_assumed: bool,
@@ -96,18 +96,18 @@ fn effort(
     sampled: Option<DirtyRate>,
 ) -> MigrationCost {
     let estimate = copy::estimate(state, timing, pace, vm, memory_bytes(vm, sampled), sampled);
-    let us = u64::try_from(estimate.outage.as_micros()).unwrap_or(u64::MAX);
+    let us = u64::try_from(estimate.downtime.as_micros()).unwrap_or(u64::MAX);
     // After the seal, the commit and the load run concurrently. Locking and resuming follow.
     let behind_ms = pace.commit_ms.max(pace.load_ms) + pace.activate_ms;
-    let outage_us = us.saturating_add(behind_ms * 1_000);
+    let downtime_us = us.saturating_add(behind_ms * 1_000);
     let running_ms = pace.prepare_ms.saturating_add(copy::ms(estimate.took));
     let known = vm.dirtying.as_ref();
     MigrationCost {
         converges: estimate.verdict == RoundDecision::Converged,
         rounds: estimate.rounds,
         bytes: estimate.bytes,
-        duration_ms: running_ms.saturating_add(outage_us / 1_000),
-        outage_us,
+        duration_ms: running_ms.saturating_add(downtime_us / 1_000),
+        downtime_us,
         bandwidth_bytes_per_s: copy::bandwidth(known, pace),
         is_bandwidth_assumed: known.is_none() && pace.is_bandwidth_assumed,
         sampled,

@@ -65,7 +65,7 @@ pub struct Move {
     /// When the guest starts to run on its new node. The guest's boot time after a failover is not included.
     pub at_ms: u64,
     /// The guest's downtime.
-    pub outage_ms: u64,
+    pub downtime_ms: u64,
     pub why: String,
 }
 

@@ -143,13 +143,13 @@ impl<'a> Run<'a> {
         let stale = std::mem::take(&mut self.stale);
         for (id, node) in &self.state.nodes {
             let Some(boot_id) = node.boot_id.filter(|_| !self.dead.contains(id)) else { continue };
-            let (heard_at, nonce) = (self.now, self.now);
+            let (received_at, nonce) = (self.now, self.now);
             let known = self.observed.nodes.get_mut(id).filter(|_| !stale.contains(id));
             match known {
-                Some(report) => (report.heard_at, report.nonce) = (heard_at, nonce),
+                Some(report) => (report.received_at, report.nonce) = (received_at, nonce),
                 None => {
                     let vms = self.state.vms_of(*id).filter_map(running).collect();
-                    let report = NodeReport { boot_id, heard_at, nonce, vms };
+                    let report = NodeReport { boot_id, received_at, nonce, vms };
                     self.observed.nodes.insert(*id, report);
                 }
             }
@@ -231,7 +231,7 @@ impl<'a> Run<'a> {
             from: task.source,
             to,
             at_ms: self.now - self.start,
-            outage_ms: self.now - stopped,
+            downtime_ms: self.now - stopped,
             why: why.unwrap_or_default(),
         });
     }
@@ -276,7 +276,7 @@ impl<'a> Run<'a> {
             Action::TakeOver(attempt) => (attempt.node, pace.take_over_ms, StepEvent::Held),
             Action::Seal { source, .. } => {
                 let bytes = vm.spec.memory_mib << 20;
-                let takes = copy::ms(self.estimate(vm).outage);
+                let takes = copy::ms(self.estimate(vm).downtime);
                 let path = format!("{}.{}", vm.id, source.epoch).into();
                 let file = StateFileRef { path, hash: [0; 32], epoch: source.epoch, bytes };
                 (source.node, takes, StepEvent::Sealed { file, measures })
@@ -349,7 +349,7 @@ impl<'a> Run<'a> {
         let pauses = tasks.chain(vms).filter(later);
         let silent = self.dead.iter().filter_map(|id| {
             let last_seen =
-                self.observed.nodes.get(id).map_or(self.start, |report| report.heard_at);
+                self.observed.nodes.get(id).map_or(self.start, |report| report.received_at);
             let suspected = last_seen.max(self.start) + self.timing.suspect_after_ms + 1;
             self.state.nodes.get(id)?.is_online().then_some(suspected.max(self.now + 1))
         });

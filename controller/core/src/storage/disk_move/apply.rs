@@ -119,7 +119,7 @@ impl State {
     /// Describes a completed disk move. `was_managed` says whether the source was a managed disk. The caller must pass
     /// that, because the source's record may be gone by now.
     pub fn describe_disk_move(&self, vm: &str, disk: &Relocation, was_managed: bool) -> String {
-        let fate = match self.catalog.volumes.get(&disk.from) {
+        let outcome = match self.catalog.volumes.get(&disk.from) {
             Some(source) if source.state != VolumeState::Deleting => {
                 format!("the source was kept as disk {}", source.name)
             }
@@ -127,7 +127,7 @@ impl State {
             _ => "the source is not a managed disk, and was left in place".to_owned(),
         };
         let storage = self.storage_of(Path::new(&disk.to));
-        format!("disk {} of VM {vm} was moved to storage {storage}; {fate}", disk.from)
+        format!("disk {} of VM {vm} was moved to storage {storage}; {outcome}", disk.from)
     }
 
     fn discard_targets(&mut self, disks: &[Relocation]) {

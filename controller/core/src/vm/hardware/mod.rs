@@ -283,7 +283,7 @@ impl fmt::Display for HardwareChange {
             Some(path) => write!(f, "{what} {}", path.display()),
             None => write!(f, "no {what}"),
         };
-        let card = |nic: &NicSpec| nic.mac.map(|mac| mac.to_string()).unwrap_or_default();
+        let mac_of = |nic: &NicSpec| nic.mac.map(|mac| mac.to_string()).unwrap_or_default();
         match self {
             Self::MemoryMib(mib) => write!(f, "{mib} MiB of memory"),
             Self::Vcpus(1) => write!(f, "1 vCPU"),
@@ -298,8 +298,8 @@ impl fmt::Display for HardwareChange {
             },
             Self::SetDisk(disk) => write!(f, "change the options of disk {}", disk.path.display()),
             Self::RemoveDisk(path) => write!(f, "remove disk {}", path.display()),
-            Self::AddNic(nic) => write!(f, "add NIC {}", card(nic)),
-            Self::SetNic(nic) => write!(f, "change the options of NIC {}", card(nic)),
+            Self::AddNic(nic) => write!(f, "add NIC {}", mac_of(nic)),
+            Self::SetNic(nic) => write!(f, "change the options of NIC {}", mac_of(nic)),
             Self::RemoveNic(mac) => write!(f, "remove NIC {mac}"),
             Self::Arbiter(arbiter) => write!(f, "arbiter {arbiter}"),
             Self::Cpu(model) => write!(f, "CPU model {model}"),
