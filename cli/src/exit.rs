@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_of_a_caller_has_its_own_remedy() {
+    fn authentication_permission_and_rate_limit_errors_each_have_a_remedy() {
         let mut limited = Status::resource_exhausted("too many requests");
         limited.metadata_mut().insert(CODE_HEADER, "rate_limited".parse().unwrap());
         for (status, exit, words) in [
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_unknown_and_never_a_failure() {
+    fn a_timeout_is_reported_as_an_unknown_outcome() {
         let status = Status::deadline_exceeded("the leader did not answer");
         let failure = Failure::from_status("stop VM a", &Subject::Vm("a".into()), &status);
         assert_eq!(failure.exit, Exit::Unknown);

@@ -61,7 +61,7 @@ fn write(path: &Path, mode: u32, text: &str) {
 }
 
 #[tokio::test]
-async fn a_fence_agent_that_hangs_does_not_keep_a_controller_from_ending() {
+async fn a_hung_fence_agent_does_not_block_controller_shutdown() {
     let mut cluster = Cluster::start().await;
     let token = cluster.token(MemberRole::Agent).await;
     cluster.join(MemberRole::Agent, "beta", 2, token).await.unwrap();

@@ -78,7 +78,7 @@ async fn entries_during_refusals(cluster: &Cluster, round: u8) -> u64 {
 /// console's URL, so the test repeats until it sees a round without new entries. If a refusal did write to the log, it
 /// would do so in every round, because no round repeats a name or a token.
 #[tokio::test]
-async fn a_newcomer_that_is_refused_leaves_nothing_in_the_log() {
+async fn a_refused_join_adds_no_raft_log_entry() {
     const ROUNDS_MAX: u8 = 10;
     let cluster = Cluster::start().await;
     let mut gained = Vec::new();

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_recognised() {
+    fn guest_console_lines_are_parsed() {
         for (text, line) in [
             ("boot bellwether-guest 0.1.0 mem_mib=64 clock=kvm cmdline=", Line::Boot),
             (

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_removed_once() {
+    fn remove_cluster_deletes_the_directory_and_fails_if_repeated() {
         let root = create_root().unwrap();
         std::fs::write(root.join("file"), "").unwrap();
         remove_cluster(&root.join("")).unwrap();
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn other_directories_are_refused() {
+    fn remove_cluster_refuses_directories_that_are_not_a_demo_cluster() {
         let (other, root) = (tempfile::tempdir().unwrap(), create_root().unwrap());
         let (inner, link) = (root.join("n1"), create_root().unwrap());
         std::fs::create_dir(&inner).unwrap();

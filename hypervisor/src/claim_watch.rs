@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_renewal_shortens_the_pause_before_the_next() {
+    fn a_slow_renewal_shortens_the_delay_before_the_next_renewal() {
         let rest = |took_ms| rest_of(Duration::from_millis(500), Duration::from_millis(took_ms));
         assert_eq!([0, 300, 900].map(|took_ms| rest(took_ms).as_millis()), [500, 200, 50]);
     }

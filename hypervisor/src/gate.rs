@@ -339,7 +339,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(10);
 
     #[test]
-    fn each_hold_is_released_by_its_own_reason() {
+    fn the_gate_opens_only_after_every_hold_is_released() {
         let gate = Gate::new();
         assert!(gate.release(Hold::NotStarted));
         assert!(gate.hold(Hold::Administrator));

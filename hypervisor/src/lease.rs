@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_pauses_the_guest_by_itself_and_a_claim_write_resumes_it() {
+    fn an_expired_pause_promise_pauses_the_guest_and_a_claim_write_resumes_it() {
         let directory = tempfile::tempdir().unwrap();
         let (_page, guard) = running(&directory);
         let (kicked, kicks) = std::sync::mpsc::channel();

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_recently_started_write_ends_the_silence() {
+    fn only_a_recently_started_write_counts_as_server_contact() {
         let now = clock::boottime_ns();
         let silence = Silence::new(Duration::from_secs(3), 0);
         assert!(!silence.is_fresh());

@@ -12,7 +12,7 @@ use tonic::Code;
 const MIB: u64 = 1 << 20;
 
 #[tokio::test]
-async fn the_guest_boots_ticks_and_journals() {
+async fn guest_boots_prints_ticks_and_writes_its_disk_journal() {
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", 8 * MIB);
     let mut vmm = Vmm::running(directory.path(), &Config::new().with_disk(&disk), 3).await;

@@ -155,7 +155,7 @@ async fn a_point_that_fails_or_is_abandoned_leaves_the_guest_running_and_thawed(
 }
 
 #[tokio::test]
-async fn two_consumers_hold_points_at_once_and_one_adds_its_own_blocks() {
+async fn two_consumers_hold_points_at_once_and_a_cut_can_request_extra_blocks() {
     let (directory, disk, config) = machine();
     let mut vmm = Vmm::running(directory.path(), &config, 1).await;
     let mut cut = CutPoint {
@@ -188,7 +188,7 @@ async fn two_consumers_hold_points_at_once_and_one_adds_its_own_blocks() {
 }
 
 #[tokio::test]
-async fn a_migration_ends_the_point() {
+async fn saving_the_vm_aborts_its_open_backup_point() {
     let (directory, _disk, config) = machine();
     let mut vmm = Vmm::running(directory.path(), &config, 1).await;
     let mut session = Session::open(&vmm).await;

@@ -110,7 +110,7 @@ impl Pinned {
 }
 
 #[test]
-fn the_pin_is_asserted_until_the_isr_is_read_even_in_another_vmm() {
+fn intx_pin_stays_asserted_across_a_restore_until_the_isr_is_read() {
     let (source, target) = (Pinned::with_driver(), Pinned::new());
     source.link.notify_queue(0);
     source.transport.config_write(COMMAND, &[0, 4]);

@@ -24,7 +24,7 @@ async fn saved_vcpus(directory: &Path, mut config: Config) -> [VcpuStateV1; 2] {
 }
 
 #[tokio::test]
-async fn every_vcpu_has_fast_strings_and_only_allowed_leaves_however_it_boots() {
+async fn vcpus_have_fast_strings_and_filtered_cpuid_with_kernel_or_firmware_boot() {
     let directory = tempfile::tempdir().unwrap();
     let mut firmware = Config::new().with_disk(&disk(directory.path(), "empty.raw", 1 << 20));
     (firmware.spec().kernel, firmware.spec().cmdline) = Default::default();

@@ -42,7 +42,7 @@ fn config(first: &Path, second: &Path) -> Config {
 }
 
 #[tokio::test]
-async fn a_disk_moves_after_attempts_with_a_hung_and_a_locked_target() {
+async fn disk_move_succeeds_after_attempts_with_a_hung_and_a_locked_target() {
     let directory = tempdir().unwrap();
     let [first, second, hung, target] =
         ["first", "second", "hung", "target"].map(|name| disk(directory.path(), name, BYTES));

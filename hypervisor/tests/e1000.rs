@@ -147,29 +147,32 @@ fn an_e1000_exchanges_frames_but_does_not_spoof() {
 }
 
 #[test]
-fn an_e1000_waits_for_the_gate_and_then_announces_itself() {
-    in_a_network_of_its_own("an_e1000_waits_for_the_gate_and_then_announces_itself", || {
-        let driver = Driver::new("bridge=br0");
-        driver.gate.hold(Hold::Save);
-        assert!(driver.gate.wait_disks_idle(LONG));
-        driver.offer(&packet(GUEST, 2));
-        let saved = driver.nic.save();
-        while next_mark(&driver.peer, Instant::now() + SOON).is_some() {}
-        assert_eq!(driver.nic.save(), saved);
-        driver.nic.restore(&saved).unwrap();
-        driver.gate.release(Hold::Save);
-        assert_eq!(driver.received_mark(), Some(2));
-        driver.nic.connect();
-        eventually("a RARP request", || {
-            let mut packet = [0; 2048];
-            driver.peer.receive(&mut packet).unwrap();
-            packet[18..26] == [&GUEST.0[..], &[0x80, 0x35]].concat()
-        });
-        driver.set(IMS, 4);
-        driver.nic.set_link(LinkState::Down);
-        eventually("the link interrupt", || driver.is_raised());
-        assert_eq!((driver.get(ICR) & 4, driver.get(STATUS) & 2), (4, 0));
-    });
+fn an_e1000_is_idle_while_the_vcpu_gate_is_closed_and_then_sends_a_rarp() {
+    in_a_network_of_its_own(
+        "an_e1000_is_idle_while_the_vcpu_gate_is_closed_and_then_sends_a_rarp",
+        || {
+            let driver = Driver::new("bridge=br0");
+            driver.gate.hold(Hold::Save);
+            assert!(driver.gate.wait_disks_idle(LONG));
+            driver.offer(&packet(GUEST, 2));
+            let saved = driver.nic.save();
+            while next_mark(&driver.peer, Instant::now() + SOON).is_some() {}
+            assert_eq!(driver.nic.save(), saved);
+            driver.nic.restore(&saved).unwrap();
+            driver.gate.release(Hold::Save);
+            assert_eq!(driver.received_mark(), Some(2));
+            driver.nic.connect();
+            eventually("a RARP request", || {
+                let mut packet = [0; 2048];
+                driver.peer.receive(&mut packet).unwrap();
+                packet[18..26] == [&GUEST.0[..], &[0x80, 0x35]].concat()
+            });
+            driver.set(IMS, 4);
+            driver.nic.set_link(LinkState::Down);
+            eventually("the link interrupt", || driver.is_raised());
+            assert_eq!((driver.get(ICR) & 4, driver.get(STATUS) & 2), (4, 0));
+        },
+    );
 }
 
 #[test]

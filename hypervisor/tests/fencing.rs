@@ -94,7 +94,7 @@ fn limit_file_size(vmm: &Vmm, limit: Option<u64>) {
 /// lease expires, so that guest must be paused before then. The second guest's locks are in its host's kernel and
 /// cannot expire, so that guest keeps running.
 #[tokio::test]
-async fn a_guest_is_held_before_a_silent_server_may_have_given_its_locks_away() {
+async fn guest_is_paused_before_its_locks_can_expire_on_an_unresponsive_file_server() {
     let directory = tempdir().unwrap();
     let mut vmms = vec![];
     for (name, claim_lease_ms) in [("server", 3000), ("kernel", 0)] {
@@ -151,7 +151,7 @@ impl Hang {
 }
 
 #[tokio::test]
-async fn a_later_runners_record_holds_the_guest_for_good() {
+async fn claim_with_a_higher_epoch_pauses_the_guest_permanently() {
     use bellwether_claim::{Claim, ClaimRecord};
     use bellwether_types::{BootId, Epoch, NodeId};
     let directory = tempdir().unwrap();
@@ -298,7 +298,7 @@ async fn an_expired_runner_releases_its_locks_and_retakes_them_if_unused() {
 }
 
 #[tokio::test]
-async fn a_successor_finds_the_locks_free_and_keeps_them() {
+async fn new_runner_takes_the_locks_of_an_expired_runner_which_never_resumes() {
     let directory = tempdir().unwrap();
     let (mut old, page) = leased(directory.path(), 4, 1000).await;
     let mut console = old.console().await;
@@ -333,7 +333,7 @@ async fn lapsed(directory: &Path, epoch: u64) -> (Vmm, LeasePage) {
 }
 
 #[tokio::test]
-async fn a_guest_without_a_lease_is_saved_under_its_locks() {
+async fn guest_with_an_expired_lease_can_be_saved_and_holds_its_claim() {
     let directory = tempdir().unwrap();
     let (mut vmm, _page) = lapsed(directory.path(), 4).await;
     vmm.save(directory.path(), 1).await.unwrap();
@@ -387,7 +387,7 @@ async fn a_start_waits_for_a_lease_of_its_epoch() {
 }
 
 #[tokio::test]
-async fn a_higher_epoch_in_the_page_stops_a_vm_whatever_its_arbiter() {
+async fn higher_epoch_in_the_lease_page_pauses_a_vm_even_under_the_storage_arbiter() {
     let directory = tempdir().unwrap();
     let page = LeasePage::create(&directory.path().join("lease")).unwrap();
     let mut config = Config::new();
@@ -404,7 +404,7 @@ async fn a_higher_epoch_in_the_page_stops_a_vm_whatever_its_arbiter() {
 }
 
 #[tokio::test]
-async fn a_corrupt_page_is_an_expired_lease() {
+async fn corrupt_lease_page_is_treated_as_an_expired_lease() {
     use std::os::unix::fs::FileExt;
     let directory = tempdir().unwrap();
     let (mut vmm, page) = leased(directory.path(), 4, 2000).await;
@@ -432,8 +432,8 @@ fn is_on_the_bridge() -> bool {
 }
 
 #[test]
-fn a_guest_that_is_held_is_not_on_the_network() {
-    let name = "a_guest_that_is_held_is_not_on_the_network";
+fn guest_is_not_attached_to_the_bridge_while_it_waits_for_a_lease() {
+    let name = "guest_is_not_attached_to_the_bridge_while_it_waits_for_a_lease";
     in_a_network_of_its_own(name, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {

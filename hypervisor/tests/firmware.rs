@@ -59,7 +59,7 @@ async fn a_vm_saved_during_firmware_startup_boots_after_a_restore() {
 
 /// The disk is a compressed qcow2 image, which two guests share read-only.
 #[tokio::test]
-async fn a_qcow2_image_boots_as_a_disk_that_is_only_read() {
+async fn qcow2_image_boots_only_as_a_read_only_disk() {
     let directory = tempdir().unwrap();
     let raw = bootable(directory.path());
     let image = directory.path().join("base.qcow2");

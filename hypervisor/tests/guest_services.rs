@@ -18,7 +18,7 @@ async fn heartbeat(vmm: &Vmm) -> String {
 }
 
 #[tokio::test]
-async fn a_hung_agent_ends_the_guest_even_after_a_migration() {
+async fn hung_guest_agent_triggers_the_watchdog_even_after_a_migration() {
     let directory = tempdir().unwrap();
     let mut config = Config::new();
     config.spec().cmdline += " agent=1";

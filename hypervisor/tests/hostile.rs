@@ -290,7 +290,7 @@ fn a_disk_that_ignores_discards_keeps_its_space_allocated() {
 }
 
 #[test]
-fn a_rate_limited_disk_waits_outside_the_gate() {
+fn requests_delayed_by_a_rate_limit_do_not_block_closing_the_vcpu_gate() {
     let limits = DiskLimits { iops: 100, burst_ms: 50, ..Default::default() };
     let device = Device::with(DiskOptions { limits, ..Default::default() });
     let begun = Instant::now();

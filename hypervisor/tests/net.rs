@@ -234,8 +234,8 @@ fn frames_with_a_spoofed_mac_address_are_dropped() {
 }
 
 #[test]
-fn a_cable_is_pulled_and_plugged_in_again() {
-    in_a_network_of_its_own("a_cable_is_pulled_and_plugged_in_again", || {
+fn nic_sends_frames_only_while_its_link_is_up() {
+    in_a_network_of_its_own("nic_sends_frames_only_while_its_link_is_up", || {
         let listener = Tap::plug("br0", 0).unwrap();
         listener.set_up(true).unwrap();
         let nic = TestNic::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });

@@ -216,7 +216,7 @@ fn read(ports: &PlugPorts, offset: u16) -> u32 {
 }
 
 #[test]
-fn a_guest_reads_each_change_once() {
+fn each_hotplug_event_is_reported_to_the_guest_once() {
     let (_, ports) = ports();
     ports.announce(3);
     ports.ask(4);
@@ -245,7 +245,7 @@ fn an_ejected_slot_stays_released_until_it_is_reused() {
 }
 
 #[test]
-fn a_guest_that_masks_the_event_still_counts_as_listening() {
+fn guest_that_masks_the_hotplug_event_still_counts_as_supporting_hotplug() {
     let (acpi_pm, ports) = ports();
     assert!(!ports.has_listener());
     acpi_pm.write(ENABLE, &[1 << PLUG_EVENT, 0]);

@@ -136,7 +136,7 @@ async fn a_pre_copy_works_while_memory_is_still_being_restored() {
 }
 
 #[tokio::test]
-async fn a_busy_guest_is_saved_with_little_left_to_write() {
+async fn busy_guest_is_saved_after_its_pre_copy_converges() {
     let mut busy = Busy::new(16).await;
     let request = busy.request(2);
     let mut stream = busy.pre_copy(request).await.unwrap();
@@ -252,7 +252,7 @@ async fn stream_end(stream: &mut Streaming<PreCopyProgress>) -> PreCopyProgress 
 }
 
 #[tokio::test]
-async fn a_diverging_pre_copy_fails_with_numbers_or_finishes_with_an_estimate() {
+async fn diverging_pre_copy_fails_with_its_rates_or_finishes_with_a_downtime_estimate() {
     let mut busy = Busy::new(100_000).await;
     // No round can meet a downtime of 1 ms, even if the guest dirties little memory on a busy machine.
     let rate = PreCopyRequest { rate_bytes_per_s: 80 * MIB, downtime_ms: 1, ..busy.request(2) };

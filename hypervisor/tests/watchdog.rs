@@ -16,7 +16,7 @@ fn config() -> Config {
 }
 
 #[tokio::test]
-async fn the_watchdog_ends_a_hung_guest_even_after_a_restore() {
+async fn watchdog_stops_a_hung_guest_even_after_a_restore() {
     let directory = tempdir().unwrap();
     let config = config();
     let mut source = Vmm::running(directory.path(), &config, 1).await;

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_capabilities_of_packages_change() {
+    fn refresh_updates_only_capabilities_that_depend_on_packages() {
         let names = |text: &str| Vec::from_iter(text.split(' ').map(String::from));
         let mut known = names("jail uefi volumes");
         update_packages(&mut known, names("tpm state:new"));

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_both_steps() {
+    fn help_shows_how_to_join_and_hides_exec_vmm() {
         let help = Cli::command().render_long_help().to_string();
         assert!(help.contains("BELLWETHER_JOIN_TOKEN=TOKEN bellwether-agent join"), "{help}");
         assert!(!help.contains("exec-vmm"), "{help}");

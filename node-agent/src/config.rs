@@ -219,14 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn everything_has_a_default() {
+    fn empty_config_loads_with_defaults() {
         let config = load("").unwrap();
         assert_eq!(config.runtime_dir, Path::new("/run/bellwether"));
         assert_eq!(config.renew_interval(3_000), Duration::from_millis(500));
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_settings_are_refused_with_their_cause() {
         for (text, part) in [
             ("runtim_dir = \"/x\"", "unknown field"),
             ("runtime_dir = \"x\"", "absolute"),

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_incarnation_is_asked_and_other_vms_are_left_out() {
+    fn socket_lookup_finds_the_newest_incarnation_of_each_requested_vm() {
         let dir = tempfile::tempdir().unwrap();
         let runtime = RuntimeDir::open(dir.path()).unwrap();
         for (vm, epoch) in [(vm(1), 9), (vm(1), 10), (vm(2), 1)] {

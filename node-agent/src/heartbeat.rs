@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_fits_and_is_read_back() {
+    fn heartbeat_round_trips_at_a_fixed_size_and_a_torn_one_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("1");
         for beat in [u64::MAX, 7] {
@@ -438,7 +438,7 @@ mod tests {
     const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
     #[tokio::test]
-    async fn the_highest_pulse_of_the_others_counts() {
+    async fn highest_pulse_is_taken_from_other_nodes_heartbeats_only() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, mut peers) = (dir.path(), Peers::new());
         write(&dir.join("1"), &heartbeat(1, 1, 99)).unwrap();

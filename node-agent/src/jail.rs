@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_does_not_jail_says_why() {
+    fn disabled_jail_reports_the_reason() {
         let capabilities = [capability::JAIL.to_owned()];
         let config = AgentConfig { jail: false, ..AgentConfig::default() };
         let off = Jail::detect(&config, &capabilities).to_string();

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_path_that_blocks_delays_no_other_and_keeps_its_one_thread() {
+    async fn blocked_path_lookup_delays_no_other_path_and_uses_only_one_thread() {
         let dir = tempfile::tempdir().unwrap();
         let paths = ["blocks", "answers"].map(|name| dir.path().join(name));
         mkfifoat(CWD, &paths[0], Mode::RWXU).unwrap();

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn own_files_are_refused_under_any_name() {
+    fn cluster_files_are_refused_even_through_symlinks_and_hard_links() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         OWN.iter().for_each(|name| create(&root.join(name)));

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_survives_a_restart_but_not_a_change_of_the_mount() {
+    fn probe_result_survives_a_restart_but_not_a_mount_change() {
         let (data, root) = (tempfile::tempdir().unwrap(), "/srv/my vms/cluster");
         let paths = (Path::new(root), Path::new(root));
         let fencing = OwnerFencing::open(data.path(), true, true);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn ownership_needs_the_setting_the_jail_and_a_promise() {
+    fn ownership_fencing_needs_the_setting_the_jail_and_a_pause_promise() {
         let data = tempfile::tempdir().unwrap();
         let fencing = OwnerFencing::open(data.path(), true, true);
         fencing.record(data.path(), Some(Ok(())));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn other_storage_needs_no_probe_and_a_damaged_file_is_ignored() {
+    fn non_nfs_storage_needs_no_probe_and_a_corrupt_results_file_is_ignored() {
         let data = tempfile::tempdir().unwrap();
         std::fs::write(data.path().join(RESULTS_FILE), b"{\"torn").unwrap();
         let fencing = OwnerFencing::open(data.path(), true, true);

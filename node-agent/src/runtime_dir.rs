@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn floors_and_records_are_found_again() {
+    fn floors_and_incarnation_records_survive_reopening_the_runtime_directory() {
         let dir = tempfile::tempdir().unwrap();
         let released = Released {
             epoch: Epoch(2),
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_no_socket_fits_is_refused_at_once() {
+    fn runtime_directory_too_long_for_socket_paths_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("d".repeat(60));
         assert!(matches!(RuntimeDir::open(&deep), Err(RuntimeError::TooDeep { .. })));

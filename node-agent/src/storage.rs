@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn only_checkpoints_that_nobody_keeps_are_removed() {
+    fn only_older_checkpoints_that_are_not_in_the_keep_list_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let storage = dir.path();
         std::fs::create_dir(state_dir(storage)).unwrap();

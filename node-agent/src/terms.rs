@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_term_that_cannot_be_written_counts_and_is_written_later() {
+    fn term_that_cannot_be_persisted_takes_effect_and_is_persisted_later() {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Arc::new(RuntimeDir::open(dir.path()).unwrap());
         let terms = Terms::open(runtime, cluster(1)).unwrap();

@@ -112,7 +112,7 @@ async fn a_mover_that_is_killed_aborts_its_call() {
 }
 
 #[tokio::test]
-async fn a_mover_that_hangs_ends_with_its_call_or_its_agent() {
+async fn hung_mover_exits_when_its_call_is_dropped_or_its_agent_dies() {
     let mut lab = lab().await;
     let (call, frozen) = hung(&lab).await;
     signal(frozen.pid(), Signal::STOP);

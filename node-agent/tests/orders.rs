@@ -91,7 +91,7 @@ async fn a_full_storage_leaves_the_guest_running() {
 }
 
 #[tokio::test]
-async fn a_refused_start_promises_that_the_guest_never_runs() {
+async fn refused_start_removes_the_vmm_and_stays_aborted_after_an_agent_restart() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 4, "").await.unwrap();
@@ -124,7 +124,7 @@ async fn lose_the_answer_to_a_start(lab: &mut Lab, vm: &str) {
 }
 
 #[tokio::test]
-async fn a_refusal_promises_nothing_while_an_earlier_start_is_unanswered() {
+async fn refused_start_is_not_reported_as_aborted_while_an_earlier_one_is_unanswered() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 1, "late=created start=superseded").await.unwrap();
@@ -267,7 +267,7 @@ async fn a_takeover_needs_the_claim() {
 }
 
 #[tokio::test]
-async fn a_restore_loads_before_it_runs() {
+async fn load_and_activate_are_idempotent_and_a_second_state_file_is_refused() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 1, "").await.unwrap();

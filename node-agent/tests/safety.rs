@@ -82,7 +82,7 @@ async fn an_adopted_vmm_that_does_not_answer_is_reported_as_unknown() {
 }
 
 #[tokio::test]
-async fn a_load_without_an_answer_is_answered_by_the_next_agent() {
+async fn unanswered_load_succeeds_when_repeated_after_an_agent_restart() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 1, "load=mute").await.unwrap();

@@ -36,7 +36,7 @@ async fn the_heartbeat_count_keeps_rising_across_an_agent_restart() {
 }
 
 #[tokio::test]
-async fn an_adopted_vmm_that_dies_is_seen_too() {
+async fn death_of_an_adopted_vmm_is_detected() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.running(&vm, 1, "").await;
@@ -138,7 +138,7 @@ async fn a_second_agent_does_not_start() {
 }
 
 #[tokio::test]
-async fn the_controllers_are_learnt_and_remembered() {
+async fn agent_persists_the_controller_list_that_it_receives() {
     let mut lab = Lab::new().await;
     let before = lab.known_controllers();
     assert_eq!(before.len(), 2);

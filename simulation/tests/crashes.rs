@@ -32,7 +32,7 @@ fn a_scenario_without_a_step_fails() {
 }
 
 #[test]
-fn work_survives_each_crash_and_cancellation_at_each_step() {
+fn disk_creation_survives_each_crash_and_cancellation_at_each_step() {
     let case = cases().into_iter().find(|case| case.name == "work/CreateDisk").expect("its case");
     let result = case.sweep();
     assert!(result.failures.is_empty(), "{:?}", result.failures);

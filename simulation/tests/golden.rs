@@ -19,7 +19,7 @@ fn files() -> Vec<PathBuf> {
 const PLAYED: usize = 10;
 
 #[test]
-fn golden_scenarios_are_as_their_files_say() {
+fn golden_scenarios_parse_and_a_sample_reproduces_its_recorded_logs() {
     let files = files();
     assert!(files.len() >= 60, "{} scenarios", files.len());
     for (number, path) in files.iter().enumerate() {
@@ -48,7 +48,7 @@ fn scenario_file_runs_deterministically() {
 }
 
 #[test]
-fn an_expectation_and_a_log_can_fail() {
+fn unmet_expectations_and_log_differences_are_reported() {
     let expects = |line: &str| {
         let text = format!("vm web on n1\nat 5s power off n1\n{line}\n");
         Script::parse(&text).unwrap().play()

@@ -45,7 +45,7 @@ fn cut_storage(node: u64) -> Fault {
 }
 
 #[test]
-fn a_silent_host_is_replaced_within_five_seconds() {
+fn vm_of_a_silent_host_fails_over_within_five_seconds() {
     let power = vec![Fault::Power { node: 4, for_ms: 60_000 }];
     let freeze = vec![Fault::Freeze { node: 4, for_ms: 20_000 }];
     for faults in [power, freeze, vec![split(), cut_storage(4)]] {

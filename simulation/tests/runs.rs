@@ -22,7 +22,7 @@ fn log_contains(result: &Run, text: &str) -> bool {
 }
 
 #[test]
-fn one_seed_is_one_run_bit_for_bit() {
+fn same_seed_gives_an_identical_run() {
     for seed in [1, 2, 3, 605] {
         let scenario = Scenario::random(seed);
         let (one, other) = (run(&scenario), run(&scenario));
@@ -40,7 +40,7 @@ fn regression_seeds_pass() {
 }
 
 #[test]
-fn threads_change_nothing_but_the_time() {
+fn results_do_not_depend_on_the_thread_count() {
     let set = |threads| Set { first: 1, count: 8, threads, seconds_max: None, stop: false };
     let (one, two) = (run_set(&set(1)), run_set(&set(2)));
     assert_eq!((one.trace_hash, one.events, one.seeds), (two.trace_hash, two.events, two.seeds));
@@ -48,7 +48,7 @@ fn threads_change_nothing_but_the_time() {
 }
 
 #[test]
-fn a_lost_host_is_proven_gone_by_the_storage() {
+fn host_power_loss_leads_to_a_storage_fence_proof() {
     let mut scenario = Scenario::calm(Cluster::of(3, &["web"]));
     scenario.cluster.storage = StorageKind::Network { lease_ms: 5_000 };
     scenario.events = vec![fault(6_000, Fault::Power { node: 1, for_ms: 40_000 })];

@@ -29,7 +29,7 @@ fn under_any_faults_the_version_rises_only_after_the_last_controller() {
 }
 
 #[test]
-fn memory_from_an_upgraded_node_does_not_go_to_an_old_one() {
+fn vm_on_an_upgraded_node_cannot_migrate_to_an_older_release() {
     let mut scenario = Scenario::calm(Cluster::of(4, &["web"]));
     scenario.cluster.installs = installs(&[(5, 1, 2), (10, 2, 2), (15, 3, 2), (45, 4, 2)]);
     let migrate = |at_s: u64, node| Timed {

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn every_job_of_the_help_exists() {
+    fn every_job_is_in_the_help_and_has_a_shell_function() {
         let jobs = fs::read_to_string(root().join("tests/linux/jobs")).unwrap();
         let help = <Args as clap::Args>::augment_args(clap::Command::new("it"))
             .render_long_help()

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lab_gets_its_arguments_as_they_are() {
+    fn lab_arguments_are_passed_through_unchanged() {
         for words in ["--profile dev ssh node1 bell -o json vm list --help", "--help"] {
             let Ok(Cli::Lab(args)) = parse(&format!("xtask lab {words}")) else {
                 panic!("{words}")

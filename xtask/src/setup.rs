@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_removal_is_refused_by_name() {
+    fn plan_that_would_remove_another_package_is_refused_and_names_it() {
         let refused = Plan::choose(&[qemu::PACKAGE, "lz4"], machine("lz4")).unwrap_err();
         assert!(refused.to_string().contains("lz4 would remove qemu-utils"), "{refused}");
     }

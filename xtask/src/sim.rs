@@ -37,7 +37,7 @@ struct Openraft {
 /// Runs the long form of a test of the Raft crate.
 fn openraft(arguments: &[&str]) -> Result<()> {
     let Openraft { minutes, seed, .. } = Openraft::try_parse_from(arguments)?;
-    let test = "tests::chaos::seed_after_seed";
+    let test = "tests::chaos::acknowledged_writes_survive_random_faults_over_many_seeds";
     let mut command = cargo(&["test", "--quiet", "-p", "bellwether-raft", "--lib", "--"]);
     command.args(["--ignored", "--exact", test, "--nocapture"]);
     command.env("BELLWETHER_CHAOS_SECONDS", (minutes * 60).to_string());

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_divide_the_modules() {
+    fn share_option_partitions_the_test_modules() {
         let share = |text| named(vec![json!(1), json!(2), json!(3)], &["--share", text]);
         assert_eq!(share("1/2").unwrap(), [json!(1), json!(3)]);
         assert_eq!(share("2/2").unwrap(), [json!(2)]);

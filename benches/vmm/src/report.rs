@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_goal_judges_the_medians_in_its_own_direction() {
+    fn each_goal_type_compares_the_medians_in_the_right_direction() {
         let judge = |goal| {
             let row = Row::new("row", "ms", goal, [vec![9.0, 1.0, 2.0], vec![3.0, 5.0]]);
             (row.ratio().unwrap(), row.is_met())

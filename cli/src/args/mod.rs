@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reference_page_is_the_help() {
+    fn the_reference_page_matches_the_generated_help() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/bell.md");
         let generated = bellwether_manual::markdown(Cli::command());
         if std::env::var_os("BELLWETHER_BLESS").is_some() {

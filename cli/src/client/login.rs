@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_login_is_not_quoted() {
+    fn error_for_a_damaged_login_file_does_not_quote_its_contents() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Login::load(dir.path()).unwrap().is_none());
         std::fs::write(dir.path().join(FILE), "secret = \"bws_hunter2").unwrap();

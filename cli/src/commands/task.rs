@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_that_failed_for_another_reason_was_not_cancelled() {
+    fn cancel_reports_a_conflict_if_the_task_failed_for_another_reason() {
         let failed = |error: &str| {
             let (outcome, error) = ("failed".into(), error.into());
             check_in_time(&v1::Task { id: 7, outcome, error, ..Default::default() })
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_fails_for_a_failure_a_cancellation_and_damage() {
+    fn task_wait_fails_if_the_task_failed_was_cancelled_or_found_damage() {
         let exit = |outcome: &str, cancelled, damaged| {
             let task = Some(v1::Task { outcome: outcome.into(), cancelled, ..Default::default() });
             let damaged = vec![v1::BackupDamage::default(); damaged];

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pace_follows_the_recent_rate_of_one_step() {
+    fn rate_and_remaining_time_come_from_recent_progress_in_the_current_step() {
         let (mut pace, start) = (Pace::default(), Instant::now());
         let mut at = |s: u64, step, mib: u64| {
             pace.measure(start + Duration::from_secs(s), step, mib << 20, 100 << 20)

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_those_of_the_contract_and_nothing_is_left_out() {
+    fn json_uses_the_api_field_names_and_includes_unset_fields() {
         let vm = v1::Vm {
             id: "1".into(),
             spec: Some(v1::VmSpec { name: "web".into(), ..Default::default() }),

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_counts_to_the_end_of_its_last_unit() {
+    fn a_partial_time_is_rounded_up_to_the_end_of_its_smallest_unit() {
         let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let now = "2026-03-02T12:00:00Z".parse::<Timestamp>().unwrap().to_zoned(berlin);
         for (text, utc) in [

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_takes_the_place_of_bridge_and_vlan() {
+    fn the_nic_option_network_conflicts_with_bridge_and_vlan() {
         let named = nic("mbit-s=10,network=lan").unwrap();
         assert_eq!((named.network.as_deref(), named.spec.options.mbit_s), (Some("lan"), 10));
         assert_eq!(nic("bridge=br0"), Ok(NicArg { network: None, spec: NicSpec::on("br0") }));

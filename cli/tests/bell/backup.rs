@@ -185,7 +185,7 @@ fn verify_names_the_damaged_backups_and_fails() {
 }
 
 #[test]
-fn a_restore_continues_without_the_command_once_its_vm_exists() {
+fn a_restore_continues_after_ctrl_c_once_its_vm_exists() {
     let (lab, state) = mock::serve();
     let started = BackupProgress { vm_id: "42".into(), ..step("starting") };
     state.lock().unwrap().progress = vec![Ok(started)];
@@ -242,7 +242,7 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
 }
 
 #[test]
-fn apply_says_which_schedules_it_takes_for_utc() {
+fn apply_notes_that_a_schedule_without_a_time_zone_uses_utc() {
     let (lab, _state) = mock::serve();
     let policy = |name: &str, rest: &str| {
         format!("[[backup_policies]]\nname = '{name}'\nvms = ['a']\nschedule = '@daily'\n{rest}\n")
@@ -268,7 +268,7 @@ fn an_empty_task_list_suggests_all_only_if_it_was_not_given() {
 }
 
 #[test]
-fn vms_without_a_backup_stand_out() {
+fn backup_status_highlights_vms_without_a_backup() {
     let (lab, state) = mock::serve();
     let status =
         |vm: &str, last_at_ms| VmBackupStatus { vm: vm.into(), last_at_ms, ..Default::default() };

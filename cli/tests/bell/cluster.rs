@@ -29,7 +29,7 @@ fn tables_and_json_go_to_standard_output_alone() {
 }
 
 #[test]
-fn a_validation_shows_each_check_and_fails_with_one_of_them() {
+fn cluster_validate_lists_every_check_and_fails_if_one_fails() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let ran = lab.bell("cluster validate");
     assert_eq!(ran.code, 1, "{ran:?}");
@@ -101,7 +101,7 @@ fn no_wait_prints_the_task_id() {
 }
 
 #[test]
-fn members_are_removed_each_in_its_role() {
+fn node_remove_and_remove_controller_each_remove_only_that_role() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let node = lab.bell("node remove n3");
     assert_eq!(node.stdout, "n3 was removed; the cluster has 2 controllers and 3 nodes\n");
@@ -271,7 +271,7 @@ fn checkpoint_restore_stops_the_vm_only_on_request() {
 }
 
 #[test]
-fn a_reboot_starts_the_vm_when_it_is_off() {
+fn reboot_stops_the_vm_and_then_starts_it() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     for line in ["vm restart web-1", "vm reboot web-1 --stop --yes"] {
         let done = lab.bell(line);

@@ -45,7 +45,7 @@ fn an_image_becomes_a_disk_on_the_storage_of_the_cluster() {
 }
 
 #[test]
-fn a_disk_that_nodes_may_not_find_is_made_with_a_warning() {
+fn an_import_outside_the_shared_storage_succeeds_with_a_warning() {
     let mut lab = Lab::new();
     lab.nobody();
     let (image, _) = image(lab.base.path());

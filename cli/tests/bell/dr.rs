@@ -99,7 +99,7 @@ fn text_from_the_other_site_cannot_forge_output() {
 }
 
 #[test]
-fn a_failover_shows_the_loss_and_needs_confirmation() {
+fn a_failover_shows_the_data_loss_and_needs_confirmation() {
     let (lab, mock) = Mock::serve();
     let dry_runs = || -> Vec<bool> {
         mock.requests::<FailoverRequest>().iter().map(|request| request.dry_run).collect()
@@ -170,7 +170,7 @@ fn a_plan_file_becomes_a_plan_and_its_mistakes_are_named() {
 }
 
 #[test]
-fn mistakes_and_unconfirmed_losses_send_no_request() {
+fn invalid_or_unconfirmed_dr_commands_send_no_request() {
     let (lab, _mock) = Mock::serve();
     for line in [
         "site set west",

@@ -77,7 +77,7 @@ fn console_uses_raw_mode_and_restores_the_terminal_on_exit() {
 }
 
 #[test]
-fn a_console_that_ends_within_a_line_ends_the_line() {
+fn console_prints_a_newline_if_it_exits_in_the_middle_of_a_line() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let mut terminal = Terminal::new();
     let mut bell = terminal.start(&lab, "vm console web-1 --until tick");

@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_items_that_are_not_named_are_counted() {
+    fn a_shortened_list_counts_only_the_omitted_items() {
         assert_eq!(list_some(["a", "b"].iter(), 2, ", "), "a, b");
         assert_eq!(list_some(["a", "b"].iter(), 5, "; "), "a; b and 3 more");
     }

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_that_joined_meanwhile_stops_the_raise() {
+    fn the_version_does_not_rise_if_a_controller_joined_after_the_proposal() {
         let change = raise(&cluster(2), &[(1, 2), (2, 2)].into()).unwrap();
         let mut grown = cluster(3);
         assert_eq!(grown.apply(Command { at: 0, change }), Outcome::Unchanged);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_controllers_in_the_way() {
+    fn a_version_refusal_names_the_controllers_that_need_an_upgrade() {
         let (state, support) = (cluster(3), [(1, 2), (2, 1)].into());
         assert_eq!(require(&state, &support, FIRST), Ok(()));
         let text = require(&state, &support, 2).unwrap_err().text;

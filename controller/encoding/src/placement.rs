@@ -61,7 +61,7 @@ mod tests {
     use crate::{decode_state, encode_state};
 
     #[test]
-    fn the_policy_and_the_owed_migrations_are_kept_in_snapshots() {
+    fn the_policy_and_pending_migrations_are_kept_in_snapshots() {
         let (vm, node) = (VmId::MIN, NodeId(2));
         let placement = Placement {
             origins: [(vm, vec![Origin { node, failures: 1 }])].into(),

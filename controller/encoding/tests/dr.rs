@@ -123,7 +123,7 @@ fn replicated(change: DrChange) -> Command {
 }
 
 #[test]
-fn the_growth_of_a_group_needs_version_3_and_is_kept() {
+fn adding_vms_to_a_consistency_group_needs_version_3_and_round_trips() {
     let mut state = decode_state(Encoding::Postcard, include_bytes!("golden/state-1.bin")).unwrap();
     state.version = version::BY_ID;
     for change in changes(&state).into_iter().take(6) {

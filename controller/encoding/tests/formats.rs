@@ -119,7 +119,7 @@ fn commands_of_format_1_are_read_and_still_mean_the_same() {
 
 /// Formats 2 to 7 lack only the trailing maps, which are empty in this test's state.
 #[test]
-fn earlier_formats_are_the_same_without_the_last_fields() {
+fn earlier_snapshot_formats_decode_without_their_missing_trailing_fields() {
     let mut state = applied(&commands());
     state.settings.reserve_nodes = 2;
     for (format, missing) in [(7, 1), (6, 2), (5, 3), (4, 4), (3, 8), (2, 10)] {

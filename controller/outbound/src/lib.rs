@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_a_scheme_a_host_and_a_port() {
+    fn a_server_url_may_contain_only_a_scheme_a_host_and_a_port() {
         let server = Server::parse("ldaps://[::1]:1636", "ldap").unwrap();
         assert_eq!((server.host.as_str(), server.port, server.is_tls), ("::1", Some(1636), true));
         assert!(!Server::parse("ldap://localhost/", "ldap").unwrap().is_tls);

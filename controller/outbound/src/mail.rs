@@ -119,7 +119,7 @@ mod tests {
     use crate::notice::tests::notice;
 
     #[tokio::test]
-    async fn the_greeting_names_this_host_in_a_domain() {
+    async fn ehlo_sends_a_fully_qualified_host_name() {
         use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
         let names = ["n1", "n1.lab.example", "localhost"].map(|it| hello_name(it, "example.com"));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_becomes_a_header() {
+    fn event_text_and_addresses_cannot_inject_mail_headers() {
         let injected = "a@example.com\r\nBcc: b@example.com";
         let to = vec!["Ops <ops@example.com>".to_owned()];
         let settings =

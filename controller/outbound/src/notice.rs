@@ -88,7 +88,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_summary_quotes_the_worst_event_and_the_lines_count_the_rest() {
+    fn the_summary_quotes_the_most_severe_event_and_omitted_events_are_counted() {
         let notice =
             Notice { dropped: 7, ..notice(&[("warn", "a"), ("error", "b"), ("error", "c")]) };
         assert_eq!(notice.summary(), "[lab] error: b (and 2 more)");

@@ -102,7 +102,7 @@ mod tests {
     use crate::notice::tests::notice;
 
     #[test]
-    fn the_signature_is_that_of_rfc_4231() {
+    fn the_signature_matches_the_rfc_4231_test_vector() {
         let expected = "sha256=5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
         assert_eq!(signature("Jefe", b"what do ya want for nothing?"), expected);
     }

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_does_not_show_the_line() {
+    fn a_parse_error_does_not_reveal_a_password() {
         let refused =
             parse("agent = \"fence_x\"\n[parameters]\npassword = hunter22\n").unwrap_err();
         assert!(!refused.to_string().contains("hunter22"), "{refused}");

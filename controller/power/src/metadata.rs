@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_as_off_is_refused_as_false_where_the_agent_cannot_turn_it_off() {
+    fn missing_as_off_false_is_refused_if_the_agent_cannot_disable_it() {
         let refused = problems(&[("ip", "10.0.0.9"), ("missing-as-off", "false")]);
         assert!(refused.len() == 1 && refused[0].contains("always reports"), "{refused:?}");
         assert!(problems(&[("ip", "10.0.0.9"), ("missing-as-off", "true")]).is_empty());

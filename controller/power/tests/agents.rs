@@ -60,7 +60,7 @@ impl Host {
 }
 
 #[test]
-fn off_and_then_a_status_of_off_is_the_proof() {
+fn a_power_off_confirmed_by_status_is_a_fence_proof() {
     let host = Host::running();
     let switch = host.switch("well");
     assert_eq!(switch.status().unwrap(), PowerState::On);
@@ -194,7 +194,7 @@ fn program_that_is_not_a_fence_agent_is_reported() {
 /// Tests the package's own Python agent, which uses the library that nearly all agents share.
 #[test]
 #[ignore = "needs the package fence-agents"]
-fn fence_dummy_of_the_distribution() {
+fn the_packaged_fence_dummy_agent_powers_off_and_reports_errors() {
     let host = Host::running();
     let plug = host.plug();
     let mut config = SwitchConfig {

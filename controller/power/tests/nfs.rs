@@ -67,7 +67,7 @@ impl Server {
 
 /// /etc/exports can have exports both to a network and to single hosts.
 #[test]
-fn a_host_stays_shut_out_when_others_are_shut_out_and_let_in() {
+fn a_host_stays_shut_out_when_other_hosts_are_revoked_and_restored() {
     let server = Server::exporting(
         "/srv  10.0.0.0/24(sync,rw)\n/opt  10.0.0.2(sync,rw)\n/opt  10.0.0.3(sync,rw)\n",
     );
@@ -89,7 +89,7 @@ fn a_path_that_a_host_could_only_ever_read_does_not_shut_it_out() {
 }
 
 #[test]
-fn a_host_that_is_exported_to_by_name_keeps_its_name_and_its_own_options() {
+fn revoking_a_host_exported_by_name_keeps_its_name_and_export_options() {
     let server = Server::exporting(
         "/srv  n3.example(rw,root_squash)\n/srv  n2.example(rw,no_root_squash)\n/opt  *(rw)\n",
     );
@@ -156,7 +156,7 @@ fn only_the_locks_of_that_host_are_dropped() {
 /// An earlier version of the script replaced the host's name with its address in every export, and kept no record of
 /// the change.
 #[test]
-fn a_host_that_an_earlier_version_has_shut_out_is_let_in() {
+fn access_is_restored_for_a_host_that_an_earlier_script_version_shut_out() {
     let server =
         Server::exporting("/srv  n2.example(rw)\n/srv  n3.example(rw)\n/opt  10.1.0.0/16(rw)\n");
     server.export_by_hand(
@@ -171,7 +171,7 @@ fn a_host_that_an_earlier_version_has_shut_out_is_let_in() {
 }
 
 #[test]
-fn a_revocation_that_a_reload_has_ended_restores_nothing_later() {
+fn undoing_a_revocation_ignores_exports_saved_before_a_reload() {
     let server = Server::exporting("/a  10.0.0.2(rw)\n/b  10.0.0.2(rw)\n");
     assert_eq!(server.revoke("10.0.0.2"), 0);
     server.export_by_hand("/a  10.0.0.2(rw)\n/b  10.0.0.2(ro)\n");

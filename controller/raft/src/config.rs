@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_are_suppressed_only_if_the_election_timeout_has_room() {
+    fn heartbeats_are_suppressed_only_if_the_election_timeout_is_long_enough() {
         let mut config = RaftConfig::new(1, "/nowhere");
         assert_eq!(config.openraft().unwrap().heartbeat_min_interval, Some(200));
         config.timers.heartbeat_interval = Duration::from_millis(600);

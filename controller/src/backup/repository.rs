@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restored_vm_keeps_its_source_until_that_is_gone_or_it_has_a_newer_backup() {
+    fn a_restore_source_stays_the_last_backup_until_it_is_deleted_or_superseded() {
         let [old, new] = [1, 2].map(|n| VmId::from_uuid(uuid::Uuid::from_u128(n)));
         let [source, sibling, own] = [(old, 10), (old, 20), (new, 30)].map(|(vm, at_ms)| {
             v1::Backup { id: at_ms.to_string(), vm_id: vm.to_string(), at_ms, ..Default::default() }

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_cluster_never_waits_and_a_large_one_less_than_a_tick() {
+    fn the_pause_is_zero_for_a_small_cluster_and_under_a_tick_for_a_large_one() {
         assert_eq!(pause(32), Duration::ZERO);
         assert_eq!(pause(200), Duration::from_millis(10));
         assert!(pause(usize::MAX) < TICK);

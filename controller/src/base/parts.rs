@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_type_has_one_value() {
+    fn parts_stores_one_value_per_type() {
         let parts = Parts::default();
         parts.get::<AtomicU8>().store(1, Ordering::Relaxed);
         parts.get::<AtomicU16>().store(2, Ordering::Relaxed);

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_single_message_is_passed_on_alone_and_only_after_the_end() {
+    async fn only_the_first_message_is_forwarded_and_only_after_the_body_ends() {
         let both = [framed(b"first!"), framed(b"second")].concat();
         let (_, body) = only_message(in_pieces(&both), 6).await.unwrap();
         assert_eq!(body.collect().await.unwrap().to_bytes(), framed(b"first!"));

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_release_cannot_mistake_a_web_client_for_an_identity() {
+    fn the_web_client_uri_does_not_parse_as_an_identity() {
         assert!(Identity::from_uri(WEB_CLIENT).is_err());
     }
 

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_caller_has_a_burst_and_then_a_rate() {
+    fn the_rate_limit_allows_each_caller_a_burst_and_then_refills() {
         let budgets = Budgets::default();
         let allowed = |name: &str, now_ms| {
             let key = (Budget::OwnAccount, name.to_owned());

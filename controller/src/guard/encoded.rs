@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outline_has_the_target_and_no_lists() {
+    fn a_request_outline_keeps_the_target_name_and_omits_lists() {
         let disks = vec![v1::Disk::default(); 1000];
         let spec = Some(v1::VmSpec { name: "web".into(), disks, ..Default::default() });
         let bytes = v1::CreateVmRequest { spec, start: true, ..Default::default() }.encode_to_vec();

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_shortened_by_its_bytes() {
+    fn a_recorded_request_is_shortened_to_a_byte_limit() {
         assert_eq!(shorten_to_bytes("€€€€", 12), "€€€€");
         assert_eq!(shorten_to_bytes("€€€€", 8), "€[... 6 bytes ...]€");
         assert_eq!(shorten_to_bytes("\u{7f}\u{7f}", 4), "\\u[... 8 bytes ...]7f");

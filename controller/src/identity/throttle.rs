@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_stays_bounded_and_refills_no_empty_bucket() {
+    fn a_login_flood_uses_bounded_memory_and_does_not_reset_a_throttled_user() {
         let throttle = Throttle::default();
         while throttle.begin(Some("ada"), host(0), 0).is_ok() {}
         for number in 1..10_000 {

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_confirmation_that_has_begun_is_not_shared() {
+    async fn a_renewal_does_not_join_a_leadership_confirmation_already_in_progress() {
         let confirmations = Confirmations::default();
         let mut begun = confirmations.join(Duration::ZERO, pending());
         assert_eq!((&mut begun).now_or_never(), None);

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_controllers_are_called_less_often_after_a_day_and_not_after_a_month() {
+    fn lost_controllers_are_contacted_less_often_after_a_day_and_never_after_a_month() {
         let pauses = [0, DAY_MS, 30 * DAY_MS - 1, 30 * DAY_MS].map(pause_between_calls);
         assert_eq!(pauses.map(|it| it.map(|it| it.as_secs())), [Some(1), Some(5), Some(5), None]);
     }

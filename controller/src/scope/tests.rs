@@ -250,7 +250,7 @@ fn only_an_editor_sees_the_values_that_a_guest_reports() {
 }
 
 #[test]
-fn texts_name_no_node_and_no_vm_of_another_pool() {
+fn messages_hide_node_names_and_vms_of_other_pools() {
     let (state, scope) = (cluster(), operator(Some("dev"), Permission::VmView));
     let reasons = vec![("n1".to_owned(), Reason::Apart { group: "theirs".into() })];
     let no_node = NoNode { vm: "web".into(), barred: None, waits_for: None, reasons }.to_string();

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_result_is_bounded_and_keeps_its_counts_and_some_damage() {
+    fn a_stored_result_is_truncated_but_keeps_its_counts_and_some_damage_entries() {
         let backups = vec![v1::Backup { id: "x".repeat(500), ..Default::default() }; 1_000];
         let damaged = vec![v1::BackupDamage { id: "x".repeat(500), ..Default::default() }; 1_000];
         let all =

@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_override_the_appliance_and_the_nodes_limit_it() {
+    fn options_override_appliance_hardware_within_the_capabilities_of_the_nodes() {
         let hardware = Hardware { firmware: Firmware::Uefi, hyperv: true, ..Hardware::default() };
         let suggested = Devices { hardware, disk_bus: DiskBus::Sata, ..Devices::default() };
         let with = |options: &v1::ApplianceOptions, only: &str| {

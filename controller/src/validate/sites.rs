@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_controllers_need_a_third_site() {
+    fn validation_fails_if_the_controllers_span_only_two_sites() {
         assert!(check(["", "", ""]).is_empty());
         assert!(matches!(check(["a", "b", "c"])[..], [Ok(_), Ok(_), Ok(_)]));
         assert!(matches!(check(["a", "a", "a"])[..], [Err(Fault::Warning(_))]));

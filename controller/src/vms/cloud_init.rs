@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_cleaned_and_mistakes_are_reported() {
+    fn ssh_keys_are_normalized_and_errors_in_keys_and_user_data_are_reported() {
         let key =
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB me";
         let mut config = v1::CloudInit {

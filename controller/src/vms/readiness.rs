@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_whose_tests_keep_hanging_gets_increasing_pauses() {
+    fn readiness_tests_back_off_on_a_node_where_they_keep_hanging() {
         let (mut hung, node, now) = (HungTests::default(), NodeId(1), Instant::now());
         (0..HUNG_TESTS_FREE).for_each(|_| hung.note(node, now));
         assert!(!hung.is_paused(node, now));

@@ -161,7 +161,7 @@ mod tests {
     use crate::RunnerGrant;
 
     #[test]
-    fn a_runner_reaches_only_the_sockets_of_its_points_and_its_guest() {
+    fn a_runner_may_use_only_its_nbd_and_vsock_sockets() {
         let home = tempfile::tempdir().unwrap();
         let at = |name: &str| home.path().join(name);
         let runner = RunnerGrant::at(home.path());
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_record_has_a_limit() {
+    fn an_oversized_exit_record_is_refused() {
         let home = tempfile::tempdir().unwrap();
         let grants = Grants { runner: Some(RunnerGrant::at(home.path())), ..Grants::default() };
         let record = |bytes| HostService.serve(&grants, Request::RecordExit(bytes), Vec::new());

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_accepted_version_is_accepted_even_after_a_torn_line() {
+    fn accepting_a_disk_version_covers_only_that_version_and_survives_a_torn_line() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("vm.1.1.state");
         let version = DiskVersion { inode: 7, bytes: 512, modified_s: 9, modified_ns: 5 };

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_real_directory_has_a_class() {
+    fn check_mount_accepts_an_existing_directory_and_fails_for_a_missing_one() {
         let directory = tempfile::tempdir().unwrap();
         assert!(check_mount(directory.path()).is_ok());
         assert!(matches!(

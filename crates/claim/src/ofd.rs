@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_opened_with_o_direct_and_used_without() {
+    fn o_direct_is_set_for_the_open_and_cleared_afterwards() {
         let file = tempfile::NamedTempFile::new().unwrap();
         // The null device refuses O_DIRECT.
         for path in [file.path(), Path::new("/dev/null")] {

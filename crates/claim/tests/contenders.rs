@@ -157,7 +157,7 @@ fn waiting_ends_at_the_deadline() {
 }
 
 #[test]
-fn a_late_command_is_refused_by_the_storage() {
+fn acquiring_a_claim_with_a_stale_epoch_is_refused() {
     let (_storage, path) = claims();
     drop(Claim::acquire(&path, record(8, 2)).unwrap());
     let error = Claim::acquire(&path, record(7, 1)).unwrap_err();
@@ -175,7 +175,7 @@ fn a_late_command_is_refused_by_the_storage() {
 }
 
 #[test]
-fn raising_keeps_the_lock_and_never_lowers() {
+fn raising_the_epoch_keeps_the_lock_and_a_lower_epoch_is_refused() {
     let (_storage, path) = claims();
     let mut claim = Claim::acquire(&path, record(5, 1)).unwrap();
     claim.raise(Epoch(7), 42).unwrap();
@@ -262,7 +262,7 @@ fn a_writable_disk_has_one_user_and_a_read_only_disk_many_readers() {
 
 /// A runner detects that it has been replaced, although its lock never failed.
 #[test]
-fn a_renewal_finds_a_later_runners_record() {
+fn renewal_reports_a_lost_claim_if_a_later_runner_recreated_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("vm.claim");
     let mut ours = Claim::acquire(&path, record(3, 1)).unwrap();
@@ -281,7 +281,7 @@ fn a_renewal_finds_a_later_runners_record() {
 }
 
 #[test]
-fn a_renewal_finds_another_record_in_its_own_file() {
+fn renewal_reports_a_lost_claim_if_its_record_was_overwritten() {
     let directory = tempfile::tempdir().unwrap();
     let (path, scratch) = (directory.path().join("vm.claim"), directory.path().join("scratch"));
     let mut ours = Claim::acquire(&path, record(3, 1)).unwrap();
@@ -311,7 +311,7 @@ fn the_next_start_finds_the_epoch_of_a_renewed_claim() {
 }
 
 #[test]
-fn a_claim_for_a_run_erases_a_handover_in_its_one_write_unless_it_is_refused() {
+fn acquiring_a_claim_to_run_clears_the_handover_in_one_write_unless_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("vm.claim");
     let handover = Handover { epoch: Epoch(3), generation: 7, bytes: 99, hash: [8; 32] };

@@ -140,7 +140,7 @@ mod tests {
     const BLOB: &str = "AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB";
 
     #[test]
-    fn lines_and_blocks_give_the_same_key() {
+    fn openssh_and_rfc_4716_formats_parse_to_the_same_key() {
         let key = format!("ssh-ed25519 {BLOB}");
         let restricted =
             format!("from=\"10.0.0.1,::1\",no-pty,command=\"a  \\\" b\" {key} me@host");

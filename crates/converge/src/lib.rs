@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_of_round_zero_opens_for_a_fast_destination() {
+    fn the_round_zero_window_grows_for_a_fast_destination() {
         // The destination acknowledges each batch of data after the usual delay, or once it has read the batch,
         // whichever is later.
         let speed = |destination: u64| {
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn half_the_bandwidth_converges_in_a_few_rounds_whatever_the_size() {
+    fn dirty_rate_of_half_the_bandwidth_converges_in_a_few_rounds_at_any_memory_size() {
         for memory in [256, 4096, 65536] {
             let (rounds, verdict) =
                 simulate(limits(), memory * MIB, 500 * MIB, memory * MIB, 1000 * MIB);
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_bandwidth_is_stuck_soon_unless_the_working_set_is_small() {
+    fn dirty_rate_above_the_bandwidth_is_soon_reported_as_stuck_unless_working_set_is_small() {
         let (rounds, verdict) = simulate(limits(), 1024 * MIB, 2000 * MIB, 800 * MIB, 1000 * MIB);
         assert_eq!(verdict, RoundDecision::Stuck);
         assert!(rounds <= 4, "{rounds}");
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prediction_is_the_sum_of_its_parts() {
+    fn predicted_downtime_is_the_sum_of_overhead_sync_and_copy_time() {
         let mut convergence = Convergence::new(limits(), 100 * MIB);
         let round = Round {
             bytes: 100 * MIB,

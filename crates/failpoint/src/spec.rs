@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_action_is_read() {
+    fn kill_hold_and_error_actions_are_parsed() {
         let points = parse_list("a=kill; b.c-d_e=hold:/x@y ;f=error:no space@2;").unwrap();
         let read: Vec<_> = points.iter().map(|p| (p.name.as_str(), &p.action, p.only)).collect();
         let expected = [
@@ -115,20 +115,20 @@ mod tests {
     }
 
     #[test]
-    fn directory_form_covers_all_points() {
+    fn a_spec_is_parsed_as_a_directory_or_a_list_of_failpoints() {
         assert!(matches!(parse("dir:/x").unwrap(), Spec::Directory(dir) if dir == Path::new("/x")));
         assert!(matches!(parse("a=kill").unwrap(), Spec::Listed(points) if points.len() == 1));
     }
 
     #[test]
-    fn a_count_fires_once() {
+    fn a_failpoint_with_a_count_fires_only_at_that_hit() {
         let points = parse_list("a=kill@2").unwrap();
         let fired: Vec<bool> = (0..4).map(|_| points[0].fire().is_some()).collect();
         assert_eq!(fired, [false, true, false, false]);
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn parse_errors_name_the_invalid_input() {
         for (text, part) in [
             ("a", "name=action"),
             ("=kill", "is not a name"),

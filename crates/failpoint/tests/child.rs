@@ -67,7 +67,7 @@ fn finish(mut child: Child) -> (ExitStatus, String) {
 }
 
 #[test]
-fn without_the_variable_nothing_happens() {
+fn no_failpoint_fires_without_the_environment_variable() {
     let (status, text) = finish(start("sync", ""));
     assert!(status.success() && text.contains("end"), "{text}");
 }
@@ -80,7 +80,7 @@ fn kill_is_a_sigkill_at_the_nth_hit() {
 }
 
 #[test]
-fn other_points_are_not_touched() {
+fn failpoints_with_similar_names_do_not_fire() {
     let (status, text) = finish(start("sync", "p.syn=kill;p.sync2=kill"));
     assert!(status.success() && text.contains("end"), "{text}");
 }
@@ -111,7 +111,7 @@ fn a_held_process_does_not_outlive_its_test() {
 }
 
 #[test]
-fn a_dropped_hold_lets_the_runtime_end() {
+fn a_cancelled_async_hold_does_not_block_runtime_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (status, text) = finish(start("dropped", &HoldDir::new(dir.path()).entry("p.async")));
     assert!(status.success() && text.contains("dropped: true"), "{text}");

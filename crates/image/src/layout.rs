@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_partition_or_the_file_system_gives_the_size() {
+    fn disk_size_is_derived_from_the_last_partition_or_the_file_system() {
         let mbr = [(510, &b"\x55\xaa"[..]), (466, b"\x83"), (470, &[8]), (474, &[100])];
         assert_eq!(described(&mbr), Some(108 * 512));
         let header = [(512, &b"EFI PART"[..]), (584, &[2]), (592, &[128]), (596, &[128])];
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn other_contents_give_no_size() {
+    fn unrecognised_contents_have_no_derived_disk_size() {
         assert_eq!(described(&[]), None);
         assert_eq!(described(&[(440, &[b'x'; 70]), (510, b"\x55\xaa")]), None);
         assert_eq!(described_bytes(&[0xee; 500]), None);

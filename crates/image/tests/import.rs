@@ -146,7 +146,7 @@ fn a_failed_or_cancelled_import_leaves_no_file() {
 }
 
 #[test]
-fn an_image_that_holds_more_than_the_storage_is_refused_at_once() {
+fn an_image_larger_than_the_free_space_is_refused_at_once() {
     let fixture = Fixture::new();
     let path = fixture.directory.path().join("bomb.qcow2");
     // 15 TiB, just below ext4's limit of 16 TiB for a file.

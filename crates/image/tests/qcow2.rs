@@ -64,7 +64,7 @@ fn data_extents_cover_all_non_zero_bytes() {
 
 /// Internal snapshots are ignored.
 #[test]
-fn an_image_with_a_snapshot_is_read_as_it_is_now() {
+fn internal_snapshots_are_ignored() {
     let directory = tempdir().unwrap();
     let (raw, bytes) = disk(directory.path());
     let image = convert(&raw, "");

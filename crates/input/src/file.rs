@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_holds_for_files_and_devices() {
+    fn the_size_limit_applies_to_files_and_devices() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, vec![b'#'; 1 << 20]).unwrap();
         assert_eq!(read_text(file.path()).unwrap().len(), 1 << 20);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_and_a_missing_file_are_told_apart() {
+    fn a_directory_and_a_missing_file_give_different_errors() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(read_text(directory.path()).unwrap_err().kind(), ErrorKind::IsADirectory);
         let missing = directory.path().join("missing");
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_extension_may_differ_in_case() {
+    fn file_lookup_ignores_the_case_of_the_extension_only() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         for name in ["n1.TOML", "n2.TOML", "n2.toml", "N3.toml", "n3.toml.bak"] {

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_key_or_value_is_quoted_in_part() {
+    fn a_long_key_or_value_is_truncated_in_the_error() {
         let long = "x y".repeat(300_000);
         for error in [
             from_toml::<Settings>(&format!("vcpus = '{long}'")),

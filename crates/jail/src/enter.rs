@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_kernel_says_that_ports_are_not_limited() {
+    fn missing_tcp_port_limits_are_reported_on_an_old_kernel() {
         let protection = |landlock_abi| Protection {
             uid: 7,
             has_host_network: true,

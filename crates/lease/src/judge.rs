@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_storage_arbiter_stops_for_a_higher_epoch_only() {
+    fn with_the_storage_arbiter_only_a_higher_epoch_invalidates_the_lease() {
         let storage = |epoch, page, now| judge(Arbiter::Storage, epoch, page, now);
         let on = LeaseValidity::Valid { until_ns: None };
         assert_eq!(storage(7, Some(PAGE), 5000), on);

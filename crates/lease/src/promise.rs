@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn either_a_lease_or_a_write_lets_the_guest_run() {
+    fn the_guest_may_run_until_the_later_of_its_lease_and_its_pause_promise() {
         assert_eq!(run_until_ns(2000, ns(9000), ns(1000)), ns(9000));
         assert_eq!(run_until_ns(2000, ns(9000), ns(8000)), ns(10_000));
         let page = Some(LeaseView { epoch: 7, deadline_ns: 5 });
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_is_quiet_after_its_pause_and_a_stall_restarts_the_count() {
+    fn a_holder_is_quiet_after_its_promised_time_and_an_observer_stall_restarts_the_wait() {
         assert_eq!(quiet_at_ms(&mut QuietWatch::new(2000, 5, 0), 100), Some(2000));
         assert_eq!(quiet_at_ms(&mut QuietWatch::new(2000, 5, 0), 60_000), Some(62_000));
         assert_eq!(QuietWatch::new(2000, 5, 0).see(6, ns(60_000)), Holder::Writing);

@@ -52,7 +52,7 @@ mod tests {
     use crate::{LeaseView, parse};
 
     #[test]
-    fn only_a_runner_may_set_held_and_the_grant_is_unchanged() {
+    fn only_a_runner_may_set_the_held_flag_which_leaves_the_grant_unchanged() {
         const ID: &str = "00000000-0000-0000-0000-000000000001";
         let directory = tempfile::tempdir().unwrap();
         let page = LeasePage::create(&directory.path().join("lease")).unwrap();

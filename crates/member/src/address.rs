@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_controller_is_given_by_name_and_address() {
+    fn a_controller_address_is_parsed_from_name_ip_and_optional_port() {
         let read = |text: &str| {
             text.parse::<ControllerAddress>().map(|it| (it.address.to_string(), it.api_port))
         };

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_has_died_is_reported_without_the_terms_of_tls() {
+    fn a_missing_tls_close_notify_is_reported_as_a_closed_connection() {
         let error =
             std::io::Error::other("peer closed connection without sending TLS close_notify");
         let lost = CallFailure::Lost("the connection was closed unexpectedly".into());

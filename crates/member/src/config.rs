@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_saved_is_loaded() {
+    fn saved_files_load_unchanged_and_no_temporary_file_remains() {
         let dir = tempfile::tempdir().unwrap();
         config().save(dir.path()).unwrap();
         assert_eq!(MemberConfig::load(dir.path()).unwrap(), config());
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_its_address_is_told_how_to_change_it() {
+    fn the_error_for_an_address_that_the_host_lacks_suggests_set_address() {
         let mut config = MemberConfig { address: "192.0.2.77".parse().unwrap(), ..config() };
         let error = config.require_address(Path::new("/data")).unwrap_err().to_string();
         assert!(error.contains("`bell node set-address NEW_IP --data-dir /data`"), "{error}");
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_controller_is_refused_wherever_the_list_is_complete() {
+    fn an_unknown_controller_name_is_an_error_on_an_agent_and_a_warning_on_a_controller() {
         let first = MemberConfig { role: MemberRole::Controller, name: "c1".into(), ..config() };
         let agent = MemberConfig { controllers: vec![first.as_controller()], ..config() };
         let check = |text: &str, member: &MemberConfig| {

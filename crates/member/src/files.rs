@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_with_its_mode() {
+    fn a_file_is_replaced_atomically_with_the_requested_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         write_atomic(&path, b"old and long", 0o600).unwrap();
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unpublished_directory_disappears_and_a_full_one_is_not_replaced() {
+    fn a_staged_directory_is_removed_on_drop_and_never_replaces_a_non_empty_one() {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("d");
         drop(StagedDir::new(&target).unwrap());

@@ -38,7 +38,7 @@ mod tests {
     use crate::reason_of;
 
     #[test]
-    fn a_name_that_looks_like_an_error_is_not_taken_for_one() {
+    fn error_text_inside_a_vm_or_file_name_does_not_change_the_classification() {
         let unknown = Status::not_found("there is no VM `transport error`");
         assert_eq!(reason_of(&unknown), unknown.message());
         assert!(!reports_full_storage("open `/No space left`: Permission denied (os error 13)"));

@@ -39,7 +39,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_new_cluster_has_a_controller_and_an_administrator_of_one_ca() {
+fn init_creates_controller_and_administrator_identities_from_one_ca() {
     let base = base();
     let report = init_cluster(options(base.path())).unwrap();
     assert_eq!(
@@ -63,7 +63,7 @@ fn a_new_cluster_has_a_controller_and_an_administrator_of_one_ca() {
 }
 
 #[test]
-fn a_configuration_beside_the_identity_of_another_member_is_refused() {
+fn a_configuration_that_does_not_match_the_members_certificate_is_refused() {
     let base = base();
     let report = init_cluster(options(base.path())).unwrap();
     let (config, files) = open_member(&report.data_dir).unwrap();
@@ -76,7 +76,7 @@ fn a_configuration_beside_the_identity_of_another_member_is_refused() {
 }
 
 #[test]
-fn an_empty_data_directory_is_taken_and_a_used_one_is_not() {
+fn init_accepts_an_empty_data_directory_and_refuses_a_non_empty_one() {
     let base = base();
     std::fs::create_dir(base.path().join("data")).unwrap();
     let first = init_cluster(options(base.path())).unwrap();

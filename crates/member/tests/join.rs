@@ -279,7 +279,7 @@ async fn a_foreign_controller_never_learns_the_secret() {
 }
 
 #[tokio::test]
-async fn a_lost_answer_is_unknown_and_not_a_refusal() {
+async fn a_lost_join_reply_is_reported_as_an_unknown_outcome() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
     cluster.desk(&mut token, JoinBehaviour::Break);
@@ -356,7 +356,7 @@ async fn the_error_lists_every_unreachable_address() {
 
 /// A controller appears silent like this behind a firewall that drops packets to the join port.
 #[tokio::test]
-async fn a_controller_that_never_answers_a_connection_was_not_asked() {
+async fn a_handshake_timeout_is_reported_as_an_unreachable_controller() {
     let cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
     // The kernel accepts the connection, but nobody answers the handshake.

@@ -144,7 +144,7 @@ fn a_client_that_breaks_the_protocol_is_disconnected() {
 }
 
 #[test]
-fn no_damaged_byte_makes_either_side_panic() {
+fn corrupt_or_truncated_messages_never_panic_the_client_or_the_server() {
     let go = option(7, b"\0\0\0\x05first\0\0");
     let mut read = request(0, 0, 4);
     read[8..16].copy_from_slice(&1_u64.to_be_bytes());

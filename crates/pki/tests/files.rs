@@ -31,7 +31,7 @@ fn refusal(dir: &Path, file: &str, remedy: &str) {
 }
 
 #[test]
-fn what_is_saved_is_loaded() {
+fn saved_files_load_unchanged_and_no_temporary_file_remains() {
     let (ca, dir) = (new_ca(), tempfile::tempdir().unwrap());
     let dir = dir.path().join("new/pki");
     let saved = controller(&ca);
@@ -102,7 +102,7 @@ fn torn_file_is_refused_and_named_in_the_error() {
 }
 
 #[test]
-fn parts_of_different_identities_do_not_mix() {
+fn files_from_different_identities_are_refused_on_load() {
     let (ca, other) = (new_ca(), new_ca());
     let dir = tempfile::tempdir().unwrap();
     let foreign = tempfile::tempdir().unwrap();

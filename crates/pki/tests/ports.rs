@@ -145,7 +145,7 @@ async fn client_accepts_only_the_expected_server() {
 }
 
 #[test]
-fn an_admin_cannot_serve_and_an_agent_cannot_take_joins() {
+fn an_admin_certificate_cannot_serve_and_an_agents_cannot_serve_the_join_port() {
     let ca = new_ca();
     let refused = server_config(&member(&ca, Role::Admin), API_PORT_ROLES);
     assert!(matches!(refused, Err(TlsError::AdminServes)));

@@ -67,7 +67,7 @@ async fn retiring_a_ca_closes_the_connections_of_its_clients() {
 }
 
 #[test]
-fn a_renewal_is_due_in_the_last_year_and_shows_its_ca() {
+fn renewal_is_due_in_the_last_year_and_the_serial_identifies_the_ca() {
     let ((old, new), now) = (old_and_new(), SystemTime::now());
     let (own, ca) = (member(&old, Role::Admin).certificate_pem(), new.certificate_pem());
     let renewed = |days| new.renew_from(&old, &own, Validity::days(now, days)).unwrap();
@@ -80,7 +80,7 @@ fn a_renewal_is_due_in_the_last_year_and_shows_its_ca() {
 }
 
 #[tokio::test]
-async fn a_renewal_by_a_clock_that_is_ahead_is_valid_at_once() {
+async fn a_certificate_renewed_while_the_clock_is_ahead_is_valid_at_once() {
     let (ca, place) = (new_ca(), tempfile::tempdir().unwrap());
     controller(&[&ca]).save(place.path()).unwrap();
     let ahead = Validity::days(SystemTime::now(), 400).not_after;

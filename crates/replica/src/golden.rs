@@ -74,7 +74,7 @@ fn write(storage: &Path) {
 }
 
 #[test]
-fn a_replica_of_the_first_format_gives_all_its_points() {
+fn all_recovery_points_of_the_golden_format_1_replica_are_readable() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/replica-1");
     if !golden.exists() && std::env::var_os("BELLWETHER_BLESS").is_some() {
         let storage = tempfile::tempdir().unwrap();
@@ -130,7 +130,7 @@ fn rewound(points: &Points, number: u64, file: &v1::ReplicaFile, newest: &Path) 
 }
 
 #[test]
-fn the_replica_of_a_real_group_gives_all_its_points() {
+fn all_recovery_points_of_the_golden_group_replica_are_readable() {
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/8eba4d6d/sites.tar.xz");
     let copy = tempfile::tempdir().unwrap();
     let unpacked = Command::new("tar")

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_set_ends_with_its_file() {
+    fn a_packed_block_set_is_truncated_to_the_file_size() {
         let mut set = Bitmap::new(BLOCK_BYTES);
         set.set(&(BLOCK_BYTES..5 * BLOCK_BYTES));
         let packed = pack_blocks(&set, 3 * BLOCK_BYTES + 1).unwrap();

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn prompt_thread_can_drop_its_priority_temporarily() {
+    fn a_high_priority_thread_can_drop_its_priority_temporarily() {
         let policies = std::thread::spawn(|| {
             be_prompt();
             [policy(), at_leisure(policy), policy()].map(Result::unwrap)

@@ -117,7 +117,7 @@ fn the_openapi_file_is_current() {
 }
 
 #[test]
-fn only_a_reply_that_precedes_the_work_names_a_task_to_wait_for() {
+fn only_asynchronous_operations_have_a_task_field() {
     assert!(named("StartVm").task_field().is_some());
     assert!(named("CloneVm").task_field().is_none());
 }
@@ -161,7 +161,7 @@ fn invalid_json_errors_name_the_field_and_not_the_value() {
 }
 
 #[test]
-fn text_sets_nested_fields_and_extends_lists() {
+fn set_from_text_sets_nested_fields_and_appends_to_lists() {
     let op = named("RemovePortForward");
     let mut request = DynamicMessage::new(op.method.input());
     for (path, text) in op.path_fields().zip(["lab", "tcp", "80"]) {
@@ -204,7 +204,7 @@ fn if_match_ignores_volatile_fields_only() {
 }
 
 #[test]
-fn sets_have_distinct_words_and_refer_to_fields_that_exist() {
+fn enum_values_are_unique_and_refer_to_existing_fields() {
     let is_word = |word: &String| !word.contains(|it: char| it.is_ascii_uppercase() || it == '\'');
     for message in pool().all_messages() {
         for field in message.fields() {
@@ -216,7 +216,7 @@ fn sets_have_distinct_words_and_refer_to_fields_that_exist() {
 }
 
 #[test]
-fn a_set_has_the_empty_string_and_null_only_where_they_occur() {
+fn openapi_enums_include_the_empty_string_and_null_only_where_they_can_occur() {
     let document = openapi();
     for (schema, field, expected) in [
         ("Nic", "link", json!(["up", "down"])),
@@ -234,7 +234,7 @@ fn a_set_has_the_empty_string_and_null_only_where_they_occur() {
 }
 
 #[test]
-fn a_body_requires_what_its_operation_needs_and_its_path_lacks() {
+fn a_request_body_requires_the_mandatory_fields_that_are_not_in_the_path() {
     let document = openapi();
     for (schema, expected) in [
         ("CloneRequestInput", json!(["name"])),

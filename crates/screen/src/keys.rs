@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn keysyms_name_their_keys() {
+    fn keysyms_map_to_scan_codes() {
         let codes = [0x61, 0x41, 0x7e, 0xff52, 0xffc9, 0xe9].map(code_of_keysym);
         assert_eq!(codes, [Some(0x1e), Some(0x1e), Some(0x29), Some(0xe048), Some(0x58), None]);
     }

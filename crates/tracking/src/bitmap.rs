@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn larger_blocks_cover_the_smaller_ones() {
+    fn conversion_to_a_larger_block_size_keeps_set_ranges_covered() {
         let mut map = Bitmap::new(4);
         map.set(&(20..21));
         let large = map.in_blocks_of(16);

@@ -213,7 +213,7 @@ fn anything_that_may_hide_a_change_invalidates_the_tracking() {
 }
 
 #[test]
-fn a_mark_that_cannot_be_written_ends_the_tracking() {
+fn a_failed_write_to_the_marks_file_invalidates_the_tracking() {
     let mut rig = Rig::new();
     let token = rig.cut("a", None).token;
     let marks = rig.tracking_file("marks");
@@ -226,7 +226,7 @@ fn a_mark_that_cannot_be_written_ends_the_tracking() {
 }
 
 #[test]
-fn a_change_waits_while_the_files_can_be_neither_written_nor_removed() {
+fn a_disk_write_waits_while_the_tracking_files_cannot_be_written_or_removed() {
     let rig = Rig::new();
     rig.cut("a", None);
     let marks = rig.tracking_file("marks");
@@ -285,7 +285,7 @@ fn a_stopped_disk_reports_its_changes_even_after_growing() {
 }
 
 #[test]
-fn a_restore_map_keeps_what_was_filled_and_refuses_damage() {
+fn a_restore_map_records_filled_blocks_and_a_truncated_map_is_an_error() {
     let (rig, block) = (Rig::new(), restoring::BLOCK_BYTES);
     assert!(Map::read(&rig.path).unwrap().is_none());
     restoring::create(&rig.path, 9 * block + 512, [block..3 * block, 9 * block..u64::MAX]).unwrap();

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_tampering_is_named() {
+    fn altered_unlinked_and_missing_audit_entries_give_distinct_errors() {
         let first = entry("ann", (0, [0; 32]));
         let second = entry("bob", (1, first.hash));
         assert_eq!((first.verify(None), second.verify(Some((1, first.hash)))), (Ok(()), Ok(())));

@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn no_number_of_retries_overflows() {
+    fn the_delay_does_not_overflow_at_any_retry_count() {
         assert_eq!(BACKOFF.after(u32::MAX), Duration::from_secs(60));
         assert_eq!(Backoff::new(Duration::MAX, Duration::MAX).after(1), Duration::MAX);
     }

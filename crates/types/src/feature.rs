@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_in_discriminant_order_and_names_are_unique() {
+    fn feature_words_are_in_discriminant_order_and_feature_names_are_unique() {
         assert!(WORDS.iter().enumerate().all(|(index, (word, _))| *word as usize == index));
         let mut names: Vec<_> = FEATURES.iter().map(|(_, _, name)| name).collect();
         names.sort_unstable();

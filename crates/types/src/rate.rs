@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_bucket_saves_up_no_more_than_its_burst() {
+    fn an_empty_token_bucket_refills_only_up_to_its_burst() {
         let mut bucket = Bucket::empty(1, SECOND * 2, SECOND);
         let mut waits_at = |now: Duration| [now; 4].map(|now| bucket.reserve(now, 1).as_secs());
         assert_eq!(waits_at(SECOND), [0, 1, 2, 3]);

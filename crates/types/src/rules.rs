@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hours_may_span_midnight() {
+    fn a_failback_window_may_span_midnight() {
         let at = |hour: u64| (19_000 * 24 + hour) * 3_600_000;
         let night = Failback::from_word("22-6").unwrap();
         for (hour, allowed) in [(21, false), (22, true), (0, true), (5, true), (6, false)] {

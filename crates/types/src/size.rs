@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_usual_spellings_are_accepted() {
+    fn sizes_are_parsed_with_common_units_and_fractions() {
         for (text, mib) in [
             ("256", 256),
             ("0", 0),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_cause() {
+    fn an_invalid_size_is_refused_with_its_cause() {
         for (text, cause) in [
             ("", "not a size"),
             ("G", "not a size"),

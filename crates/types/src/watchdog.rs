@@ -232,7 +232,7 @@ mod tests {
     const LEASE_MS: u64 = 3_000;
 
     #[test]
-    fn the_defaults_hold_and_are_about_ten_seconds() {
+    fn the_default_timing_is_valid_and_waits_about_ten_seconds() {
         let timing = WatchdogTiming::default();
         timing.validate(LEASE_MS).unwrap();
         // 1000/0.9 + 5000*1.1 + 1000 + 500, and 3000/0.9 + 1000 + 2000 + 500.
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_with_a_slower_watchdog_is_not_covered() {
+    fn the_timing_is_refused_for_a_node_with_a_slower_watchdog() {
         let timing = WatchdogTiming::default();
         let node = WatchdogBound { watchdog_ms: 5_000, pet_ms: 1_000, stop_ms: 1_000 };
         timing.validate_for(LEASE_MS, node).unwrap();
@@ -289,7 +289,7 @@ mod tests {
         /// Checks that the formula of `wait_ms_min` is safe: for any two clock rates within the allowed drift, the
         /// leader's wait ends after the host's reset. Real time is in microseconds.
         #[test]
-        fn no_pair_of_clocks_ends_the_wait_before_the_reset(
+        fn the_leaders_wait_ends_after_the_host_reset_at_any_allowed_clock_drift(
             pet_ms in 500u64..3_000, watchdog_ms in 4_000u64..60_000, drift in 0u64..=500,
             error in 0u64..=500, node_rate in 0u64..=1000, controller_rate in 0u64..=1000,
         ) {

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_to_do() {
+    fn a_refused_verb_reports_the_phase_and_a_remedy() {
         let refused = next(Running, Verb::Load).unwrap_err();
         assert_eq!(
             refused.to_string(),

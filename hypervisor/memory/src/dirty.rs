@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_cleared_by_regions_and_not_between_distant_pages() {
+    fn the_dirty_log_is_cleared_per_region_and_skips_large_gaps() {
         let cleared = |ram: &GuestRam, pages: &[u64]| {
             let log = FakeDirtyLog::default();
             PageSet::of(ram, pages).clear_in(&log, &StopSignal::default()).unwrap();

@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn give_back_frees_only_whole_pages_within_guest_memory() {
+    fn free_pages_releases_only_whole_pages_within_guest_memory() {
         let ram = GuestRam::new(4 * GIB).unwrap();
         for page in 0..4u64 {
             ram.memory().write_obj(7u64, GuestAddress(4 * GIB + page * 4096)).unwrap();

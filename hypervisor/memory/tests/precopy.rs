@@ -308,7 +308,7 @@ fn untouched_memory_stays_untouched() {
 }
 
 #[test]
-fn a_file_for_other_memory_is_refused() {
+fn pre_copy_refuses_a_state_file_with_a_different_memory_layout() {
     let ram = ram();
     scribble(&ram, &mut SmallRng::seed_from_u64(9), 900);
     let other = GuestRam::new(4 * MIB).unwrap();

@@ -150,7 +150,7 @@ fn without_userfaultfd_all_is_loaded_before_the_start() {
 }
 
 #[test]
-fn threads_touch_pages_while_they_are_loaded() {
+fn threads_can_access_pages_during_a_lazy_restore() {
     let directory = tempfile::tempdir().unwrap();
     let regions = [region(0, 24 * MIB), region(4096 * MIB, 24 * MIB)];
     let ram = GuestRam::with_regions(&regions).unwrap();
@@ -412,7 +412,7 @@ fn memory_being_restored_cannot_be_saved_or_restored_again() {
 }
 
 #[test]
-fn other_regions_are_refused() {
+fn save_and_restore_refuse_a_different_memory_layout() {
     let directory = tempfile::tempdir().unwrap();
     let ram = GuestRam::new(4 * MIB).unwrap();
     let (sealed, _) = save(directory.path(), &ram, &SaveOptions::default());

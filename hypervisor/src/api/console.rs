@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slowly_written_line_is_sent_whole_and_a_prompt_without_its_end() {
+    async fn a_slowly_written_line_is_batched_and_a_prompt_is_sent_without_a_newline() {
         let console = Arc::new(Console::new(None));
         let (to, mut output) = mpsc::channel(QUEUE);
         tokio::spawn(send_output(Arc::clone(&console), to));

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reference_compiler_reads_and_writes_the_same_tables() {
+    fn acpi_tables_round_trip_through_iasl() {
         let facs = facs();
         let pc = Hardware { tpm: true, ..pc() };
         for (vcpus, hardware) in [(1, Hardware::default()), (8, Hardware::default()), (2, pc)] {
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pc_lists_the_same_tables_for_acpi_1() {
+    fn the_rsdt_and_the_xsdt_of_pc_1_list_the_same_tables() {
         let block = build(&Platform::example(64, &pc()), 0);
         assert!(block.len() as u64 <= layout::ACPI_END - layout::ACPI_START);
         assert_eq!((sum(&block[..20]), sum(&block[..36])), (0, 0));

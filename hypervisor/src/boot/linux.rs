@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn the_zero_page_has_the_header_and_what_a_loader_adds() {
+    fn boot_params_contain_the_setup_header_and_the_loader_fields() {
         let image = image_of(&file_bytes(8000)).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), [7; 5000]).unwrap();

@@ -125,14 +125,14 @@ mod tests {
     }
 
     #[test]
-    fn virt_1_names_the_slots_of_its_disks() {
+    fn the_boot_order_of_virt_1_lists_the_pci_slots_of_its_disks() {
         let disks = vec![(DiskBus::Virtio, 15), (DiskBus::Virtio, 0)];
         let file = encode(&Hardware::default(), &Candidates { disks, nics: vec![] });
         assert_eq!(file, b"/pci@i0cf8/disk@10\n/pci@i0cf8/disk@1\0");
     }
 
     #[test]
-    fn a_pc_tries_the_devices_of_its_order_and_no_others() {
+    fn pc_1_boots_only_from_the_devices_in_its_boot_order() {
         let (sata, virtio) = ("/pci8086,2922@1,1/drive@10/disk@0", "/scsi@a/disk@0,0");
         let (cd, nic) = ("/pci8086,2922@1,1/drive@0/disk@0", "/ethernet@13");
         let order = [BootDevice::Network, BootDevice::Cdrom];

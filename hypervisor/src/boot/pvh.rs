@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn an_initrd_is_the_one_module() {
+    fn the_initrd_is_passed_as_the_only_pvh_module() {
         let raw = start_info(0xe_0000, 3, true);
         assert_eq!((raw[12], &raw[16..24]), (1, &layout::MODULES.to_le_bytes()[..]));
         let module = module(0x3ff_e000, 5000);

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_live_entry_that_ovmf_has_not_made_is_the_guests() {
+    fn guest_boot_entries_exclude_deleted_entries_and_those_created_by_ovmf() {
         let mut store = vec![0; FIRST_VARIABLE];
         store.extend(entry(0x3f, "Boot0000", FIRMWARE_VOLUME_NODE, &[]));
         store.extend(entry(0x3f, "Boot0001", [2, 1], &AUTO_CREATED));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_build_is_refused() {
+    fn an_ovmf_file_of_the_wrong_size_is_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut image = vec![0; 4096];
         image[40..44].copy_from_slice(b"_FVH");

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_request_leads_to_a_registration_at_once_and_then_rarely() {
+    fn a_reservation_conflict_triggers_registration_at_once_and_then_at_intervals() {
         let lun = lun();
         let mut watcher = watcher(&lun);
         watcher.faults.hold_without_request(0, "reservation conflict".into());

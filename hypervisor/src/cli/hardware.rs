@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_needs_the_pc_implies_it() {
+    fn options_that_need_pc_1_select_that_machine_type() {
         let is_pc = |flags: &&str| parsed(flags).0.options.hardware.is_pc();
         let sata = "--disk path=/a,format=raw,bus=sata";
         let pc = ["--machine pc-1", "--firmware uefi", "--tpm", "--boot-order cdrom,disk", sata];
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_firmware_is_the_path_of_a_bios() {
+    fn an_unknown_firmware_value_is_treated_as_a_bios_path() {
         let (spec, image) = parsed("--firmware ./uefi");
         assert_eq!((spec.options.hardware, image), (Hardware::default(), Some("./uefi".into())));
     }

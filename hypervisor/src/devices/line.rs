@@ -157,7 +157,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_raised_line_follows_its_route() {
+    fn a_raised_intx_line_moves_to_the_new_irq_when_rerouted() {
         let (interrupts, changes) = recorded();
         let line = interrupts.intx(1, 4);
         line.set(true);

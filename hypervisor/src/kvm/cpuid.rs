@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_not_promised_an_invariant_tsc() {
+    fn invariant_tsc_is_hidden_from_the_guest() {
         let mut entry = kvm_cpuid_entry2 { edx: 1 << 8 | 1 << 3, ..leaf(0x8000_0007, 0) };
         filter(&mut entry, 0, 1, true);
         assert_eq!(entry.edx, 1 << 3);

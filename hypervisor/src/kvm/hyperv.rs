@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn only_enabled_pages_are_awaited() {
+    fn touched_pages_lists_only_enabled_hyperv_pages() {
         assert_eq!(example().touched_pages().collect::<Vec<_>>(), [0x1000, 0x7_3000, 0x8_3000]);
     }
 

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_guest_gets_no_input_but_keeps_no_key_down() {
+    fn a_paused_guest_gets_no_input_and_stuck_keys_are_released_afterwards() {
         let input = running();
         input.key(0x2a, true);
         assert_eq!(drain(&input.ps2), [0x2a]);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_tablet_the_mouse_moves_by_the_difference() {
+    fn without_a_tablet_pointer_positions_become_relative_mouse_motion() {
         let input = running();
         send_to_mouse(&input.ps2, &[0xf3, 200, 0xf3, 100, 0xf3, 80, 0xf4]);
         input.pointer(100, 100, 640, 480, 0);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_maps_each_position_back_to_its_pixel() {
+    fn scaled_tablet_positions_map_back_to_the_same_pixel() {
         for pixels in [1, 640, 2560] {
             for pixel in 0..pixels {
                 assert_eq!(u32::from(scale(pixel, pixels)) * pixels / 0x8000, pixel);

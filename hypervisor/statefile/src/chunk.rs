@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checksum_depends_on_place_and_presence_but_not_on_absent_pages() {
+    fn a_checksum_covers_the_chunk_index_and_present_pages_only() {
         let mut memory = vec![0u8; 4 * PAGE];
         memory[PAGE] = 7;
         memory[3 * PAGE] = 9;

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_says_what_to_do() {
+    fn a_newer_format_error_names_the_found_and_the_supported_version() {
         let text = Header::decode(&patched(8, &7u32.to_le_bytes())).unwrap_err().to_string();
         assert!(
             text.contains("newer Bellwether in format 7, and this release reads up to 4"),

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_are_an_error_that_names_them() {
+    fn unconsumed_sections_are_an_error_that_lists_them() {
         let section = |kind: &str| Section { kind: kind.into(), version: 1, bytes: vec![] };
         let mut sections =
             Sections::new(Path::new("/x.state"), vec![section("b"), section("a"), section("c")]);

@@ -440,7 +440,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn random_heads_never_panic(
+        fn decoding_random_segment_headers_never_panics(
             bytes in proptest::collection::vec(any::<u8>(), 0..300), pages in 0u32..2000,
         ) {
             let (good, segment) = sample();

@@ -147,7 +147,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn differences_equal_the_set_differences(seen in segments(), sealed in segments()) {
+        fn segment_table_comparison_matches_set_difference(seen in segments(), sealed in segments()) {
             let mut table = SegmentTable::default();
             seen.iter().for_each(|at| table.insert(*at));
             let found = table.differences(&sealed.clone().into());

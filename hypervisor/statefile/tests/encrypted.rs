@@ -167,7 +167,7 @@ fn the_golden_file_of_format_3_still_opens() {
 }
 
 #[test]
-fn another_cluster_adopts_a_file_with_its_key_alone() {
+fn another_cluster_adopts_an_encrypted_file_given_only_the_file_key() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories, segments) = written(directory.path());
     let export = Export::open(&sealed.path).unwrap();

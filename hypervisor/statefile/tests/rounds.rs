@@ -96,7 +96,7 @@ fn newest_version_of_each_page_is_restored() {
 }
 
 #[test]
-fn a_file_that_was_sealed_without_a_later_round_is_whole() {
+fn file_sealed_after_only_the_first_round_restores_all_memory() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories) = Model::new(directory.path(), &[memory(&[1, 0, 3])]).seal();
     assert_eq!(read_all(&open(&sealed)).unwrap(), memories);

@@ -118,7 +118,7 @@ fn a_torn_sealed_header_leaves_an_unsealed_file() {
 }
 
 #[test]
-fn a_grown_file_and_a_foreign_file_are_refused() {
+fn file_with_extra_bytes_or_of_another_format_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, _) = sample(directory.path());
     let file = OpenOptions::new().append(true).open(&sealed.path).unwrap();
@@ -146,7 +146,7 @@ fn symlinks_pipes_and_directories_are_refused() {
 }
 
 #[test]
-fn bad_requests_of_a_writer_are_refused() {
+fn writer_rejects_invalid_sections_and_chunks() {
     let directory = tempfile::tempdir().unwrap();
     let regions = [MemoryRegion { start: 0, length: 2 * CHUNK_SIZE }];
     let mut writer = StateFileWriter::create(directory.path(), identity(), &regions).unwrap();

@@ -65,7 +65,7 @@ fn the_drive_describes_itself_without_a_medium() {
 }
 
 #[test]
-fn a_cd_is_described_and_read() {
+fn cd_reports_its_capacity_and_toc_and_returns_its_blocks() {
     // The bytes after the last whole block are not part of the disc.
     let image = file(&[iso(40, 0), vec![1; 100]].concat());
     let (hba, _cd) = loaded(&image);

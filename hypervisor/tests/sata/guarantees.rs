@@ -83,7 +83,7 @@ fn nothing_is_written_after_the_lease_has_ended() {
 }
 
 #[test]
-fn a_limit_delays_commands_and_they_are_counted() {
+fn iops_limit_delays_commands_and_written_bytes_are_counted() {
     let image = image(MIB);
     let (hba, _disk) = started(&image, ",iops=200,burst-ms=1");
     let (begun, counted) = (Instant::now(), DISK_WRITES.bytes());
@@ -140,7 +140,7 @@ fn commands_that_wait_for_a_limit_continue_after_a_migration_or_a_disk_move() {
 }
 
 #[test]
-fn a_storage_error_pauses_the_guest_and_the_command_continues_elsewhere() {
+fn storage_error_pauses_the_guest_and_the_command_is_retried_after_a_restore() {
     let image = image(MIB);
     let (hba, _disk) = started(&image, "");
     image.as_file().set_len(0).unwrap();
@@ -182,7 +182,7 @@ fn abandoned_commands_are_never_executed() {
 }
 
 #[test]
-fn a_state_of_other_devices_or_with_impossible_registers_is_refused() {
+fn saved_state_with_mismatched_devices_or_invalid_registers_is_refused() {
     let image = image(MIB);
     let (hba, _disk) = started(&image, "");
     let edits: [fn(&mut AhciV1); 5] = [

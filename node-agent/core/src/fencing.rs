@@ -160,7 +160,7 @@ mod tests {
         /// The guarantee behind the `watchdog` fence proof: while a VM depends on the lease, the watchdog is never
         /// petted after a grant's deadline, which is the grant's timestamp plus the pet period P.
         #[test]
-        fn with_dependents_petting_requires_a_fresh_grant(
+        fn watchdog_is_petted_only_under_a_fresh_grant_while_a_vm_depends_on_the_lease(
             stamps in proptest::collection::vec(0u64..20_000, 0..8), now in 1u64..40_000,
             known in any::<bool>(),
         ) {
@@ -173,7 +173,7 @@ mod tests {
 
         /// A host on which no VM depends on the lease is never reset, whatever deadline the watchdog grant has.
         #[test]
-        fn without_dependents_nothing_resets_the_host(deadline in any::<u64>(), now in any::<u64>()) {
+        fn host_is_never_reset_if_no_vm_depends_on_the_lease(deadline in any::<u64>(), now in any::<u64>()) {
             let petting = petting(grant(Some(deadline), now, P), Dependents::None);
             prop_assert_ne!(petting, Petting::Held);
         }

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_leased_guest_not_seen_paused_outruns_its_lease() {
+    fn only_an_unpaused_guest_under_the_lease_arbiter_may_run_past_lease_expiry() {
         let paused = paused("lease");
         for (arbiter, report, outruns) in [
             (Arbiter::Lease, None, true),

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_that_block_are_silence_only_while_own_writes_are_prompt() {
+    fn blocked_reads_count_as_silence_only_while_the_watchers_own_writes_are_fast() {
         let watch = EvictionWatch::new(2_000);
         assert_eq!(watch.judge(1_990, 2_050), Silence::Undecided);
         assert_eq!(watch.judge(2_000, 2_050), Silence::Silent);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_first_read_restarts_the_count() {
+    fn silence_is_measured_from_the_end_of_a_slow_first_read() {
         let mut watch = EvictionWatch::new(2_000);
         watch.saw(0, vec![1], 1_900);
         watch.saw(0, vec![1], 3_000);

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_spread_evenly_and_again_after_a_controller_has_returned() {
+    fn nodes_spread_evenly_over_controllers_and_rebalance_when_one_returns() {
         let mut nodes = Vec::from_iter((4..34).map(|id| Rotation::new(vec![0, 1, 2], NodeId(id))));
         assert_eq!(renew(&mut nodes, 1, None), ([10, 10, 10], 0));
         // Each node that used the stopped controller fails only once, however long that controller stays down.

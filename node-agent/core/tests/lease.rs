@@ -81,7 +81,7 @@ fn a_lease_is_granted_and_expires() {
 }
 
 #[test]
-fn either_clock_ends_the_lease() {
+fn lease_expires_when_either_clock_reaches_the_deadline() {
     let mut lease = lease();
     let request = lease.request(at(1_000));
     lease.answer(request.nonce, 3_000);

@@ -470,7 +470,7 @@ fn running_incarnation_blocks_a_prepare_with_a_higher_epoch() {
 }
 
 #[test]
-fn a_lower_incarnation_that_never_ran_is_replaced() {
+fn prepare_replaces_an_incarnation_with_a_lower_epoch_that_never_ran() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let action = send_command(&mut world.machine, 3, prepare());
@@ -482,7 +482,7 @@ fn a_lower_incarnation_that_never_ran_is_replaced() {
 }
 
 #[test]
-fn a_claim_back_is_answered_twice_and_moves_the_epoch() {
+fn claim_back_is_idempotent_and_raises_the_epoch() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
@@ -524,7 +524,7 @@ fn restarted_agent_finishes_an_interrupted_release() {
 }
 
 #[test]
-fn refused_start_is_given_up_permanently() {
+fn refused_start_is_reported_as_never_ran_even_after_an_agent_restart() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
@@ -536,7 +536,7 @@ fn refused_start_is_given_up_permanently() {
 }
 
 #[test]
-fn a_start_that_went_unanswered_is_never_given_up() {
+fn unanswered_start_is_not_reported_as_never_ran() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
@@ -554,7 +554,7 @@ fn a_start_that_went_unanswered_is_never_given_up() {
 }
 
 #[test]
-fn activation_needs_recent_contact_and_the_lease_arbiter_a_lease() {
+fn activation_needs_recent_contact_and_under_the_lease_arbiter_a_live_lease() {
     let no_lease = AdmissionState { lease_live: false, contact_recent: true, term: 0 };
     let no_contact = AdmissionState { lease_live: true, contact_recent: false, term: 0 };
     for (arbiter, admission_state) in
@@ -577,7 +577,7 @@ fn activation_needs_recent_contact_and_the_lease_arbiter_a_lease() {
 }
 
 #[test]
-fn a_load_whose_answer_was_lost_is_answered_when_it_is_repeated() {
+fn repeated_load_succeeds_after_a_lost_reply() {
     for between in [Step::StatusSeen, Step::AgentCrashes] {
         let mut world = World::new();
         carry_out(&mut world, 1, prepare());

@@ -144,7 +144,7 @@ mod tests {
 
     /// The installed file lists the defaults as comments. Uncommenting them must give the same configuration.
     #[test]
-    fn the_installed_file_shows_the_defaults() {
+    fn installed_config_file_lists_the_defaults() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/config/fencer.toml");
         let text = std::fs::read_to_string(path).unwrap();
         assert_eq!(parse(&text).unwrap(), FencerConfig::default());

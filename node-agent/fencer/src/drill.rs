@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_reset_clears_an_earlier_failure() {
+    fn only_a_host_reset_clears_an_earlier_drill_failure() {
         for (boot, result) in [("one", Drill::Failed), ("two", Drill::Fired)] {
             let dir = tempfile::tempdir().unwrap();
             Record { follows_failure: true, ..record(None) }.write(dir.path()).unwrap();

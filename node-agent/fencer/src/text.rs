@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truncated_text_is_not_a_path() {
+    fn truncated_text_cannot_be_used_as_a_c_string() {
         let text = Text::<8>::new(format_args!("{}-{}", 123, 456));
         assert_eq!(text.as_c_str(), Some(c"123-456"));
         let text = Text::<8>::new(format_args!("{}-{}", 123, 4567));

@@ -21,7 +21,7 @@ fn allocations(fencer: &mut Fencer, steps: usize) -> usize {
 }
 
 #[test]
-fn no_step_allocates_whatever_it_finds() {
+fn fencer_steps_never_allocate_even_with_overdue_vmms_or_corrupt_files() {
     let node = Node::new();
     let mut fencer = Fencer::prepare(&node.config()).unwrap();
     let (mut wire, watchdog) = Wire::new();

@@ -83,7 +83,7 @@ fn vms_under_the_storage_arbiter_never_stop_the_petting() {
 }
 
 #[test]
-fn what_cannot_be_read_may_depend_on_the_lease() {
+fn unreadable_vm_record_stops_watchdog_petting() {
     let node = Node::new();
     let (mut fencer, mut wire) = armed(&node);
     let storage = node.vmm(1, "storage");

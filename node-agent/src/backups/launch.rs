@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_clusters_key_is_taken_out_of_a_job() {
+    fn state_key_is_removed_from_mirror_and_receive_jobs() {
         let jobs = |state_key: Vec<u8>| {
             let mirror = v1::MirrorJob { state_key: state_key.clone(), ..<_>::default() };
             let receive = v1::ReceiveJob { state_key, ..<_>::default() };

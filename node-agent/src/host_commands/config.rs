@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_whole_host_has_a_default_reboot_command() {
+    fn default_reboot_command_applies_only_to_the_packaged_unit_with_the_real_boot_id() {
         let argv =
             |text, is_unit| reboot_command(&parse(text), is_unit).map(|it| it.argv.join(" "));
         assert_eq!(argv("", true).as_deref(), Some("systemctl reboot"));
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_commands_are_named() {
+    fn host_command_config_errors_name_the_invalid_setting() {
         assert_eq!(check(&parse("[commands.up-1]\nargv = [\"true\"]")), Ok(()));
         for (text, part) in [
             ("reboot_command = []", "reboot_command"),

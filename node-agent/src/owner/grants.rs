@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_narrows_the_grants_and_never_widens_them() {
+    fn vmm_reply_can_withdraw_grants_but_never_adds_any() {
         let mut grants = Grants::default();
         let disks = [DiskSpec::raw("/s/a"), DiskSpec::raw("/s/b")];
         let nics = [NicSpec::on("br0"), NicSpec::on("br1")];

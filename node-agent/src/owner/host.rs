@@ -359,7 +359,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_storage_has_its_own_kind() {
+    fn full_storage_during_a_save_maps_to_resource_exhausted() {
         let enospc = Status::internal("write x: No space left on device (os error 28)");
         let failure = save_failure("v", CallError::Refused(enospc));
         assert_eq!(failure.status.code, Code::ResourceExhausted);
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_is_unknown_and_never_a_failure() {
+    fn a_timeout_is_reported_as_an_unknown_outcome() {
         let timeout = CallError::Timeout { what: "start", after: Duration::from_millis(5) };
         let failure = Failure::from(timeout);
         assert_eq!(failure.status.code, Code::DeadlineExceeded);

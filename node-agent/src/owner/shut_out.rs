@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_an_earlier_holder_that_stays_quiet_for_its_pause_is_shut_out() {
+    async fn only_an_earlier_claim_holder_that_is_silent_for_its_promised_time_is_shut_out() {
         let begun = Instant::now();
         assert_eq!(watched(4, &[Some(7)]).await, Some(Epoch(3)));
         assert!(begun.elapsed() >= Duration::from_millis(200));

@@ -287,7 +287,7 @@ mod tests {
     use crate::scenario::Timed;
 
     #[test]
-    fn a_rotation_shuts_nobody_out_and_ends_after_the_faults() {
+    fn ca_rotation_under_faults_locks_out_no_member_and_finishes() {
         let mut coverage = Coverage::default();
         for seed in (1..=128).filter(|seed| takes_part(*seed)) {
             let result = run(seed);
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_phase_that_ends_without_a_member_is_caught() {
+    fn falsely_confirmed_rotation_phase_that_locks_out_a_member_is_detected() {
         let mut scenario = Scenario::calm(Cluster { is_latest: true, ..Cluster::of(3, &[]) });
         let fault = Fault::KillAgent { node: 3, for_ms: 30_000 };
         scenario.events.push(Timed { at_ms: 8_000, event: Event::Fault(fault) });

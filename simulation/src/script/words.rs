@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_shares_have_units() {
+    fn memory_sizes_and_percentages_are_parsed_with_their_units() {
         assert_eq!((memory_mib("2G"), memory_mib("512M")), (Ok(2_048), Ok(512)));
         assert_eq!((memory(2_048), memory(1_500)), ("2G".to_owned(), "1500M".to_owned()));
         assert_eq!((permille("5%"), permille("3.7%")), (Ok(50), Ok(37)));

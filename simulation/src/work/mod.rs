@@ -153,7 +153,7 @@ mod tests {
     use crate::coverage::Coverage;
 
     #[test]
-    fn work_finishes_and_leaves_no_partial_results() {
+    fn long_tasks_finish_and_leave_no_partial_results() {
         let mut coverage = Coverage::default();
         for seed in (1..).filter(|seed| takes_part(*seed)).take(2) {
             let result = run(seed);

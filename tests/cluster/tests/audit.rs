@@ -15,7 +15,7 @@ const WRONG_PASSWORD: &str = "incorrect horse battery";
 const POOL: &str = "/api/v1/pools/team";
 
 #[tokio::test]
-async fn the_audit_log_and_idempotency_keys_survive_the_leader() -> Result<()> {
+async fn audit_log_and_idempotency_keys_survive_the_loss_of_the_leader() -> Result<()> {
     let mut cluster = Cluster::start(Options { agents: false, ..Options::patient(3) }).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.other_than(&[leader])?;

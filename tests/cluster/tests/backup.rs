@@ -171,7 +171,7 @@ async fn stopped(site: &Site, web: &Subject) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_point_is_consistent_and_says_how_far() -> Result<()> {
+async fn backup_is_consistent_and_reports_its_consistency_level() -> Result<()> {
     let site = Site::start(Options::patient(2)).await?;
     let (web, db) = (Subject::run(&site, "web").await?, Subject::run(&site, "db").await?);
     let mut cases = Cases::new();

@@ -23,7 +23,8 @@ async fn a_killed_process_leaves_the_guest_thawed_and_every_backup_whole() -> Re
 }
 
 #[tokio::test]
-async fn a_backup_can_be_disturbed_and_damage_is_found() -> Result<()> {
+async fn backups_tolerate_cancellation_migration_and_pruning_and_corruption_is_detected()
+-> Result<()> {
     let site = Site::start(Options::patient(2)).await?;
     let web = Subject::run(&site, "web").await?;
     site.back_up("web").await?;
@@ -130,7 +131,8 @@ fn flip_a_bit(file: &Path) -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs the right to mount"]
-async fn a_full_repository_costs_only_the_backup() -> Result<()> {
+async fn full_repository_fails_the_backup_without_harming_the_guest_or_older_backups() -> Result<()>
+{
     let site = Site::without_repository(Options::patient(1)).await?;
     fs::create_dir(site.repository())?;
     mount_tmpfs(&site.repository(), "size=3m")?;

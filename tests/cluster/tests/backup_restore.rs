@@ -195,7 +195,7 @@ async fn next_run(site: &Site, previous: &str) -> Result<Backup> {
 }
 
 #[tokio::test]
-async fn settings_follow_a_vm_into_its_copies() -> Result<()> {
+async fn clones_and_restores_keep_placement_rules_quarantine_and_start_order() -> Result<()> {
     let site = Site::start(Options::patient(1)).await?;
     let (admin, image) = (site.cluster.admin(), site.cluster.root().join("base.raw"));
     std::fs::write(&image, vec![1; 1 << 20])?;

@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(40);
 const REFUSED: i32 = 4;
 
 #[tokio::test]
-async fn tasks_are_cancelled_where_that_is_safe_and_paused_vms_migrate() -> Result<()> {
+async fn tasks_can_be_cancelled_safely_and_a_paused_vm_migrates_paused() -> Result<()> {
     let options = Options { nodes: 2, failpoints: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     let watch = cluster.run(&cluster.guest("web")?).await?;

@@ -19,10 +19,10 @@ const SOON: Duration = Duration::from_secs(60);
 const SWAPS: usize = 10;
 /// The name with which the test reruns itself in its own network namespace. It needs one because its VMs have NICs on a
 /// bridge.
-const TEST: &str = "vms_change_places_and_a_node_is_emptied";
+const TEST: &str = "vms_swap_nodes_concurrently_and_a_node_is_drained";
 
 #[test]
-fn vms_change_places_and_a_node_is_emptied() {
+fn vms_swap_nodes_concurrently_and_a_node_is_drained() {
     own_network::in_a_network_of_its_own(TEST, || {
         own_network::run(Command::new("ip").args(["link", "set", "lo", "up"]));
         tokio::runtime::Runtime::new().unwrap().block_on(all()).unwrap();

@@ -17,7 +17,7 @@ const VM: &str = "web";
 const LEASES: Duration = Duration::from_secs(5);
 
 #[tokio::test]
-async fn a_clock_that_jumps_makes_nothing_happen_twice() -> Result<()> {
+async fn wall_clock_jump_repeats_no_action() -> Result<()> {
     let options = Options { wall_clocks: true, ..Options::default() };
     let mut cluster = Cluster::start(options).await?;
     let watch = cluster.run(&cluster.guest(VM)?).await?;

@@ -27,7 +27,7 @@ enum Victim {
 }
 
 #[tokio::test]
-async fn a_disk_moves_to_another_storage_and_no_crash_loses_a_record() -> Result<()> {
+async fn disk_move_to_another_storage_loses_no_write_in_any_crash() -> Result<()> {
     let mut cluster = Cluster::start(Options { failpoints: true, ..Options::default() }).await?;
     let fast = cluster.root().join("fast");
     std::fs::create_dir(&fast)?;

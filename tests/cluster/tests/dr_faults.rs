@@ -21,7 +21,8 @@ async fn an_interrupted_switchover_leaves_the_guest_at_one_site_with_its_memory(
 
 #[tokio::test]
 #[ignore = "needs the right to mount"]
-async fn a_full_replica_storage_costs_points_and_harms_neither_guest_nor_replica() -> Result<()> {
+async fn full_replica_storage_delays_replication_and_harms_neither_guest_nor_replica() -> Result<()>
+{
     let small = Options { storage: StorageKind::Tmpfs { mib: 96 }, ..Options::patient(1) };
     let pair = Pair::start([Options::patient(1), small], Shape::NEAR).await?;
     let web = pair.protected("web").await?;

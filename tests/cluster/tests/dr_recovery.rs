@@ -158,7 +158,7 @@ async fn a_site_that_restarts_starts_its_vms_only_if_it_still_owns_them() -> Res
 }
 
 #[tokio::test]
-async fn a_restart_of_the_leader_alone_is_no_outage_of_its_site() -> Result<()> {
+async fn leader_restart_is_not_treated_as_a_site_outage() -> Result<()> {
     let mut pair = Pair::start([Options::patient(3), Options::patient(1)], Shape::NEAR).await?;
     pair.protected(VM).await?;
     pair.wan.cut(Cut::Reset);

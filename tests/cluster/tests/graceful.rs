@@ -11,7 +11,7 @@ const SOON: Duration = Duration::from_secs(40);
 const CONFLICT: i32 = 4;
 
 #[tokio::test]
-async fn everyday_work_disturbs_no_guest() -> Result<()> {
+async fn routine_operations_and_service_restarts_reboot_no_guest() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     let guests = Guests::start(&cluster).await?;
     let mut cases = Cases::new();

@@ -16,7 +16,7 @@ const SOON: Duration = Duration::from_secs(40);
 const PASSWORD: &str = "correct horse battery";
 
 #[tokio::test]
-async fn logins_hold_across_the_loss_of_the_leader() -> Result<()> {
+async fn login_sessions_survive_the_loss_of_the_leader() -> Result<()> {
     let mut cluster = Cluster::start(Options { agents: false, ..Options::default() }).await?;
     cluster.wait_for_web().await?;
     let leader = cluster.leader().await?;

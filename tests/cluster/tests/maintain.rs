@@ -11,7 +11,7 @@ const REFUSED: i32 = 1;
 const CONFLICT: i32 = 4;
 
 #[tokio::test]
-async fn a_maintenance_fails_resumes_and_returns_the_vm() -> Result<()> {
+async fn failed_maintenance_can_be_resumed_and_returns_the_vm_to_its_node() -> Result<()> {
     let mut cluster = Cluster::start(Options::patient(3)).await?;
     let watch = cluster.run(&cluster.guest("web")?).await?;
     let home = cluster.home_of("web").await?;

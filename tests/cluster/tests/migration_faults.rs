@@ -33,27 +33,27 @@ const POINTS: [&str; 10] = [
 ];
 
 #[tokio::test]
-async fn kill_the_source_agent_at_every_step() -> Result<()> {
+async fn migration_is_safe_if_the_source_agent_is_killed_at_any_step() -> Result<()> {
     at_every_point(Victim::SourceAgent).await
 }
 
 #[tokio::test]
-async fn kill_the_destination_agent_at_every_step() -> Result<()> {
+async fn migration_is_safe_if_the_destination_agent_is_killed_at_any_step() -> Result<()> {
     at_every_point(Victim::DestinationAgent).await
 }
 
 #[tokio::test]
-async fn kill_the_source_vmm_at_every_step() -> Result<()> {
+async fn migration_is_safe_if_the_source_vmm_is_killed_at_any_step() -> Result<()> {
     at_every_point(Victim::SourceVmm).await
 }
 
 #[tokio::test]
-async fn kill_the_destination_vmm_at_every_step() -> Result<()> {
+async fn migration_is_safe_if_the_destination_vmm_is_killed_at_any_step() -> Result<()> {
     at_every_point(Victim::DestinationVmm).await
 }
 
 #[tokio::test]
-async fn kill_the_leader_at_every_step() -> Result<()> {
+async fn migration_is_safe_if_the_leader_is_killed_at_any_step() -> Result<()> {
     at_every_point(Victim::Leader).await
 }
 
@@ -72,7 +72,7 @@ async fn at_every_point(victim: Victim) -> Result<()> {
 /// A migration over the network has no state file. The guest must still keep its memory, unless the only VMM that holds
 /// that memory is killed.
 #[tokio::test]
-async fn kill_anybody_in_a_migration_over_the_network() -> Result<()> {
+async fn network_migration_is_safe_if_any_process_is_killed() -> Result<()> {
     use Victim::{DestinationAgent, DestinationVmm, Leader, SourceAgent, SourceVmm};
     let mut matrix = Matrix::start().await?;
     matrix.cluster.bell().text(&["cluster", "set", "--migrate-via", "network"]).await?;
@@ -110,7 +110,8 @@ fn differs(point: &str, victim: Victim) -> bool {
 /// Uses failpoints inside the steps of the saga. At each, an agent has done work that the leader does not know of yet.
 /// An agent or the leader is then killed.
 #[tokio::test]
-async fn kill_with_an_order_half_done() -> Result<()> {
+async fn migration_is_safe_if_an_agent_or_the_leader_is_killed_before_a_commands_reply()
+-> Result<()> {
     let mut matrix = Matrix::start().await?;
     let mut cases = Cases::new();
     for point in [

@@ -14,7 +14,7 @@ use bellwether_proto::v1;
 const MARK: &[u8] = b"a boot entry";
 
 #[tokio::test]
-async fn a_pc_keeps_its_nvram_and_refers_to_its_cd() -> Result<()> {
+async fn pc_keeps_its_nvram_and_cd_reference_through_changes_and_copies() -> Result<()> {
     let site = Site::start(Options::patient(2)).await?;
     let iso = import_iso(&site).await?;
     let mut cases = Cases::new();

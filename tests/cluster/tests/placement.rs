@@ -9,7 +9,7 @@ const SOON: Duration = Duration::from_secs(60);
 const CONFLICT: i32 = 4;
 
 #[tokio::test]
-async fn a_group_is_gathered_moves_as_one_and_returns_after_a_drain() -> Result<()> {
+async fn affinity_group_is_enforced_migrates_together_and_returns_after_a_drain() -> Result<()> {
     let cluster = Cluster::start(Options::default()).await?;
     let watches =
         [cluster.run(&cluster.guest("web")?).await?, cluster.run(&cluster.guest("db")?).await?];

@@ -74,7 +74,7 @@ async fn busy_guest_migrates_back_and_forth_and_is_saved() -> Result<()> {
 }
 
 #[tokio::test]
-async fn rules_say_whether_and_how() -> Result<()> {
+async fn pre_copy_setting_selects_give_up_finish_slow_down_or_never() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let (_guest, watch) = busy(&cluster, 64).await?;
     let home = cluster.home_of(VM).await?;
@@ -128,8 +128,8 @@ async fn rules_say_whether_and_how() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cannot_read()
--> Result<()> {
+async fn source_waits_for_prefetch_and_keeps_running_if_the_destination_cannot_read() -> Result<()>
+{
     let cluster = Cluster::start(Options { failpoints: true, ..Options::patient(2) }).await?;
     let (_guest, watch) = busy(&cluster, 4).await?;
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "256"]).await?;
@@ -193,7 +193,7 @@ async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
 /// Kills each process in the middle of the pre-copy rounds, without a failpoint. The rate limit makes the rounds long
 /// enough for the kill to land in one.
 #[tokio::test]
-async fn kill_anybody_while_rounds_are_written() -> Result<()> {
+async fn migration_is_safe_if_any_process_is_killed_during_pre_copy() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     let (guest, watch) = busy(&cluster, 4).await?;
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "64"]).await?;

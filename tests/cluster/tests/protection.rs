@@ -114,7 +114,7 @@ async fn a_vm_is_ready_exactly_if_it_would_fail_over() -> Result<()> {
 }
 
 #[tokio::test]
-async fn with_a_hundred_vms_a_change_shows_within_a_minute() -> Result<()> {
+async fn readiness_change_shows_within_a_minute_with_a_hundred_vms() -> Result<()> {
     let cluster = Cluster::start(Options { memory_mib: 16_384, ..Options::patient(3) }).await?;
     let kernel = |number: usize| cluster.root().join(format!("kernel-{number}"));
     for number in 0..100 {

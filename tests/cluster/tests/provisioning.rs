@@ -188,7 +188,7 @@ async fn the_default_storage_of_one_node_moves_while_its_vms_are_off() -> Result
 
 #[tokio::test]
 #[ignore = "needs the right to mount"]
-async fn a_full_storage_is_announced_and_refuses_without_leaving_anything() -> Result<()> {
+async fn full_storage_raises_a_warning_and_failed_requests_leave_no_files() -> Result<()> {
     let cluster =
         start(Options { storage: StorageKind::Tmpfs { mib: 16 }, ..Options::patient(1) }).await?;
     refused(&cluster, &format!("image import {} --name big", image(&cluster, 24)?), "space")

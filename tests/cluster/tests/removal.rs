@@ -64,7 +64,7 @@ async fn a_dead_host_is_replaced_under_its_name() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_removed_lets_another_one_lead_and_ends() -> Result<()> {
+async fn removed_leader_gives_up_leadership_and_exits() -> Result<()> {
     let mut cluster = Cluster::start(Options { agents: false, ..Options::default() }).await?;
     let leader = cluster.leader().await?;
     let name = format!("node{leader}");

@@ -39,7 +39,7 @@ fn new_vm(name: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_script_manages_a_vm() -> Result<()> {
+async fn vm_can_be_managed_through_the_rest_api() -> Result<()> {
     let cluster = Cluster::start(Options::patient(1)).await?;
     let anonymous = Rest::new(&cluster, 1)?;
     let rest = anonymous.with_token(&cluster.token("script", "admin").await?);
@@ -186,7 +186,7 @@ async fn mistakes_in_files_are_reported(rest: &Rest) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_controller_serves_and_says_when_there_is_no_quorum() -> Result<()> {
+async fn every_controller_serves_the_api_and_reports_a_lost_quorum() -> Result<()> {
     let mut cluster = Cluster::start(Options { agents: false, ..Options::default() }).await?;
     let token = cluster.token("script", "admin").await?;
     for number in 1..=3 {

@@ -10,7 +10,7 @@ const REFUSED: i32 = 1;
 const CONFLICT: i32 = 4;
 
 #[tokio::test]
-async fn rules_hold_and_decisions_are_forecast_and_explained() -> Result<()> {
+async fn placement_rules_are_enforced_and_decisions_are_forecast_and_explained() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     let watches =
         [cluster.run(&cluster.guest("web")?).await?, cluster.run(&cluster.guest("db")?).await?];

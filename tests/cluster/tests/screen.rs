@@ -52,7 +52,7 @@ fn echoed(row: impl ExactSizeIterator<Item = bool>) -> String {
 }
 
 #[tokio::test]
-async fn a_screen_takes_keys_and_a_viewer_follows_its_vm() -> Result<()> {
+async fn screen_accepts_key_input_and_a_viewer_follows_a_migration() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let disk = format!("path={},format=raw", echo_disk(&cluster)?.display());
     let create = ["vm", "create", VM, "--memory", "64M", "--display", "vga", "--disk", &disk];

@@ -19,7 +19,7 @@ const SOON: Duration = Duration::from_secs(30);
 const ANSWER: Duration = Duration::from_secs(5);
 
 #[tokio::test]
-async fn strangers_and_wrong_roles_stay_outside() -> Result<()> {
+async fn invalid_tokens_missing_certificates_and_wrong_roles_are_refused() -> Result<()> {
     let cluster = Cluster::start(Options::patient(1)).await?;
     let mut cases = Cases::new();
     cases.run("a used token", used_token(&cluster)).await;

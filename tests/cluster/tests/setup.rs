@@ -150,7 +150,7 @@ async fn setup_makes_a_cluster_and_can_be_run_again() -> Result<()> {
 }
 
 #[tokio::test]
-async fn setup_serves_a_cluster_that_is_pinned_to_the_previous_version() -> Result<()> {
+async fn setup_works_on_a_cluster_pinned_to_the_previous_version() -> Result<()> {
     let site = Site::new()?;
     let (data_dir, storage) = (site.dir(1).join("controller"), site.dir(1).join("storage"));
     std::fs::create_dir_all(&storage)?;
@@ -199,7 +199,7 @@ async fn an_interrupted_setup_is_undone_and_a_killed_one_is_completed() -> Resul
 }
 
 #[tokio::test]
-async fn the_first_three_hosts_become_controllers_and_the_context_follows() -> Result<()> {
+async fn first_three_hosts_become_controllers_and_are_added_to_the_context() -> Result<()> {
     let site = Site::new()?;
     site.setup().await?;
     let token = site.bell.run(&["cluster", "join-token"]).await?;

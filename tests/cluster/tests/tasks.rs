@@ -100,7 +100,7 @@ async fn has_both_disks(site: &Site, vm: &str, contents: &[u8]) -> Result<()> {
 }
 
 #[tokio::test]
-async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
+async fn clone_checkpoint_revert_and_disk_move_survive_leader_loss_at_every_step() -> Result<()> {
     let (mut site, contents) = site_with_vm(1).await?;
     let (_, kills) = through_kills(&mut site, "vm clone web twin", false).await?;
     ensure!(kills == 4, "the beginning, two disks and the commit are {kills} steps");
@@ -170,7 +170,7 @@ async fn an_import_survives_the_loss_of_its_leader_at_every_step() -> Result<()>
 }
 
 #[tokio::test]
-async fn backups_and_restores_pass_from_leader_to_leader() -> Result<()> {
+async fn backup_restore_and_verify_survive_leader_loss() -> Result<()> {
     let (mut site, contents) = site_with_vm(3).await?;
     through_kills(&mut site, "backup create web", false).await?;
     ensure!(site.list("web").await?.len() == 1, "the backup was taken again");
@@ -217,8 +217,8 @@ async fn recoveries_survive_the_loss_of_their_leader_at_every_step() -> Result<(
 }
 
 #[tokio::test]
-async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_failures() -> Result<()>
-{
+async fn tasks_can_outlive_their_client_block_conflicting_requests_and_report_failures()
+-> Result<()> {
     let (site, contents) = site_with_vm(1).await?;
     site.bell("vm checkpoint create web --name clean").await?;
     site.bell("vm clone web other").await?;

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use bellwether_cluster_tests::torture;
 
 #[test]
-fn half_a_minute_of_torture() -> Result<()> {
+fn migration_torture_passes_for_thirty_seconds() -> Result<()> {
     let rounds = torture::run(20_261_123, Duration::from_secs(30), NonZero::<usize>::MIN)?;
     ensure!(rounds > 1, "only {rounds} rounds");
     Ok(())

@@ -79,7 +79,7 @@ fn without_event_texts(mut state: State) -> Vec<String> {
 /// Replaying each site's log must give the same state as in the earlier release. That release saved its state as a
 /// snapshot, `recovered.redb`, when `bellwether-controller recover` was run.
 #[test]
-fn each_log_leads_to_the_state_that_the_release_reached() {
+fn replaying_each_raft_log_gives_the_state_that_the_release_saved() {
     let sites = Sites::unpack();
     for site in SITES {
         let mut state = sites.state(site);

@@ -256,7 +256,7 @@ mod tests {
     const EVERYBODY: [u8; 6] = [0xff; 6];
 
     #[test]
-    fn a_cable_is_cut_in_each_direction() {
+    fn link_can_be_cut_in_each_direction_separately() {
         let directory = std::env::temp_dir().join(format!("bw-fabric-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&directory).unwrap();
         let fabric = Fabric::default();

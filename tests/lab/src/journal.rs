@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_guest_that_wrote_once_more_is_found() {
+    fn single_late_write_by_the_old_guest_is_detected() {
         let mut disk = Disk::with(1..=5, 1);
         let mut old = disk.clone();
         disk.append(6..=9, 2);

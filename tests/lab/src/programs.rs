@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_that_is_cut_short_has_no_result() {
+    fn truncated_test_output_is_summarised_as_having_no_result() {
         let ended = |text: &str| Ended { passed: false, seconds: 1.0, text: text.to_owned() };
         let whole = ended("test a ... ok\ntest result: ok. 1 passed; 0 failed\n\n");
         assert_eq!(whole.summary(), "ok. 1 passed; 0 failed");

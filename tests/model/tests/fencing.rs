@@ -11,13 +11,13 @@ fn finds(findings: &Findings) -> (Option<&'static str>, Vec<&'static str>) {
 }
 
 #[test]
-fn owners_may_change_at_any_time_without_a_second_writer() {
+fn file_ownership_may_change_at_any_time_without_a_second_writer() {
     let outcomes = vec!["root runs", "shut out twice", "shut out without successor"];
     assert_eq!(finds(&files::explore(None)), (None, outcomes));
 }
 
 #[test]
-fn every_flaw_of_owners_and_locks_is_found() {
+fn every_injected_flaw_in_ownership_and_lock_fencing_is_detected() {
     use files::Flaw;
     for (flaw, property) in [
         (Flaw::ReusedOwner, ONE_WRITER),
@@ -38,7 +38,7 @@ fn the_old_guest_has_stopped_before_its_successor_starts() {
 }
 
 #[test]
-fn every_flaw_of_the_promise_is_found() {
+fn every_injected_flaw_in_the_pause_promise_is_detected() {
     use promise::Flaw;
     for (flaw, property) in [
         (Flaw::NoPromiseAtStart, ONE_GUEST),

@@ -37,21 +37,21 @@ flaws! {
     no_epoch_compare: NoEpochCompare in MOVES breaks UNKNOWN_IS_NOT_DEAD;
     activate_before_sealed: ActivateBeforeSealed in MOVES breaks UNKNOWN_IS_NOT_DEAD;
     floor_not_durable: FloorNotDurable in MOVES breaks UNKNOWN_IS_NOT_DEAD;
-    orders_without_boot: CommandsWithoutBoot in MOVES breaks UNKNOWN_IS_NOT_DEAD;
+    commands_without_boot: CommandsWithoutBoot in MOVES breaks UNKNOWN_IS_NOT_DEAD;
     activate_names_no_file: ActivateNamesNoFile in MOVES breaks MEMORY_KEPT;
     wait_too_short: WaitTooShort in LEASE breaks UNKNOWN_IS_NOT_DEAD;
     wait_ignores_election: WaitIgnoresElection in LEASE breaks UNKNOWN_IS_NOT_DEAD;
     lease_from_arrival: LeaseFromArrival in LEASE breaks UNKNOWN_IS_NOT_DEAD;
     silence_is_reboot: SilenceIsReboot in MOVES breaks UNKNOWN_IS_NOT_DEAD;
     unknown_is_failed: UnknownIsFailed in MOVES breaks UNKNOWN_IS_NOT_DEAD;
-    taken_back_when_told: TakenBackAfterActivate in MOVES breaks UNKNOWN_IS_NOT_DEAD;
+    taken_back_after_activate: TakenBackAfterActivate in MOVES breaks UNKNOWN_IS_NOT_DEAD;
     released_too_early: ReleasedTooEarly in MOVES breaks UNKNOWN_IS_NOT_DEAD;
     consumed_file_again: ConsumedFileAgain in MOVES breaks RESUMED_ONCE;
-    source_goes_on: SourceResumes in MOVES breaks UNKNOWN_IS_NOT_DEAD;
+    source_resumes: SourceResumes in MOVES breaks UNKNOWN_IS_NOT_DEAD;
     no_handover_record: NoHandoverRecord in HANDOVER breaks RESUMED_ONCE;
     record_kept: RecordKept in HANDOVER breaks RESUMED_ONCE;
-    called_off_with_record: CancelledWithRecord in HANDOVER breaks RESUMED_ONCE;
-    called_off_after_promise: CancelledAfterPromise in HANDOVER breaks UNKNOWN_IS_NOT_DEAD;
+    cancelled_with_record: CancelledWithRecord in HANDOVER breaks RESUMED_ONCE;
+    cancelled_after_promise: CancelledAfterPromise in HANDOVER breaks UNKNOWN_IS_NOT_DEAD;
 }
 
 /// Under the lease arbiter no lock guards against a false proof, so the guest really runs twice.
@@ -66,7 +66,7 @@ fn a_false_proof_under_a_lease_lets_two_guests_write() {
 
 /// The source may resume the guest, or the VM may fail over, only if the destination has certainly not run the guest.
 #[test]
-fn a_direct_migration_must_know_that_its_destination_never_ran() {
+fn resuming_a_direct_migration_without_proof_that_the_destination_never_ran_is_unsafe() {
     for flaw in [Flaw::TakenBackAfterActivate, Flaw::UnknownIsFailed] {
         breaks(flaw, configs::DIRECT, &[UNKNOWN_IS_NOT_DEAD]);
     }

@@ -36,7 +36,7 @@ fn failovers_survive_crashes() {
 }
 
 #[test]
-fn every_flaw_of_ownership_is_found() {
+fn every_injected_flaw_in_site_ownership_is_detected() {
     let once = |config| Config { switchovers: 1, held_max: 1, ..config };
     let (messages, crashes) = (once(Config::MESSAGES), once(Config::CRASHES));
     let failover = Config { switchovers: 0, ..Config::FAILOVERS };
@@ -65,7 +65,7 @@ fn an_automatic_failover_never_runs_the_vm_twice() {
 }
 
 #[test]
-fn every_flaw_of_automatic_failover_is_found() {
+fn every_injected_flaw_in_automatic_failover_is_detected() {
     use witness::Flaw;
     for flaw in [
         Flaw::LeaseFromArrival,

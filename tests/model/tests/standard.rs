@@ -16,7 +16,7 @@ fn holds(config: Config, expected: &[Mark]) {
 }
 
 #[test]
-fn moves() {
+fn invariants_hold_for_migration() {
     holds(
         configs::MOVES,
         &[
@@ -44,7 +44,7 @@ fn moves() {
 }
 
 #[test]
-fn failover() {
+fn invariants_hold_for_failover() {
     holds(
         configs::FAILOVER,
         &[
@@ -61,7 +61,7 @@ fn failover() {
 }
 
 #[test]
-fn handover() {
+fn invariants_hold_for_handover() {
     holds(
         configs::HANDOVER,
         &[Mark::HandedOver, Mark::HandoverCancelled, Mark::HandoverCrashed, Mark::Migrated],
@@ -69,7 +69,7 @@ fn handover() {
 }
 
 #[test]
-fn lease() {
+fn invariants_hold_for_leases() {
     holds(
         configs::LEASE,
         &[
@@ -84,22 +84,22 @@ fn lease() {
 }
 
 #[test]
-fn lease_moves() {
+fn invariants_hold_for_migration_under_leases() {
     holds(configs::LEASE_MOVES, &[Mark::Migrated, Mark::Restored, Mark::PausedAtDeadline]);
 }
 
 #[test]
-fn lease_of_two() {
+fn invariants_hold_for_two_vms_that_share_a_lease() {
     holds(configs::LEASE_OF_TWO, &[Mark::ProvenWatchdog, Mark::StuckUntilReset]);
 }
 
 #[test]
-fn storage_of_two() {
+fn invariants_hold_for_two_vms_under_the_storage_arbiter() {
     holds(configs::STORAGE_OF_TWO, &[Mark::TakenOver, Mark::ProvenRebooted]);
 }
 
 #[test]
-fn direct() {
+fn invariants_hold_for_direct_migration() {
     holds(
         configs::DIRECT,
         &[
@@ -116,6 +116,6 @@ fn direct() {
 }
 
 #[test]
-fn lease_direct() {
+fn invariants_hold_for_direct_migration_under_leases() {
     holds(configs::LEASE_DIRECT, &[Mark::Migrated, Mark::SealerRevoked]);
 }

@@ -13,7 +13,7 @@ fn seen(report: &Report) -> Vec<Mark> {
 }
 
 #[test]
-fn without_tidying_the_same_events_are_reached() {
+fn state_reduction_does_not_change_the_reachable_events() {
     for config in [configs::MOVES, configs::FAILOVER] {
         let config = Config { epoch_max: Epoch(2), ..small(config) };
         let with = explore(config.clone());
@@ -25,7 +25,7 @@ fn without_tidying_the_same_events_are_reached() {
 }
 
 #[test]
-fn without_tidying_a_flaw_is_found_after_as_many_steps() {
+fn state_reduction_does_not_change_the_length_of_counterexamples() {
     let found = [
         (configs::MOVES, Flaw::RestartBeforeProof),
         (configs::MOVES, Flaw::ActivateBeforeSealed),

@@ -174,7 +174,7 @@ mod tests {
 
     /// An administrator may remove the settings, which leaves a dangling symlink. The controller must still start.
     #[test]
-    fn the_controller_starts_again_without_its_settings() {
+    fn controller_unit_starts_again_after_its_config_file_is_removed() {
         let unit = root().join("deploy/systemd/bellwether-controller.service");
         let unit = std::fs::read_to_string(unit).unwrap();
         let before = unit.lines().find_map(|line| line.strip_prefix("ExecStartPre=/bin/sh -c '"));

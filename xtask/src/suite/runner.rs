@@ -12,22 +12,22 @@ use crate::{prerequisites, sim};
 /// A cargo-nextest filter for the tests that only `--full` runs. Each takes up to a minute in CI, and the CPU-bound
 /// ones starve the cluster tests beside them.
 const SLOW_TESTS: &str = "\
-    (package(bellwether-model) & binary(standard) & test(/^(direct|handover|lease|moves)$/)) \
+    (package(bellwether-model) & binary(standard) & test(/^invariants_hold_for_(direct_migration|handover|leases|migration)$/)) \
     | test(random_clusters_are_filled_to_within_five_percent_of_the_bound) \
-    | test(threads_change_nothing_but_the_time) \
-    | test(pre_copy::kill_anybody_while_rounds_are_written) \
-    | test(migration_faults::kill_with_an_order_half_done) \
-    | test(migration_faults::kill_anybody_in_a_migration_over_the_network) \
+    | test(results_do_not_depend_on_the_thread_count) \
+    | test(pre_copy::migration_is_safe_if_any_process_is_killed_during_pre_copy) \
+    | test(migration_faults::migration_is_safe_if_an_agent_or_the_leader_is_killed_before_a_commands_reply) \
+    | test(migration_faults::network_migration_is_safe_if_any_process_is_killed) \
     | test(direct_migrations_under_random_faults) \
     | test(a_direct_migration_survives_each_crash_at_each_step) \
-    | test(migration_faults::kill_the_source_agent_at_every_step) \
-    | test(migration_faults::kill_the_destination_agent_at_every_step) \
-    | test(pre_copy::rules_say_whether_and_how) \
-    | test(graceful::everyday_work_disturbs_no_guest) \
-    | test(change_places::vms_change_places_and_a_node_is_emptied) \
-    | test(backup::a_point_is_consistent_and_says_how_far) \
-    | test(backup_faults::a_backup_can_be_disturbed_and_damage_is_found) \
-    | test(cancel::tasks_are_cancelled_where_that_is_safe_and_paused_vms_migrate) \
+    | test(migration_faults::migration_is_safe_if_the_source_agent_is_killed_at_any_step) \
+    | test(migration_faults::migration_is_safe_if_the_destination_agent_is_killed_at_any_step) \
+    | test(pre_copy::pre_copy_setting_selects_give_up_finish_slow_down_or_never) \
+    | test(graceful::routine_operations_and_service_restarts_reboot_no_guest) \
+    | test(change_places::vms_swap_nodes_concurrently_and_a_node_is_drained) \
+    | test(backup::backup_is_consistent_and_reports_its_consistency_level) \
+    | test(backup_faults::backups_tolerate_cancellation_migration_and_pruning_and_corruption_is_detected) \
+    | test(cancel::tasks_can_be_cancelled_safely_and_a_paused_vm_migrates_paused) \
     | test(availability::load_is_balanced_and_failover_is_suspended) \
     | test(under_any_faults_a_recovery_keeps_the_invariants) \
     | test(backup_faults::a_killed_process_leaves_the_guest_thawed_and_every_backup_whole) \
@@ -35,19 +35,19 @@ const SLOW_TESTS: &str = "\
     | test(dr::replication_resumes_without_a_full_copy_and_follows_the_disks) \
     | test(dr::a_group_is_seeded_from_backups_and_its_points_boot) \
     | test(metrics::metrics_charts_and_the_overview_follow_a_guest_across_a_migration) \
-    | test(removal::a_leader_that_is_removed_lets_another_one_lead_and_ends) \
-    | test(boot_loaders::grub_goes_on_behind_a_restore_and_starts_what_it_loads_from_its_disk) \
-    | test(golden_scenarios_are_as_their_files_say) \
-    | test(a_rotation_shuts_nobody_out_and_ends_after_the_faults) \
-    | test(protection::with_a_hundred_vms_a_change_shows_within_a_minute) \
+    | test(removal::removed_leader_gives_up_leadership_and_exits) \
+    | test(boot_loaders::grub_reads_its_disk_and_chainloads_after_a_restore) \
+    | test(golden_scenarios_parse_and_a_sample_reproduces_its_recorded_logs) \
+    | test(ca_rotation_under_faults_locks_out_no_member_and_finishes) \
+    | test(protection::readiness_change_shows_within_a_minute_with_a_hundred_vms) \
     | test(readiness_predicts_failover_in_more_clusters) \
-    | test(one_seed_is_one_run_bit_for_bit) \
+    | test(same_seed_gives_an_identical_run) \
     | test(/^under_any_faults_(the_version_rises|a_vm_with_a_tpm)/) \
     | test(backup::backups_stay_incremental_whatever_happens_to_the_vm) \
-    | test(firmware::a_qcow2_image_boots_as_a_disk_that_is_only_read) \
-    | test(the_quick_comparison_finds_what_the_complete_one_finds) \
+    | test(firmware::qcow2_image_boots_only_as_a_read_only_disk) \
+    | test(incremental_comparison_of_prefetched_memory_matches_the_full_comparison) \
     | test(tasks::recoveries_survive_the_loss_of_their_leader_at_every_step) \
-    | test(torture::half_a_minute_of_torture)";
+    | test(torture::migration_torture_passes_for_thirty_seconds)";
 
 const CLUSTER_TESTS: &str = "package(bellwether-cluster-tests) & kind(test)";
 const MIGRATION_TESTS: &str = "test(/^(cancel|change_places|migration_faults|pre_copy|torture)::/)";

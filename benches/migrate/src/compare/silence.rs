@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_batches_nor_a_stopped_guest_clock_change_the_downtime() {
+    fn batched_ticks_and_a_stopped_guest_clock_do_not_change_the_measured_downtime() {
         for (count, arrival_gap_ms) in [(100, 12.0), (101, 10.0)] {
             for lag_ms in [0.0, 8.0] {
                 let destination = ticks(f64::from(count - 1) * 2.0 + 10.0, 100, lag_ms);

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_one_line_with_its_spaces() {
+    fn a_secret_must_be_one_line_and_its_spaces_are_preserved() {
         assert_eq!(one_line(" two words \r\n").unwrap(), " two words ");
         assert_eq!(one_line("\n").unwrap_err(), "it is empty");
         assert_eq!(one_line("a\nb\n").unwrap_err(), "it has more than one line");

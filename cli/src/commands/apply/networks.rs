@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn forwards_follow_the_file_and_a_subnet_is_never_changed() {
+    fn apply_updates_port_forwards_and_refuses_a_subnet_change() {
         assert!(steps("forwards = [{ port = 80, vm = \"a\" }]").unwrap().is_empty());
         assert_eq!(
             steps("forwards = [{ port = 80, vm = \"b\", to_port = 8080 }]").unwrap(),

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_fails_with_the_code_that_its_stream_would_have_had() {
+    fn a_failed_task_is_converted_to_its_recorded_grpc_status() {
         let error = |update| result_of::<v1::WorkProgress>(update).unwrap_err();
         let status = error(ended("failed", Code::NotFound));
         assert_eq!((status.code(), status.message()), (Code::NotFound, "why"));
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_without_a_reply_has_the_position_of_its_task() {
+    fn progress_is_read_from_the_task_if_an_update_has_no_reply() {
         let mut update = ended("running", Code::Ok);
         let task = update.task.as_mut().unwrap();
         task.activity = "copying".into();

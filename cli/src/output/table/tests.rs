@@ -146,7 +146,7 @@ fn a_task_shows_each_part_in_microseconds() {
 }
 
 #[test]
-fn a_measure_is_shown_in_the_unit_of_its_key() {
+fn a_measurement_is_formatted_by_the_unit_suffix_of_its_key() {
     for (key, value, shown) in [
         ("wait_ns", 2_500_000, ("wait", "2.5 ms")),
         ("wait_us", 61_250_000, ("wait", "61.25 s")),

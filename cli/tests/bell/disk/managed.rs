@@ -150,7 +150,7 @@ fn an_export_is_listed_with_its_vm_and_deleted() {
 }
 
 #[test]
-fn storages_show_their_problems_and_the_default_one_moves() {
+fn storage_list_shows_problems_and_only_the_default_storage_can_be_moved() {
     let site = Site::new();
     let listed = site.expect("storage list", 0, "1/2 ok");
     assert!(listed.stderr.contains("only 5 GiB free") && listed.stderr.contains("n2: not mounted"));

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_ends_the_promises_and_the_fence_follows_the_last_one() {
+    fn a_witness_vote_stops_lease_renewals_and_fencing_waits_for_the_last_lease() {
         let mut standby = Standby::new(0);
         assert_eq!(standby.fenced_at(8_000), None);
         assert_eq!(standby.promise(20_000), LEASE_MS);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fence_follows_a_late_vote() {
+    fn the_fencing_delay_counts_from_the_first_vote_if_the_lease_has_expired() {
         let mut standby = Standby::new(0);
         standby.note_vote(60_000);
         standby.note_vote(61_000);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_cannot_fail_over_lets_the_owner_run() {
+    fn a_replica_that_abandons_its_failover_renews_the_owners_lease_again() {
         let mut standby = Standby::new(0);
         standby.note_vote(20_000);
         standby.give_up();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_takeover_waits_for_the_last_grant_and_ends_the_grants_before_it_is_committed() {
+    fn a_takeover_waits_for_the_last_lease_to_expire_and_blocks_further_renewals() {
         let (mut grants, old, new) = (Grants::new(0), claim(1), claim(2));
         assert_eq!(grants.judge(None, &old, false, 0), Commit);
         assert_eq!(grants.judge(Some(&old), &old, false, 5_000), Grant);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_peer_of_an_owner_that_has_claimed_can_take_over() {
+    fn the_witness_allows_a_takeover_only_by_the_peer_of_the_recorded_owner() {
         let judge = |vote, claim| Grants::new(0).judge(vote, &claim, true, 90_000);
         let first = claim(1);
         assert_eq!(judge(None, claim(2)), Refuse);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn generation_zero_claims_nothing() {
+    fn the_witness_refuses_a_claim_for_generation_zero() {
         assert_eq!(Grants::new(0).judge(None, &claim(0), false, 90_000), Refuse);
     }
 }

@@ -217,7 +217,7 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     #[test]
-    fn nothing_counts_before_a_quorum_has_confirmed() {
+    fn a_lease_renewal_is_processed_only_after_a_quorum_confirms_the_leader() {
         let mut model = Model::new(1);
         let boot = model.hosts[&NODE].boot;
         let mut contact = Contact::renewal(NODE, boot, 7, vec![]);

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stall_is_excused_but_not_twice_in_a_row() {
+    fn a_leader_stall_restarts_the_timeouts_but_not_twice_in_a_row() {
         let mut stall_detector = StallDetector::new(20_000);
         assert_eq!(stall_detector.round(20_100), None);
         assert_eq!(stall_detector.round(21_000), Some(900));

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn actors_keep_their_released_strings_and_no_user_can_take_one() {
+    fn actor_strings_are_stable_and_no_user_can_impersonate_a_system_actor() {
         for (actor, stored) in [
             (Actor::Cluster, "cluster"),
             (Actor::Clone, "a clone"),

@@ -63,7 +63,7 @@ fn the_only_node_without_storage_fails_its_vms_over_and_gets_no_new_ones() {
 }
 
 #[test]
-fn storage_that_most_nodes_miss_restarts_nothing() {
+fn no_vm_fails_over_when_most_nodes_lose_the_storage() {
     let (mut model, vm, node) = started(3);
     for silences in [[(1, 90_000), (2, 90_000), (3, 500)], [(1, 90_000), (2, 90_000), (3, 90_000)]]
     {

@@ -223,7 +223,7 @@ fn a_backup_that_outlasts_an_interrupted_deletion_is_restored_only_as_a_copy() {
 }
 
 #[test]
-fn the_source_of_a_restore_is_the_last_backup_of_a_vm_that_has_none() {
+fn a_restored_vm_without_backups_records_its_source_as_its_last_backup() {
     let mut model = with_repository(1);
     let (vm, _) = restoring(&mut model);
     assert_eq!(last_at(&model, vm), Some(5));
@@ -430,7 +430,7 @@ fn runs_never_overlap() {
 }
 
 #[test]
-fn a_run_that_brings_down_every_leader_is_repeated_only_once() {
+fn a_policy_run_interrupted_by_leader_changes_is_retried_only_once() {
     let mut hourly = Hourly::new();
     hourly.tick(HOUR_MS, false);
     assert_eq!(hourly.tick(HOUR_MS + 1, false), [RunStep::Interrupt, RunStep::Begin]);

@@ -57,7 +57,7 @@ impl Cluster {
 }
 
 #[test]
-fn one_fitting_vm_moves_rather_than_several_small_ones() {
+fn balancing_migrates_one_suitable_vm_rather_than_several_small_ones() {
     let mut cluster = Cluster::of(2, &[(1, 64, 10), (1, 64, 30), (1, 64, 10), (1, 64, 10)]);
     assert_eq!(cluster.moves(), [(1, 2)]);
     let plan = cluster.plan();

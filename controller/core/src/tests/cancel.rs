@@ -61,7 +61,7 @@ fn before_the_seal_a_cancelled_task_leaves_the_guest_as_it_was() {
 }
 
 #[test]
-fn once_the_seal_may_be_ordered_the_task_is_not_cancelled() {
+fn a_task_cannot_be_cancelled_once_the_seal_may_have_been_requested() {
     for (kind, step, remedy) in [
         (TaskKind::Migrate, "seal", "migrate the VM back"),
         (TaskKind::Migrate, "resume", "migrate the VM back"),
@@ -90,7 +90,7 @@ fn a_task_that_is_failing_is_not_cancelled_whatever_its_error_says() {
 }
 
 #[test]
-fn a_cancelled_checkpoint_is_forgotten() {
+fn a_cancelled_checkpoint_leaves_no_record() {
     for step in ["pre-copy", "checkpoint"] {
         let (mut model, vm, _) = upgraded();
         let request =
@@ -198,7 +198,7 @@ fn begin_copy(model: &mut Model) -> TaskId {
 }
 
 #[test]
-fn a_cancelled_copy_runs_until_its_request_ends_it() {
+fn a_cancelled_copy_task_stays_open_until_its_worker_reports_the_outcome() {
     let (mut model, ..) = upgraded();
     let task = begin_copy(&mut model);
     assert_eq!(cancel(&mut model, task), Outcome::Done);

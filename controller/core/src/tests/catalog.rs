@@ -107,7 +107,7 @@ pub(super) fn delete(model: &mut Model, vm: VmId) {
 }
 
 #[test]
-fn a_deleted_vm_leaves_its_disk_and_takes_its_seed() {
+fn deleting_a_vm_keeps_its_disk_and_deletes_its_cloud_init_seed() {
     let mut model = Model::new(1);
     let (disk, seed) = (
         add_volume(&mut model, VolumeKind::Disk, "d"),
@@ -137,7 +137,7 @@ fn a_volume_that_was_cleaned_up_cannot_be_completed() {
 }
 
 #[test]
-fn a_refused_vm_completes_no_volume_and_no_vm_writes_an_image() {
+fn a_vm_with_a_writable_image_is_refused_and_its_volume_stays_incomplete() {
     let mut model = Model::new(1);
     let image = add_volume(&mut model, VolumeKind::Image, "debian");
     assert_refused(provision(&mut model, "web", &[&image], None).1, "cannot be written");
@@ -189,7 +189,7 @@ fn a_vm_does_not_start_on_partly_reverted_disks() {
 }
 
 #[test]
-fn addresses_run_out_and_come_back_with_their_forwards_gone() {
+fn deleting_a_vm_frees_its_dhcp_address_and_removes_its_port_forwards() {
     let mut model = with_network(&[1, 2, 3]);
     let [(a, _), (b, _), (_, third)] =
         ["a", "b", "c"].map(|name| provision(&mut model, name, &[], None));
@@ -239,7 +239,7 @@ fn a_vm_on_a_network_runs_only_where_networks_are_managed() {
 }
 
 #[test]
-fn the_default_storage_moves_with_the_paths_on_it_unless_something_has_changed() {
+fn moving_the_default_storage_rewrites_paths_and_is_refused_after_a_concurrent_change() {
     let mut model = Model::new(1);
     let disk = add_volume(&mut model, VolumeKind::Disk, "d");
     let (vm, _) = provision(&mut model, "web", &[&disk], None);
@@ -290,7 +290,7 @@ fn tags_and_values_are_single_lines_with_plain_keys() {
 }
 
 #[test]
-fn a_nic_in_a_checkpoint_keeps_its_address_and_its_rules() {
+fn a_removed_nic_keeps_its_address_and_rules_while_a_checkpoint_has_it() {
     let mut model = with_network(&[1]);
     let (vm, _) = provision(&mut model, "web", &[], None);
     let change = ProfileChange::SetFirewall { mac: None, rules: vec!["in,drop".parse().unwrap()] };

@@ -263,7 +263,7 @@ fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
 /// A delayed command, for example from a discard, may still remove the state files of all earlier epochs. So the
 /// restore's file must be named with a new epoch.
 #[test]
-fn a_restore_names_its_file_so_that_no_earlier_purge_removes_it() {
+fn a_checkpoint_restore_uses_a_new_epoch_so_a_delayed_purge_spares_its_file() {
     let (mut model, vm, _) = kept("a");
     stop(&mut model, vm);
     let next = model.state.vms[&vm].epoch.next();

@@ -142,7 +142,7 @@ fn a_revert_restores_the_size_of_a_disk_and_names_the_rules_that_are_lost() {
 }
 
 #[test]
-fn a_checkpoint_of_the_disks_reverts_the_nvram_that_the_vm_has_now() {
+fn a_disk_only_checkpoint_reverts_the_vms_current_nvram_disk() {
     let (mut model, vm, disk) = with_vm(version::BY_ID);
     let mut volume = |kind, name| {
         let path = add_volume(&mut model, kind, name);

@@ -131,7 +131,7 @@ fn a_lost_source_is_failed_over_and_resumes_if_it_returns() {
 }
 
 #[test]
-fn a_source_that_was_told_to_release_is_failed_over() {
+fn a_source_is_failed_over_if_the_migration_fails_after_its_release_was_requested() {
     let mut it = Sealing::new();
     it.seal("/s/f.direct");
     it.advance(StepEvent::Adopted);
@@ -140,7 +140,7 @@ fn a_source_that_was_told_to_release_is_failed_over() {
 }
 
 #[test]
-fn a_load_has_time_for_a_long_last_transfer() {
+fn the_load_timeout_of_a_direct_migration_grows_with_the_predicted_downtime() {
     let Sealing { model, task, .. } = Sealing::new();
     let mut task = model.state.tasks[&task].clone();
     task.measures.insert("predicted_outage_us".into(), 50_000_000);

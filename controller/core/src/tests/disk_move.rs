@@ -87,7 +87,7 @@ fn a_source_is_deleted_only_after_the_runner_has_switched_and_its_name_stays_wit
 }
 
 #[test]
-fn a_cancellation_keeps_what_was_switched_and_drops_the_other_targets() {
+fn cancelling_a_disk_move_keeps_switched_disks_and_deletes_the_other_copies() {
     for (steps, moved) in [(0, 0), (1, 1), (2, 1)] {
         let (mut model, vm, disks) = setup(true);
         let task = begin(&mut model, vm, &disks);

@@ -124,7 +124,7 @@ fn a_client_that_an_online_node_shares_is_spared() {
 }
 
 #[test]
-fn clients_are_bounded_and_need_the_cluster_version() {
+fn recorded_ceph_clients_are_limited_and_need_a_newer_cluster_version() {
     let mut model = cluster();
     (200..240).for_each(|client| report(&mut model, 1, client, true));
     assert_eq!(model.state.ceph_clients.len(), CLIENTS_MAX + 2);
@@ -156,7 +156,7 @@ fn a_node_with_only_leased_vms_is_watched_until_it_could_be_powered_off() {
 }
 
 #[test]
-fn a_takeover_that_met_locks_retries_at_once_during_an_eviction() {
+fn a_takeover_blocked_by_locks_retries_at_once_during_an_eviction() {
     let (model, vm, node) = running(Arbiter::Storage, &Err("it has no watchdog".into()));
     let mut model = on_ceph(model);
     let old = model.place(vm).runner().unwrap().clone();

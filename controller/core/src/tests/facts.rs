@@ -28,7 +28,7 @@ fn starting(cluster_version: u32) -> (Model, VmId) {
 }
 
 #[test]
-fn an_error_of_a_node_called_paused_is_not_a_pause() {
+fn an_error_from_a_node_named_paused_is_not_mistaken_for_a_pause() {
     for (cluster_version, held_for) in [(RELEASED, Some("no memory")), (version::FACTS, None)] {
         let (mut model, vm) = starting(cluster_version);
         advance(&mut model, vm, StepEvent::NoNode { reason: "paused: no memory".into() });

@@ -81,7 +81,7 @@ fn the_watchdog_proof_exists_after_the_waiting_time_and_not_before() {
 }
 
 #[test]
-fn a_new_leader_waits_anew() {
+fn a_new_leader_restarts_the_wait_for_the_watchdog_proof() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Ok(BOUND));
     model.power_off(node);
     model.settle(36);
@@ -141,7 +141,7 @@ fn a_watchdog_that_the_waiting_time_does_not_cover_proves_nothing() {
 
 /// A VM under the storage arbiter may run without a lease, so its node keeps feeding the watchdog and is never reset.
 #[test]
-fn time_proves_nothing_about_a_vm_under_the_storage_arbiter() {
+fn a_vm_under_the_storage_arbiter_gets_no_watchdog_proof() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Ok(BOUND));
     model.hosts.get_mut(&node).unwrap().agent = false;
     model.settle(400);
@@ -287,7 +287,7 @@ fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
 
 /// The guests keep running during an agent's restart, and an agent that crashed is back after a second or two.
 #[test]
-fn a_host_whose_agent_restarts_keeps_its_power() {
+fn a_host_is_not_powered_off_during_the_grace_period_for_an_agent_restart() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
     let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
@@ -514,7 +514,7 @@ fn fall_silent(model: &mut Model, node: NodeId) {
 
 /// VMMs that still write their claims have healthy guests.
 #[test]
-fn a_host_whose_vms_write_their_claims_keeps_its_power_without_an_agent() {
+fn a_host_without_an_agent_is_not_powered_off_while_its_vms_write_their_claims() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
     with_gates(&mut model);
     model.hosts.get_mut(&node).unwrap().agent = false;
@@ -564,7 +564,7 @@ fn start_on(model: &mut Model, node: NodeId) -> VmId {
 /// The host is cut off but still writes its storage heartbeat, so it can hand its VMs over with their memory. A
 /// power-off would destroy that memory.
 #[test]
-fn a_host_that_is_only_cut_off_keeps_its_power() {
+fn an_isolated_host_is_not_powered_off_while_its_storage_heartbeat_advances() {
     let (mut model, _, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
     with_gates(&mut model);
     fall_silent(&mut model, node);

@@ -90,7 +90,7 @@ fn lose_destination(model: &mut Model, vm: VmId, is_adopted: bool) -> (TaskId, N
 }
 
 #[test]
-fn a_guest_resumes_at_the_source_if_its_lost_destination_was_not_told_to_run() {
+fn a_guest_resumes_at_the_source_if_the_destination_is_lost_before_the_resume_command() {
     let (mut model, vm, source) = cluster(Arbiter::Storage);
     let memory = model.memory(vm);
     let (task, _) = lose_destination(&mut model, vm, false);

@@ -36,7 +36,7 @@ fn larger() -> Vec<HardwareChange> {
 }
 
 #[test]
-fn a_vm_that_is_off_changes_at_once() {
+fn hardware_changes_apply_at_once_to_a_stopped_vm() {
     let mut model = Model::new(2);
     let vm = model.create("web");
     assert_eq!(reconfigure(&mut model, vm, larger()), Outcome::Done);
@@ -89,7 +89,7 @@ fn setting_the_current_value_cancels_a_pending_change() {
 
 /// A VM may be made smaller so that it fits on a node. That helps a waiting start only if the change applies at once.
 #[test]
-fn a_vm_that_waits_for_a_node_changes_at_once() {
+fn hardware_changes_apply_at_once_to_a_vm_that_waits_for_a_node() {
     let mut model = Model::new(1);
     let vm = model.create_of("big", 4_096, 1);
     started(&mut model, "small");
@@ -270,7 +270,7 @@ fn devices_keep_their_serials_and_macs_when_others_are_removed() {
 }
 
 #[test]
-fn a_name_and_an_arbiter_are_changed_too() {
+fn a_rename_applies_at_once_and_an_arbiter_change_after_the_vm_stops() {
     let mut model = Model::new(1);
     let (web, _db) = (started(&mut model, "web"), model.create("db"));
     let rename = |name: &str| Change::Reconfigure {
@@ -290,7 +290,7 @@ fn a_name_and_an_arbiter_are_changed_too() {
 }
 
 #[test]
-fn a_saved_vm_keeps_the_hardware_of_its_memory() {
+fn hardware_changes_to_a_saved_vm_stay_pending_until_it_stops() {
     let mut model = Model::new(2);
     let vm = started(&mut model, "web");
     model.begin(vm, TaskKind::Save);

@@ -177,7 +177,7 @@ fn a_host_whose_command_failed_stays_drained_if_the_next_maintenance_is_cancelle
 }
 
 #[test]
-fn the_plan_for_a_resume_counts_on_the_host_that_was_left_drained() {
+fn a_resumed_maintenance_plan_counts_the_capacity_of_the_host_left_drained() {
     let (mut model, vm, _) = begun();
     let second = NodeId(2);
     let patch = VmPatch { possible_owners: Some([FIRST, second].into()), ..VmPatch::default() };
@@ -206,7 +206,7 @@ fn a_cancellation_lets_the_command_end_and_skips_the_rest() {
 }
 
 #[test]
-fn a_vm_that_cannot_leave_is_found_beforehand() {
+fn the_capacity_check_reports_a_vm_that_cannot_leave_its_host() {
     let (mut model, vm, _) = begun();
     let check = |model: &Model| check_capacity(&model.state, &Timing::default(), FIRST, model.now);
     assert_eq!(check(&model), Ok(()));

@@ -8,7 +8,7 @@ use crate::{TaskKind, Timing, reconcile};
 
 /// Nodes of one size, filled by equal VMs: the fullest and the emptiest differ by one VM at most.
 #[test]
-fn the_load_is_even() {
+fn equal_vms_are_spread_evenly_over_equal_nodes() {
     let mut model = Model::new(5);
     let vms: Vec<VmId> = (0..23).map(|n| model.create(&format!("vm-{n}"))).collect();
     for vm in &vms {
@@ -23,7 +23,7 @@ fn the_load_is_even() {
 
 /// The load is the larger of the shares of memory and of vCPUs.
 #[test]
-fn a_node_whose_vcpus_are_taken_is_not_the_emptiest() {
+fn placement_counts_vcpus_as_well_as_memory_in_a_nodes_load() {
     let mut model = Model::new(2);
     let hungry = model.create_of("hungry", 256, 7);
     model.begin(hungry, TaskKind::Start);

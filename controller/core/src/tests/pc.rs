@@ -154,7 +154,7 @@ fn sata_disks_and_a_tpm_wait_for_the_next_start() {
 }
 
 #[test]
-fn the_nvram_stays_while_it_is_needed_and_goes_with_its_vm() {
+fn the_nvram_disk_cannot_be_removed_while_needed_and_is_deleted_with_its_vm() {
     let mut model = cluster(&[&[UEFI]]);
     let vm = create(&mut model, "web");
     let uefi = HardwareChange::Firmware(Firmware::Uefi);

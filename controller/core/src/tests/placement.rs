@@ -123,7 +123,7 @@ fn a_group_that_an_operator_has_moved_does_not_return() {
 }
 
 #[test]
-fn a_follower_that_an_operator_sends_elsewhere_takes_its_group_there() {
+fn migrating_a_second_affinity_group_member_redirects_the_whole_group() {
     let mut model = cluster();
     let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
     for vm in vms {
@@ -166,7 +166,7 @@ fn a_member_that_waits_for_a_stopped_vm_does_not_hold_up_its_group() {
 }
 
 #[test]
-fn capacity_is_reserved_for_a_follower_from_the_choice_of_its_leaders_node() {
+fn capacity_is_reserved_for_an_affinity_group_once_its_first_vm_has_a_destination() {
     let mut model = cluster();
     let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
     for vm in vms {

@@ -77,7 +77,7 @@ fn pending_changes_count_and_a_lowered_quota_stops_only_growth() {
 }
 
 #[test]
-fn a_disk_follows_its_vm_and_counts_with_the_largest_size_that_it_has_had() {
+fn a_disk_joins_its_vms_pool_and_its_peak_size_counts_against_the_quota() {
     let (mut model, web) = pooled(Amounts::disk(10 * MIB));
     let (large, small) = (disk(&mut model, "large", 11 * MIB), disk(&mut model, "small", 4 * MIB));
     let add = |path: &str| HardwareChange::AddDisk(DiskSpec::raw(path));
@@ -120,7 +120,7 @@ fn pool_quota_covers_a_checkpoints_disk_space_and_the_memory_of_a_revert() {
 }
 
 #[test]
-fn a_checkpoint_neither_keeps_a_disk_in_its_pool_nor_takes_it_back() {
+fn a_checkpoint_does_not_affect_which_pool_a_detached_disk_belongs_to() {
     let (mut model, web) = pooled(Amounts::default());
     let data = disk(&mut model, "data", MIB);
     let add = || HardwareChange::AddDisk(DiskSpec::raw(data.as_str()));

@@ -126,7 +126,7 @@ fn a_log_without_the_pre_copy_step_still_applies() {
 }
 
 #[test]
-fn the_answer_of_a_node_that_is_lost_is_not_waited_for() {
+fn a_task_stops_waiting_for_the_reply_of_a_lost_node() {
     let (mut model, vm, node, _) = copying(TaskKind::Migrate);
     let task = model.state.tasks[&model.state.vms[&vm].task.unwrap()].clone();
     let is_overtaken = |model: &Model, task: &Task| {
@@ -146,7 +146,7 @@ fn the_answer_of_a_node_that_is_lost_is_not_waited_for() {
 /// A failover's new node is lost during the takeover. No guest runs there yet, so waiting for that node would only keep
 /// the VM down.
 #[test]
-fn an_attempt_on_a_node_that_is_lost_is_left_behind_at_once() {
+fn a_takeover_is_abandoned_at_once_if_its_new_node_is_lost() {
     let (mut model, vm, node) = running();
     let boot_id = model.state.nodes[&node].boot_id.unwrap();
     model.apply(Change::NodeUnknown { node, boot_id });

@@ -46,7 +46,7 @@ fn start_after_a_stopped_vm(model: &mut Model, vm: VmId) {
 }
 
 #[test]
-fn any_node_with_the_storage_proves_a_stopped_vm_gone() {
+fn any_node_with_the_storage_can_obtain_the_fence_proof_for_a_stop() {
     for exclude in [pin, drain_the_other, fill_the_other, start_after_a_stopped_vm] {
         let (mut model, vm) = stranded(exclude);
         model.begin(vm, TaskKind::Stop);

@@ -127,7 +127,7 @@ fn findings_that_are_out_of_date_keep_no_vm_down() {
 }
 
 #[test]
-fn a_cluster_of_the_previous_version_gets_the_answer_and_commits_nothing() {
+fn an_older_cluster_version_reports_readiness_but_commits_no_findings() {
     let mut it = Tested::new();
     it.model.state.version = version::READINESS - 1;
     it.test(&it.others.clone());
@@ -136,7 +136,7 @@ fn a_cluster_of_the_previous_version_gets_the_answer_and_commits_nothing() {
 }
 
 #[test]
-fn quorum_suspension_and_the_restart_limit_count_at_once() {
+fn readiness_reflects_quorum_suspension_and_the_restart_limit_at_once() {
     let mut it = Tested::new();
     it.test(&[]);
     it.host.quorum_without = Some(Quorum { left: 1, voters: 3 });
@@ -203,7 +203,7 @@ fn the_findings_of_a_vm_that_never_restarts_are_removed() {
 }
 
 #[test]
-fn the_forecast_counts_on_a_fence_proof_exactly_if_there_would_be_one() {
+fn the_forecast_predicts_a_failover_only_if_a_fence_proof_is_available() {
     let (model, _, node) = running(Arbiter::Lease, &Ok(BOUND));
     let what_if = |fence_proof_ms| {
         let (pace, lost) = (Pace { fence_proof_ms, ..Pace::default() }, [node].into());

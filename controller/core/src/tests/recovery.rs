@@ -130,7 +130,7 @@ fn a_vm_is_adopted_where_it_runs_with_the_hardware_that_it_has() {
 }
 
 #[test]
-fn only_an_administrators_pause_is_adopted_as_one() {
+fn recovery_records_a_vm_as_paused_only_if_an_administrator_paused_it() {
     for (reason, is_paused) in
         [("administrator", true), ("disk-error: /home/administrator/web.raw: no space", false)]
     {
@@ -156,7 +156,7 @@ fn a_vm_that_was_stopped_or_deleted_since_is_not_started() {
 }
 
 #[test]
-fn the_recorded_boot_of_a_silent_node_proves_no_reboot() {
+fn recovery_does_not_infer_a_reboot_from_the_stale_boot_id_of_a_silent_node() {
     let mut case = Case::new();
     let later = Runner { boot_id: BootId::from_uuid(uuid(77)), ..case.later() };
     case.claim(case.vm, &later, true, None);
@@ -212,7 +212,7 @@ fn a_node_that_returns_is_surveyed_before_its_runner_is_reinstated() {
 }
 
 #[test]
-fn a_disk_move_is_concluded_as_far_as_its_agent_has_seen_it() {
+fn recovery_switches_or_aborts_a_disk_move_according_to_the_agents_last_command() {
     let disk = Relocation { from: "/s/old.raw".into(), to: "/s/new.raw".into() };
     let copy = MoveVerb::Copy { bytes_per_s: 0 };
     for (is_committed, last, decision) in [
@@ -249,7 +249,7 @@ fn a_disk_move_is_concluded_as_far_as_its_agent_has_seen_it() {
 }
 
 #[test]
-fn a_vm_that_is_not_running_follows_the_disk_moves_that_the_state_does_not_know() {
+fn recovery_applies_unrecorded_disk_moves_to_a_vm_that_is_not_running() {
     for (recorded, are_known, expected) in [
         (&["/s/a", "/s/x"][..], false, &["/s/c", "/s/x"][..]),
         (&["/s/b"], false, &["/s/c"]),
@@ -316,7 +316,7 @@ fn a_newer_state_file_and_an_unknown_checkpoint_are_kept() {
 }
 
 #[test]
-fn unknown_vms_are_adopted_or_spared_also_on_an_unknown_node_that_comes_late() {
+fn unknown_vms_on_a_node_that_registers_late_are_adopted_or_left_running() {
     let mut case = Case::new();
     let (known, recorded) = (case.vm, case.recorded.clone());
     case.runs(known, &recorded, None);

@@ -60,7 +60,7 @@ fn a_node_is_removed_only_when_no_vm_can_run_there() {
 }
 
 #[test]
-fn a_silent_node_keeps_its_vms_until_there_is_a_proof() {
+fn a_silent_node_with_vms_cannot_be_removed_without_a_fence_proof() {
     let mut model = Model::new(3);
     let vm = running_on(&mut model, 3);
     model.hosts.get_mut(&NodeId(3)).unwrap().connected = false;

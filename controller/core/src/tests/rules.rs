@@ -253,7 +253,7 @@ fn a_vm_starts_after_the_one_that_it_needs() {
 /// Two VMs are lost with their node. They restart in dependency order, although the dependent one has the higher
 /// priority.
 #[test]
-fn a_failover_keeps_the_order_of_starts() {
+fn a_failover_restarts_vms_in_dependency_order() {
     let mut model = Model::new(2);
     let db = started(&mut model, "db", prefers(&[2], Failback::Never));
     let app = model.create("app");

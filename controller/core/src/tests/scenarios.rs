@@ -57,7 +57,7 @@ fn a_migration_moves_the_vm_and_raises_its_epoch() {
 }
 
 #[test]
-fn a_dead_node_is_proven_gone_by_the_lock() {
+fn a_dead_nodes_vm_fails_over_with_the_storage_proof() {
     let (mut model, vm, node) = running();
     model.power_off(node);
     model.settle(12);
@@ -68,7 +68,7 @@ fn a_dead_node_is_proven_gone_by_the_lock() {
 }
 
 #[test]
-fn a_silent_node_whose_vm_runs_keeps_it() {
+fn a_vm_keeps_running_on_its_node_while_the_agent_is_down() {
     let (mut model, vm, node) = running();
     model.hosts.get_mut(&node).unwrap().agent = false;
     model.settle(20);
@@ -81,7 +81,7 @@ fn a_silent_node_whose_vm_runs_keeps_it() {
 }
 
 #[test]
-fn a_rebooted_node_is_proof_by_itself() {
+fn a_node_reboot_is_a_sufficient_fence_proof() {
     let (mut model, vm, node) = running();
     model.power_off(node);
     model.power_on(node);
@@ -123,7 +123,7 @@ fn when_both_ends_die_after_the_seal_any_node_claims_the_file() {
 }
 
 #[test]
-fn a_lost_answer_to_the_seal_is_asked_for_again() {
+fn the_seal_command_is_retried_if_its_reply_is_lost() {
     let (mut model, vm, _) = running();
     model.begin(vm, TaskKind::Migrate);
     until(&mut model, vm, "seal");
@@ -194,7 +194,7 @@ fn a_report_older_than_the_start_does_not_end_the_vm() {
 }
 
 #[test]
-fn a_drained_node_becomes_empty_and_gets_nothing() {
+fn a_drained_node_is_emptied_and_receives_no_vms() {
     let (mut model, vm, node) = running();
     model.apply(Change::Cordon { node, cordoned: true });
     model.settle(20);
@@ -513,7 +513,7 @@ fn a_leader_with_another_clock_restarts_the_guests_shutdown_timeout() {
 }
 
 #[test]
-fn a_delete_during_a_failover_says_what_is_in_the_way() {
+fn a_delete_during_a_failover_is_refused_with_the_reason() {
     let (mut model, vm, node) = running();
     model.hosts.get_mut(&node).unwrap().connected = false;
     for other in model.hosts.keys().copied().filter(|other| *other != node).collect::<Vec<_>>() {

@@ -140,7 +140,7 @@ fn sealed_memory_is_discarded_if_a_takeover_has_already_happened() {
 
 /// The faults: the reply is lost, the command is lost, the agent refuses, or the node falls silent again.
 #[test]
-fn every_step_of_the_recovery_may_fail() {
+fn a_vm_lost_during_its_seal_recovers_despite_a_fault_at_any_step() {
     for fault in 0..5 {
         let (mut model, vm, node, memory) = lost_in_seal(Delivery::AnswerLost);
         cut(&mut model, node, false);
@@ -179,7 +179,7 @@ fn every_step_of_the_recovery_may_fail() {
 /// The reply to a seal was lost, and the failover asks the node again for the state file. If the agent does not return
 /// the file, or the leader rejects it, the failover must continue without it.
 #[test]
-fn a_seal_that_is_refused_is_given_up() {
+fn a_failover_continues_without_the_state_file_if_the_seal_is_refused() {
     let (mut model, vm, node, _) = lost_in_seal(Delivery::AnswerLost);
     cut(&mut model, node, false);
     let task = model.state.vms[&vm].task.unwrap();
@@ -258,7 +258,7 @@ fn a_seal_reply_after_a_stop_starts_nothing() {
 
 /// The failover must not keep sending a release to a node that renews its lease but answers no command.
 #[test]
-fn a_node_that_answers_no_command_is_taken_over_by_the_lock() {
+fn the_vm_of_a_node_that_answers_no_command_fails_over_with_the_storage_proof() {
     let (mut model, vm, node) = running();
     orders(&mut model, node, false);
     let epoch = model.state.vms[&vm].epoch;
@@ -350,7 +350,7 @@ fn a_guest_whose_destination_is_lost_before_it_ran_resumes_with_its_memory() {
 }
 
 #[test]
-fn a_destination_that_is_back_before_the_takeover_costs_no_memory_either() {
+fn a_guest_keeps_its_memory_if_its_destination_returns_before_the_takeover() {
     let (mut model, vm, to, memory) = lost_before_it_ran();
     let boot_id = model.state.nodes[&to].boot_id.unwrap();
     model.apply(Change::NodeUnknown { node: to, boot_id });
@@ -379,7 +379,7 @@ fn a_migrating_guest_keeps_its_memory_when_all_nodes_are_falsely_lost() {
 }
 
 #[test]
-fn a_vm_whose_unresumed_file_does_not_load_boots() {
+fn a_vm_boots_if_its_unresumed_state_file_fails_to_load() {
     let (mut model, vm, to, memory) = lost_before_it_ran();
     while !matches!(model.place(vm), Place::Revoked(_)) {
         model.settle(1);

@@ -114,7 +114,7 @@ fn a_cluster_start_restores_exactly_the_vms_that_ran_in_dependency_order() {
 }
 
 #[test]
-fn a_start_leaves_alone_what_an_operator_has_taken_down_since_the_shutdown_began() {
+fn a_cluster_start_skips_vms_that_an_operator_stopped_since_the_shutdown_began() {
     for (mode, kind, is_down) in [
         (ShutdownMode::Save, TaskKind::Stop, false),
         (ShutdownMode::Save, TaskKind::Shutdown, false),
@@ -277,7 +277,7 @@ fn task_after(model: &mut Model, vm: VmId, after_ms: u64) -> (TaskKind, &'static
 }
 
 #[test]
-fn a_slow_migration_gives_way_to_a_save_and_a_slow_save_to_a_shutdown() {
+fn a_slow_migration_falls_back_to_a_save_and_a_slow_save_to_a_shutdown() {
     let mut model = cluster(HostShutdown::MigrateOrSave);
     let vm = run_on(&mut model, "web", N2);
     let clean_up =

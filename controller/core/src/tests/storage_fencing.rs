@@ -34,7 +34,7 @@ fn revoke(model: &mut Model, node: NodeId) {
 }
 
 #[test]
-fn the_wait_ends_with_the_lease_or_the_last_write() {
+fn the_fencing_wait_lasts_until_the_lease_and_the_last_claim_write_expire() {
     assert_eq!(stopped_at(promise(0), 3_000, 0, 1_000), 3_800, "the lease");
     assert_eq!(stopped_at(promise(1_000), 3_000, 0, 3_500), 4_900, "a write beyond it");
     assert_eq!(stopped_at(promise(u32::MAX), 3_000, 0, 9_000), 11_700, "no lease");
@@ -101,7 +101,7 @@ fn vms_that_started_before_the_probe_wait_for_the_lease() {
 }
 
 #[test]
-fn a_sealer_is_not_watched_while_its_node_reports_it() {
+fn the_source_of_a_sealed_vm_may_be_shut_out_only_once_its_node_is_unknown() {
     let (mut model, vm, node) = with_runner();
     model.begin(vm, TaskKind::Save);
     let id = model.state.vms[&vm].task.unwrap();

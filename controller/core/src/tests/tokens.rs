@@ -31,7 +31,7 @@ fn joins_for_both(model: &mut Model) -> bool {
 }
 
 #[test]
-fn a_host_that_takes_one_role_uses_the_token_up() {
+fn joining_in_one_role_consumes_the_join_token() {
     for (taken, other) in [(Agent, Controller), (Controller, Agent)] {
         let mut model = with_host_token();
         assert!(joins(&mut model, taken, "new", ADDRESS));

@@ -76,7 +76,7 @@ fn a_step_and_its_command_take_effect_together_and_once() {
 }
 
 #[test]
-fn of_a_cancellation_and_a_final_step_only_the_first_counts() {
+fn the_first_of_a_cancellation_and_a_final_step_wins() {
     let (mut model, vm) = cluster();
     let [first, second] =
         [Operation::Clone, Operation::Backup].map(|it| begin(&mut model, work(it, vm)));
@@ -87,7 +87,7 @@ fn of_a_cancellation_and_a_final_step_only_the_first_counts() {
 }
 
 #[test]
-fn a_failure_is_an_event_in_the_pool_of_the_task_and_a_cancellation_is_none() {
+fn a_failed_task_raises_an_event_in_its_pool_and_a_cancelled_one_does_not() {
     let (mut model, vm) = cluster();
     let [failed, cancelled] =
         [Operation::Clone, Operation::Verify].map(|it| begin(&mut model, work(it, vm)));
@@ -101,7 +101,7 @@ fn a_failure_is_an_event_in_the_pool_of_the_task_and_a_cancellation_is_none() {
 }
 
 #[test]
-fn the_table_names_the_task_in_the_way_and_nothing_holds_up_a_failover() {
+fn a_task_conflict_names_the_blocking_task_and_never_blocks_a_failover() {
     let (mut model, vm) = cluster();
     let revert = begin(&mut model, work(Operation::Revert, vm));
     let obstacle =
@@ -135,7 +135,7 @@ fn the_table_names_the_task_in_the_way_and_nothing_holds_up_a_failover() {
 }
 
 #[test]
-fn a_switchover_excludes_copies_and_is_named_in_place_of_its_save() {
+fn a_switchover_blocks_clones_and_refusals_name_it_rather_than_its_save_task() {
     let (mut model, vm) = cluster();
     let switchover = begin(&mut model, work(Operation::Switchover, vm));
     let refusal = model.state.obstacle((&work(Operation::Clone, vm), Rule::Refused), []);
@@ -178,7 +178,7 @@ fn work_does_not_begin_once_its_name_is_taken_or_its_vm_is_gone() {
 }
 
 #[test]
-fn only_what_release_0_2_knows_is_proposed_at_its_version() {
+fn work_proposed_at_cluster_version_2_uses_only_fields_of_release_0_2() {
     let (_, vm) = cluster();
     let begin = |work| {
         Change::Work(WorkChange::Begin {

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_runners_own_file_on_the_storage_is_taken() {
+    fn only_the_runners_own_state_file_on_the_shared_storage_is_accepted() {
         let vm = VmId::from_uuid(Uuid::from_u128(7));
         let boot_id = BootId::from_uuid(Uuid::from_u128(8));
         let runner = Runner { node: NodeId(1), epoch: Epoch(3), boot_id };

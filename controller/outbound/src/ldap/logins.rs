@@ -86,7 +86,7 @@ async fn a_malformed_reply_is_a_failed_login() {
 }
 
 #[tokio::test]
-async fn no_damaged_byte_causes_a_panic() {
+async fn a_corrupt_byte_in_a_reply_never_causes_a_panic() {
     let intact = replies(0)[..2].concat();
     for (at, value) in (0..intact.len()).flat_map(|at| [(at, 0), (at, 0xff)]) {
         let mut damaged = intact.clone();

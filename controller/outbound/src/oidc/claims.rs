@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_may_be_nested_or_come_from_the_second_source() {
+    fn claims_may_be_nested_or_come_from_userinfo() {
         let settings =
             OidcSettings { groups_claim: "realm.roles".into(), ..OidcSettings::default() };
         let token = json!({ "preferred_username": "ann" });

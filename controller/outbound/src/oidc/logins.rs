@@ -70,6 +70,6 @@ async fn timestamps_and_booleans_may_be_text() {
 }
 
 #[tokio::test]
-async fn groups_that_were_left_out_are_noticed() {
+async fn a_token_with_omitted_groups_is_detected() {
     assert!(log_in(json!({ "_claim_names": { "groups": "src1" } })).await.unwrap().lacks_groups);
 }

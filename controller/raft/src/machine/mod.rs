@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn snapshots_are_one_entry_per_vm_apart_unless_one_is_requested() {
+    async fn the_snapshot_interval_grows_with_the_vm_count_unless_a_snapshot_is_requested() {
         let dir = tempfile::tempdir().unwrap();
         let mut machine = StateMachine::load(open_store(dir.path())).await.unwrap();
         machine.replica = Replica::new(state_with(250));

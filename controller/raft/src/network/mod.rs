@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_entries_go_into_a_message_as_fit() {
+    fn a_batch_of_entries_is_truncated_to_fit_the_message_size_limit() {
         let mut all = request(1000);
         let whole = network(1 << 20).fit(&mut all).unwrap();
         assert_eq!(all.entries.len(), 1000);

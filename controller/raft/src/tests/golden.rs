@@ -51,7 +51,7 @@ fn without_messages(state: &State) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_released_log_leads_to_the_state_that_the_release_reached() {
+async fn replaying_the_released_log_reproduces_the_released_state() {
     let (snapshot, entries) = released_database().await;
     let mut state = decode_snapshot(&snapshot.snapshot).unwrap();
     assert_eq!((state.version, state.nodes.len(), state.vms.len()), (version::FIRST, 24, 56));

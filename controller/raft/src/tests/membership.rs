@@ -22,7 +22,7 @@ async fn half_promoted() -> Cluster {
 }
 
 #[tokio::test]
-async fn an_interrupted_promotion_shows_as_not_made_and_can_be_repeated() {
+async fn an_interrupted_promotion_is_not_reported_as_a_voter_and_can_be_retried() {
     let mut cluster = half_promoted().await;
     assert_eq!(Vec::from_iter(cluster[1].status().voters.into_keys()), [1, 2]);
     cluster[1].add_voter(3, cluster.members[&3].node.clone()).await.unwrap();

@@ -33,7 +33,7 @@ fn impatient(config: &mut RaftConfig) {
 
 /// API handlers run as tasks, so every future of the handle must be `Send`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_call_can_be_made_from_a_task() {
+async fn every_handle_method_can_be_called_from_a_spawned_task() {
     let cluster = Cluster::of(1, plain).await;
     let (handle, node) = (cluster[1].clone(), cluster.members[&1].node.clone());
     let work = tokio::spawn(async move {
@@ -53,7 +53,7 @@ async fn every_call_can_be_made_from_a_task() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_controller_commits_and_shows_what_it_acknowledged() {
+async fn a_single_controller_commits_and_acknowledged_writes_are_visible() {
     let cluster = Cluster::of(1, plain).await;
     for number in 0..20 {
         assert_eq!(cluster[1].propose(command(number)).await.unwrap(), Outcome::Done);

@@ -98,7 +98,7 @@ fn image() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_in_pieces_is_installed() {
+async fn a_snapshot_sent_in_several_messages_is_installed() {
     let (cluster, mut client) = lonely(plain).await;
     let answer = client.install_snapshot(tokio_stream::iter(messages(&image()))).await.unwrap();
     let payload = answer.into_inner().payload;

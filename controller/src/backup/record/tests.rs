@@ -69,7 +69,7 @@ fn under_its_old_name_a_vm_keeps_its_rules_and_addresses() {
 }
 
 #[test]
-fn another_cluster_has_other_nodes_and_bridges() {
+fn a_restore_in_another_cluster_drops_owner_nodes_and_remaps_bridges() {
     let (record, mut other) = (of(&cluster(1, "br0"), &web()), cluster(2, "br9"));
     let (new, _, notes) = revive(&other, &record, (id(8), "copy"), Nics::NewAddresses).unwrap();
     assert!(new.spec.possible_owners.is_empty() && new.rules.preferred_owners.is_empty());

@@ -106,7 +106,7 @@ mod tests {
     use crate::storage::new_volumes;
 
     #[test]
-    fn another_vms_backup_goes_into_a_vm_only_if_the_request_names_both() {
+    fn replacing_a_vm_from_another_vms_backup_requires_naming_both() {
         let state = cluster(&[(1, "db-old"), (2, "db")]);
         let replace = |of, vm: &str, name: &str| {
             let choice = Some(v1::BackupChoice { vm: vm.into(), ..Default::default() });

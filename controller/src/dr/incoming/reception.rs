@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_displaces_the_one_before_unless_its_term_is_lower() {
+    fn a_new_stream_replaces_the_previous_one_unless_its_term_is_lower() {
         let incoming = Incoming::default();
         let mut first = incoming.begin_stream("r", 5).unwrap();
         assert!(incoming.begin_stream("r", 4).is_err());

@@ -179,7 +179,7 @@ fn a_name_and_an_address_that_are_taken_are_replaced() {
 }
 
 #[test]
-fn a_kept_vm_has_its_own_owners_and_bridge_and_takes_a_new_name() {
+fn a_returning_vm_keeps_its_local_owners_and_bridge_and_takes_the_new_name() {
     let (mut state, mut kept) = (here("10.1.0.0/24"), web("/here"));
     state.catalog.networks.clear();
     (kept.spec.name, kept.spec.nics) = ("old".into(), vec![NicSpec::on("br3")]);
@@ -191,7 +191,7 @@ fn a_kept_vm_has_its_own_owners_and_bridge_and_takes_a_new_name() {
 }
 
 #[test]
-fn the_address_of_a_plan_is_a_lease_or_a_guest_value() {
+fn a_plans_address_becomes_a_dhcp_lease_or_a_guest_value() {
     let addresses = [("web".to_owned(), "10.2.0.20/24".to_owned())].into();
     let (plan, vm) = (v1::RecoveryPlan { addresses, ..Default::default() }, web("/there"));
     let mut state = here("10.2.0.0/24");
@@ -333,7 +333,7 @@ fn a_disk_that_is_replaced_before_the_first_reverse_point_does_not_overwrite_a_v
 }
 
 #[test]
-fn the_files_of_the_point_become_volumes_and_removed_ones_are_spare() {
+fn recovery_point_files_become_volumes_and_removed_disks_are_listed_as_spare() {
     let (state, mut theirs) = (here("10.1.0.0/24"), web("/there"));
     theirs.spec.disks.push(DiskSpec::raw("/there/second"));
     let both = place(&state, &theirs, &ReplicaVm::default(), &Origins::new());

@@ -310,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_names_the_site_and_is_never_unavailable() {
+    fn a_remote_error_names_the_site_and_unavailable_becomes_aborted() {
         let status = named("west", &Status::unavailable("not\nthe leader"));
         assert_eq!((status.code(), status.message()), (Code::Aborted, "site west: not the leader"));
         assert_eq!(named("west", &Status::not_found("gone")).code(), Code::NotFound);

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_process_that_leads_first_treats_the_site_as_down() {
+    fn a_restarted_controller_that_leads_first_assumes_that_its_site_was_down() {
         let mut presence = Presence::default();
         presence.note_quorum(0);
         presence.note_quorum(5_000);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_presence_is_not_recent_on_a_freshly_booted_host() {
+    fn an_old_time_of_last_quorum_is_not_recent_on_a_freshly_booted_host() {
         let mut presence = Presence::default();
         presence.note_reply(5_000, 60_000);
         assert!(!is_recent(presence.up_at, 5_000));

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_patch_keeps_what_it_does_not_set_and_is_checked() {
+    fn a_settings_patch_keeps_unset_fields_and_is_validated() {
         let old = Settings { bytes_per_s: 1 << 20, ..Settings::default() };
         let rpo = |rpo_ms| v1::ReplicationSettings { rpo_ms: Some(rpo_ms), ..<_>::default() };
         assert_eq!(settings(old, Some(&rpo(9_000))).unwrap(), Settings { rpo_ms: 9_000, ..old });

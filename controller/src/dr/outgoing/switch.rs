@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_stops_when_all_are_ready_after_a_short_point() {
+    fn a_group_stops_for_switchover_once_all_vms_are_ready_and_the_last_point_was_quick() {
         let (switch, [first, second]) = copying();
         tell(&first, "ready", 0);
         tell(&second, "copying", 0);

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_copy_with_the_mac_address_of_its_original_blocks_it() {
+    fn a_test_copy_blocks_its_original_only_if_it_has_the_same_mac_address() {
         let (mut state, test) = (State::default(), Test { vms: [id(2)].into(), ..Test::default() });
         let mut copy = bare_copy(&state, &vm(1, "web"), id(2), "t");
         for (mac, blocked) in [(None, vec![]), (Some(Mac::of(id(1), 0)), vec![id(1)])] {

@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_skips_a_vm_that_is_gone_and_takes_one_that_has_joined_a_group() {
+    fn a_plan_run_skips_a_removed_vm_and_includes_a_new_group_member() {
         let mut state = State { version: BY_ID, ..state() };
         set(&mut state, &plan(&["web", "db", "app"]));
         add_replica(&mut state, "web", &[(4, "web")]);
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_drill_follows_the_last() {
+    fn the_next_drill_is_scheduled_from_the_time_of_the_last_drill() {
         let stored = |drills: &str| {
             let plan = v1::RecoveryPlan { drill_schedule: drills.into(), ..Default::default() };
             Plan { definition: plan.encode_to_vec(), drilled_at: 3_600_500, vms: BTreeMap::new() }

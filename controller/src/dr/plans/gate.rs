@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_live_report_of_this_boot_passes() {
+    fn a_health_gate_passes_only_on_a_live_report_from_the_current_epoch() {
         let (mut state, mut db) = (State::default(), vm(1, "db"));
         let boot_id = BootId::from_uuid(Uuid::from_u128(1));
         db.place = Place::Runner(Runner { node: NodeId(1), epoch: Epoch(2), boot_id });

@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_claim_passes_on_only_after_its_holder_has_stopped() {
+    async fn a_run_is_taken_over_only_after_its_holder_has_stopped() {
         let (runs, subject) = (Runs::default(), "t");
         let mut first = runs.claim(subject).unwrap();
         assert!(runs.claim(subject).is_none());

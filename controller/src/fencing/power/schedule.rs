@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_working_device_is_tested_hourly_and_not_while_its_kind_is_fencing() {
+    fn a_working_device_is_tested_hourly_but_not_while_a_device_of_its_kind_is_fencing() {
         let (mut observed, mut schedule) = (untested(2), TestSchedule::default());
         observed.gates.clear();
         for node in [1, 2] {

@@ -60,7 +60,7 @@ fn verify_reports_backups_with_a_lost_chunk_and_the_next_backup_is_intact() {
 }
 
 #[test]
-fn a_damaged_map_affects_only_its_backup_and_stops_collection() {
+fn a_damaged_map_affects_only_its_backup_and_blocks_garbage_collection() {
     let (_directory, repository, web, pack) = three_backups();
     flip_bit(&pack, CHUNK + 30);
     assert_eq!(verify(&repository).0, ["web"]);

@@ -54,7 +54,7 @@ fn files_of_any_size_are_restored_exactly() {
 }
 
 #[test]
-fn a_manifest_keeps_what_it_was_given_and_exists_only_after_the_commit() {
+fn a_manifest_round_trips_and_is_listed_only_after_the_commit() {
     let (_directory, repository) = in_directory();
     let mut given = Manifest { at_ms: 7, specification: vec![1, 2], ..manifest("web") };
     given.files[0] = BackupFile { token: "t".into(), tracked_runs: 3, ..given.files[0].clone() };
@@ -174,7 +174,7 @@ fn the_bandwidth_limit_slows_a_backup() {
 }
 
 #[test]
-fn a_writer_refuses_what_does_not_fit() {
+fn a_writer_refuses_invalid_chunks_duplicate_files_and_incomplete_commits() {
     let (repository, _) = Target::default().client(PATIENT);
     let writer = repository.writer(0).unwrap();
     let file = writer.start_file(DISK, CHUNK + 1, None).unwrap();

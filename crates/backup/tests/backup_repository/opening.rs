@@ -47,7 +47,7 @@ fn a_damaged_config_is_not_reported_as_a_wrong_key_and_its_copy_repairs_it() {
 }
 
 #[test]
-fn a_newer_format_is_refused_by_name() {
+fn a_newer_repository_format_is_refused_with_its_version_number() {
     let directory = TempDir::new().unwrap();
     let mut record = b"BWBACKUP\x02\0\0\0 and whatever follows".to_vec();
     record.extend(blake3::hash(&record).as_bytes());

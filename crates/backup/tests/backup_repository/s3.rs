@@ -232,7 +232,7 @@ fn a_repository_on_s3_works_over_tls_and_explains_refusals() {
 
 #[test]
 #[ignore = "needs the S3 server MinIO"]
-fn a_repository_on_s3_outlasts_errors_short_replies_and_stalls() {
+fn a_repository_on_s3_survives_errors_short_replies_and_stalls() {
     let server = Server::start(false);
     let faults = [
         Fault::Refuse(500, "InternalError"),
@@ -368,7 +368,7 @@ fn a_repository_works_under_object_lock_which_keeps_what_was_pruned() {
 
 #[test]
 #[ignore = "needs the S3 server MinIO"]
-fn a_write_suits_servers_that_require_a_checksum_and_those_that_refuse_one() {
+fn uploads_work_whether_the_server_requires_or_refuses_a_checksum() {
     let server = Server::start(false);
     for (requires, code) in [(true, "InvalidRequest"), (false, "InvalidArgument")] {
         let location = proxy(Some(server.address), move |head| {

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_with_its_mode() {
+    fn a_file_is_replaced_atomically_with_the_requested_mode() {
         let dir = tempfile::tempdir().unwrap();
         let (path, staged) = (dir.path().join("a"), dir.path().join("a.new"));
         std::fs::write(&staged, "left by a crash").unwrap();
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_name_is_in_the_current_directory() {
+    fn the_parent_of_a_bare_file_name_is_the_current_directory() {
         assert_eq!(parent(Path::new("a")), Path::new("."));
         assert_eq!(parent(Path::new("/d/a")), Path::new("/d"));
     }

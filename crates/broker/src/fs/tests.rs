@@ -96,7 +96,7 @@ fn files_without_a_grant_cannot_be_reached() {
 }
 
 #[test]
-fn planted_links_are_not_followed_and_special_files_stay() {
+fn symlinks_are_not_followed_and_special_files_cannot_be_removed_or_replaced() {
     let storage = Storage::new();
     symlink(storage.at("secret"), storage.at("repository/file")).unwrap();
     symlink(storage.dir.path(), storage.at("repository/directory")).unwrap();
@@ -120,7 +120,7 @@ fn without_a_jailer_files_are_local() {
 }
 
 #[test]
-fn the_jailer_allocates_no_memory_for_its_child() {
+fn the_jailer_refuses_fallocate_on_a_memfd() {
     let memory = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
     let request = Request::OnFile(OnFile::Fallocate { mode: 0, offset: 0, bytes: 4096 });
     let fds = vec![memory.try_clone().unwrap()];

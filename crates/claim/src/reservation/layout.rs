@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_device_that_covers_one_whole_lun_is_whole() {
+    fn whole_luns_and_multipath_maps_are_distinguished_from_partitions_and_volumes() {
         let sysfs = tempfile::tempdir().unwrap();
         let layout = |name: &str, members: &[&str], attributes: &[(&str, &str)]| {
             Layout::of(&add(sysfs.path(), name, members, attributes)).unwrap()

@@ -248,7 +248,7 @@ fn registered_keys(data: &[u8]) -> io::Result<Vec<ReservationKey>> {
 
 #[cfg(test)]
 #[test]
-fn a_list_of_keys_is_read_whole_or_not_at_all() {
+fn registered_keys_are_parsed_and_a_truncated_list_is_an_error() {
     let mut data = [0; 32];
     (data[7], data[15], data[23], data[31]) = (16, 1, 2, 3);
     assert_eq!(registered_keys(&data).unwrap(), [ReservationKey(1), ReservationKey(2)]);

@@ -204,7 +204,7 @@ fn a_successor_takes_over_while_the_runner_that_it_shut_out_keeps_its_locks() {
 }
 
 #[test]
-fn a_runner_that_was_shut_out_does_not_come_back_as_the_new_owner() {
+fn a_shut_out_runner_cannot_reacquire_its_claim_or_disks() {
     let Some(storage) = Storage::as_root() else { return };
     let (old, prepared) = (storage.runner(3, true), storage.runner(4, true));
     let (_, disk) = old.run(&storage);
@@ -278,7 +278,7 @@ fn a_start_without_a_handover_checks_the_owner_and_writes_nothing() {
 }
 
 #[test]
-fn a_holder_is_observed_before_its_first_write_to_the_claim() {
+fn a_locked_claim_shows_a_holder_without_a_promise_before_its_first_write() {
     let Some(storage) = Storage::as_root() else { return };
     storage.runner(3, false).take().unwrap();
     let file = File::options().write(true).open(&storage.claim).unwrap();

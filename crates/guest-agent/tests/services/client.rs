@@ -41,7 +41,7 @@ async fn a_shutdown_does_not_wait_for_a_ping_to_a_silent_agent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_reaches_an_agent_that_is_busy_with_a_poll_and_no_handle_is_lost() {
+async fn shutdown_during_a_poll_reaches_the_agent_and_leaks_no_file_handle() {
     let rig = Rig::start();
     let agent = Agent::start(&rig);
     agent.script().delays.insert("guest-file-open", Duration::from_secs(2));

@@ -75,7 +75,7 @@ async fn a_restored_guest_is_thawed_only_if_it_is_frozen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_does_not_count_during_our_own_request_unless_that_never_ends() {
+async fn heartbeat_timeout_is_suspended_during_a_freeze_or_thaw_for_a_limited_time() {
     for (command, seconds, ends) in
         [(THAW, 25, false), (FREEZE, 90, false), (THAW, 500, false), (THAW, 5000, true)]
     {

@@ -76,7 +76,7 @@ async fn paused_and_throttled_time_does_not_count() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_never_answered_counts_only_if_it_was_restored() {
+async fn a_silent_agent_is_lost_after_a_restore_only_if_its_port_was_open() {
     for was_open in [false, true] {
         let rig = Rig::start();
         restart_after(&rig, Some(60));

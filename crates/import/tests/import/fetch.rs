@@ -28,7 +28,7 @@ fn every_compression_is_unpacked_with_all_its_streams() {
 }
 
 #[test]
-fn the_checksum_is_that_of_the_published_file() {
+fn the_checksum_is_verified_before_decompression() {
     let bench = Bench::new();
     bench.sh("gzip -1 < disk.raw > x");
     let sum = |command: &str| bench.sh(command).split(' ').next().unwrap().to_owned();

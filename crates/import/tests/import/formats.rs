@@ -55,7 +55,7 @@ fn every_format_gives_the_bytes_of_qemu_img() {
 }
 
 #[test]
-fn a_chain_is_followed_only_as_far_as_it_is_listed() {
+fn every_backing_file_of_a_chain_must_be_listed() {
     let bench = Bench::new();
     bench.sh("mkdir sub other; cp disk.raw other; ln -s disk.raw link; chmod 600 disk.raw
         qemu-img create -f qcow2 -b ../disk.raw -F raw -o extended_l2=on sub/middle

@@ -67,7 +67,7 @@ fn put(file: &mut [u8], at: usize, numbers: &[u64], width: usize) {
 /// The test builds the extent files by hand, because `qemu-img` can read this format but not write it. Each file has
 /// one grain (data block), at its end.
 #[test]
-fn an_esxi_snapshot_needs_its_descriptor_and_its_end() {
+fn an_esxi_snapshot_is_refused_without_its_descriptor_or_if_truncated() {
     let bench = Bench::new();
     let mut sesparse = vec![0; 67 * 512];
     put(&mut sesparse, 0, &[0xcafe_babe, 0x2_0000_0001, 8, 8, 64], 8);
@@ -91,7 +91,7 @@ fn an_esxi_snapshot_needs_its_descriptor_and_its_end() {
 
 /// VMware's streamOptimized images have their grain directory in a footer.
 #[test]
-fn a_stream_needs_its_footer() {
+fn a_stream_optimized_vmdk_needs_its_footer() {
     let bench = Bench::new();
     bench.sh("qemu-img convert -f raw -O vmdk -o subformat=streamOptimized disk.raw x");
     let mut stream = std::fs::read(bench.path("x")).unwrap();

@@ -168,7 +168,7 @@ fn one_iso_is_kept_and_other_media_are_reported() {
 }
 
 #[test]
-fn a_loose_descriptor_gets_only_the_files_beside_it() {
+fn an_unpacked_ovf_can_refer_only_to_files_in_its_directory() {
     let bench = Bench::new();
     let open = || Appliance::open(&bench.job, Image::open(&bench.path("a.ovf"))?, None);
     rewrite(&bench, &[("disk.vmdk.gz", "disk.raw")]);

@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root and cgroup v1"]
-    fn a_group_limits_its_process_and_is_swept_only_when_abandoned() {
+    fn a_cgroup_limits_its_process_and_is_removed_only_when_abandoned() {
         let (groups, name) = (Groups::find(None).unwrap(), format!("test-{}", std::process::id()));
         // Start the child before the group exists, so that it never inherits the group's locks.
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();

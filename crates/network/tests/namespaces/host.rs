@@ -48,7 +48,7 @@ fn a_gateway_does_not_become_a_router_between_the_hosts_networks() {
 
 #[test]
 #[ignore = "needs root and the network programs"]
-fn a_router_keeps_routing_but_takes_overlay_addresses_only_from_their_bridge() {
+fn a_routing_host_keeps_forwarding_but_drops_spoofed_overlay_addresses() {
     isolated(|mut world| {
         let node = world.nodes[0].host.clone();
         node.sh(&format!("echo 1 > {FORWARDING}"));
@@ -78,7 +78,7 @@ fn a_router_keeps_routing_but_takes_overlay_addresses_only_from_their_bridge() {
 
 #[test]
 #[ignore = "needs root and the network programs"]
-fn a_node_without_an_address_on_a_network_still_reaches_a_real_one_with_its_subnet() {
+fn an_overlay_without_a_node_address_does_not_shadow_an_external_subnet() {
     isolated(|mut world| {
         let node = world.nodes[1].host.clone();
         node.sh("ip route add default via 192.0.2.100");

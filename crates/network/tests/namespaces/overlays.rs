@@ -115,7 +115,7 @@ fn tunnels_accept_only_peers() {
 
 #[test]
 #[ignore = "needs root and the network programs"]
-fn a_forward_works_on_every_node() {
+fn a_port_forward_works_on_every_node() {
     isolated(|mut world| {
         world.add_network(1, true);
         let forward = |protocol| Forward {

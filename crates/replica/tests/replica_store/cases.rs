@@ -128,7 +128,7 @@ fn an_apply_interrupted_halfway_is_repeated() {
 }
 
 #[test]
-fn an_externally_modified_disk_is_compared_and_loses_its_older_points() {
+fn an_externally_modified_replica_disk_is_resynced_and_loses_its_older_points() {
     let (mut site, receiver) = with_points(3);
     drop(receiver);
     tamper(&site);
@@ -152,7 +152,7 @@ fn a_damaged_journal_fails_a_promotion_before_it_changes_anything() {
 }
 
 #[test]
-fn a_promotion_tracks_the_disks_bars_the_old_generation_and_can_be_repeated() {
+fn promotion_starts_change_tracking_refuses_the_old_generation_and_is_idempotent() {
     let (mut site, receiver) = with_points(3);
     let disk = DiskLock::open(&site.path("disk-0"), false, 0).unwrap();
     let lock = || DiskLock::acquire(&disk, "disk-0".as_ref(), false, None);
@@ -243,7 +243,7 @@ fn unreplicated_writes_are_kept_until_they_are_deleted() {
 }
 
 #[test]
-fn an_original_is_used_while_it_matches_and_is_never_written() {
+fn an_existing_local_file_is_reused_while_it_matches_and_is_never_written() {
     let (mut site, mut receiver) = with_points(1);
     site.original = site.path("kernel").display().to_string();
     fs::write(&site.original, "old").unwrap();
@@ -257,7 +257,7 @@ fn an_original_is_used_while_it_matches_and_is_never_written() {
 }
 
 #[test]
-fn frames_that_do_not_fit_are_refused() {
+fn invalid_or_out_of_order_frames_are_refused() {
     let (mut site, mut receiver) = with_points(1);
     site.write("disk-0", 0, PAGE, 2);
     let point = site.cut(&receiver.base(0));

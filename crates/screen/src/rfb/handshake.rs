@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn each_version_has_its_own_replies() {
+    fn the_handshake_follows_the_clients_rfb_version() {
         assert_eq!(run(false, &[b"RFB 003.003\n"]), (vec![0, 0, 0, 1], Ok(true)));
         assert_eq!(run(false, &[b"RFB 003.005\n"]), (vec![0, 0, 0, 1], Ok(true)));
         assert_eq!(run(false, &[b"RFB 003.007\n", &[1]]), (vec![1, 1], Ok(true)));

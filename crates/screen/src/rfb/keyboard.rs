@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn shift_follows_the_character() {
+    fn shift_is_pressed_or_released_as_the_character_requires() {
         assert_eq!(keysyms(&['a'.into()]), "+1e -1e");
         assert_eq!(keysyms(&['A'.into()]), "+2a +1e -2a -1e");
         assert_eq!(keysyms(&[0xffe2, 'A'.into()]), "+36 +1e -1e -36");

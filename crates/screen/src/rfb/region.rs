@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn each_pixel_is_taken_once() {
+    fn overlapping_rectangles_yield_each_pixel_once() {
         let mut region = Region::default();
         region.add(Rect::new(0, 0, 10, 10));
         region.add(Rect::new(5, 5, 10, 10));

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn legacy_devices_need_the_pc() {
+    fn sata_cdrom_and_tpm_need_machine_type_pc_1() {
         for disk in ["path=/a,format=raw,bus=sata", "path=/a,format=raw,bus=cdrom"] {
             assert_eq!(spec(pc(), &[disk]).validate(), Ok(()));
             assert!(refusal(spec(Hardware::default(), &[disk])).contains("machine type pc-1"));

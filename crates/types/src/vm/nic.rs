@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_read_as_it_is_printed() {
+    fn a_mac_address_round_trips_and_invalid_ones_are_refused() {
         let mac: Mac = "02:00:5e:10:00:fF".parse().unwrap();
         assert_eq!(mac.to_string(), "02:00:5e:10:00:ff");
         for bad in [
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_spellings_of_other_products_are_accepted() {
+    fn mac_address_formats_of_other_products_are_accepted() {
         for text in [
             "00-15-5D-01-02-03",
             "00155D010203",

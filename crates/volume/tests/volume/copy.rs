@@ -26,7 +26,7 @@ fn a_path_outside_its_storage_is_refused() {
 }
 
 #[test]
-fn neither_a_storage_nor_the_directory_of_a_path_disk_is_created() {
+fn creating_a_disk_does_not_create_a_missing_storage_or_parent_directory() {
     let dir = tempdir().unwrap();
     let missing = dir.path().join("missing");
     for disk in [target(&missing, "a/b"), Target::new(None, &missing.join("b")).unwrap()] {
@@ -71,7 +71,7 @@ fn a_cancelled_copy_keeps_the_old_file() {
 }
 
 #[test]
-fn a_leftover_part_is_reused_and_a_live_one_is_left_alone() {
+fn a_leftover_part_file_is_reused_and_a_locked_one_is_not_touched() {
     let dir = tempdir().unwrap();
     let (disk, part) = (target(dir.path(), "disk"), sparse(dir.path().join("disk.part"), 2, [0]));
     let writing = vm_lock(&part, false);

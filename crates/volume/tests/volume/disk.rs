@@ -31,7 +31,7 @@ fn a_disk_that_a_vm_uses_is_not_changed() {
 }
 
 #[test]
-fn removal_includes_the_part_and_can_be_repeated() {
+fn removal_also_deletes_the_part_file_and_is_idempotent() {
     let dir = tempdir().unwrap();
     for name in ["disk.raw", "disk.raw.part", "disk.part"] {
         fs::write(dir.path().join(name), "x").unwrap();

@@ -15,7 +15,7 @@ fn restoring(storage: &Path) -> Target {
 }
 
 #[test]
-fn a_disk_that_lacks_blocks_is_not_read_or_changed() {
+fn a_disk_that_is_still_being_restored_cannot_be_read_or_changed() {
     let dir = tempdir().unwrap();
     let (disk, other) = (restoring(dir.path()), target(dir.path(), "other"));
     let words = "still being restored";
@@ -27,7 +27,7 @@ fn a_disk_that_lacks_blocks_is_not_read_or_changed() {
 }
 
 #[test]
-fn the_map_is_removed_with_its_disk() {
+fn the_restore_map_is_copied_and_removed_with_its_disk() {
     let [dir, copy] = [(); 2].map(|()| tempdir().unwrap());
     let disk = restoring(dir.path());
     fs::write(dir.path().join("mark"), "x").unwrap();

@@ -103,7 +103,7 @@ fn a_copy_resumes_after_a_crash() {
 }
 
 #[test]
-fn an_upload_continues_at_or_before_what_is_stored() {
+fn an_upload_resumes_only_at_or_before_the_stored_offset() {
     let (_dir, disk) = storage();
     assert_fails(send(&disk, 1, [last()]), "only 0 bytes are stored");
     assert!(names(disk.storage()).is_empty());
@@ -217,7 +217,7 @@ fn a_file_committed_by_the_previous_writer_is_not_touched() {
 }
 
 #[test]
-fn a_writer_that_has_lost_its_lock_leaves_the_part_to_its_successor() {
+fn a_writer_that_lost_its_lock_does_not_remove_its_successors_part_file() {
     let (dir, disk) = storage();
     let sidecar = dir.path().join("disk.part.pos");
     let take_over = |frame: &Frame| {
@@ -232,7 +232,7 @@ fn a_writer_that_has_lost_its_lock_leaves_the_part_to_its_successor() {
 }
 
 #[test]
-fn a_removal_leaves_nothing_whenever_the_writer_is_cancelled() {
+fn removal_during_an_upload_leaves_no_files_wherever_the_upload_is_cancelled() {
     let (dir, disk) = storage();
     interrupt(&disk);
     remove(&disk).unwrap();

@@ -22,7 +22,7 @@ fn storages() -> (TempDir, PathBuf, PathBuf) {
 }
 
 #[test]
-fn a_storage_is_copied_with_modes_and_holes_and_its_mark_last() {
+fn a_storage_copy_keeps_modes_and_holes_and_writes_the_marker_last() {
     let (_dir, from, to) = storages();
     let modes = [("claims", 0o710), ("disks/a.raw", 0o640), (MARK, 0o644)];
     for (name, mode) in modes {
@@ -78,7 +78,7 @@ fn loops_and_special_files_are_refused_by_name() {
 }
 
 #[test]
-fn the_target_must_be_empty_and_elsewhere() {
+fn the_target_must_be_empty_and_outside_the_source_storage() {
     let (_dir, from, to) = storages();
     fs::write(to.join("notes"), "mine").unwrap();
     assert_fails(copy_storage(&from, &to, MARK, &proceed), "it contains `notes`");

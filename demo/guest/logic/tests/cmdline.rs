@@ -10,7 +10,7 @@ fn parse(cmdline: &str) -> (Params, Vec<(&str, Refused)>) {
 }
 
 #[test]
-fn nothing_given_means_defaults() {
+fn an_empty_command_line_gives_the_defaults() {
     let (params, refused) = parse("  ");
     assert_eq!(params, Params::default());
     assert_eq!((params.tick_ms, params.mem_mib, params.journal_sectors), (10, 16, 8192));
@@ -76,7 +76,7 @@ fn commands_are_recognised() {
 }
 
 #[test]
-fn lines_end_with_either_character_and_are_cut_at_their_limit() {
+fn lines_end_with_cr_or_lf_and_long_ones_are_truncated() {
     let mut reader = LineReader::default();
     let mut lines = Vec::new();
     let long = format!("ping\r\n\n  \nstats\n{}\nping\n", "x".repeat(1000));
@@ -87,7 +87,7 @@ fn lines_end_with_either_character_and_are_cut_at_their_limit() {
 }
 
 #[test]
-fn a_line_of_garbage_is_survived() {
+fn a_line_of_invalid_utf8_is_read_as_a_question_mark() {
     let mut reader = LineReader::default();
     let lines: Vec<_> =
         [0xff, 0xfe, b'\n'].into_iter().filter_map(|b| reader.push(b, str::to_owned)).collect();

@@ -99,7 +99,7 @@ fn every_flipped_bit_is_noticed() {
 }
 
 #[test]
-fn blank_and_foreign_sectors_are_told_apart() {
+fn blank_sectors_and_wrong_magic_give_different_errors() {
     assert_eq!(decode(&[0; SECTOR_BYTES]), Err(BadRecord::Blank));
     assert_eq!(decode(&[1; SECTOR_BYTES]), Err(BadRecord::Magic));
 }
@@ -126,7 +126,7 @@ fn journal_wraps_around_and_continues_after_a_reboot() {
 }
 
 #[test]
-fn only_a_flush_acknowledges() {
+fn a_record_is_acknowledged_only_after_the_flush() {
     let (mut disk, mut journal) = (Disk::blank(8), Journal::new(CONFIG));
     disk.scan(&mut journal);
     assert!(matches!(journal.next_request(0), Some(Request::Write { sector: 1, .. })));
@@ -137,7 +137,7 @@ fn only_a_flush_acknowledges() {
 }
 
 #[test]
-fn without_flush_the_write_acknowledges() {
+fn with_flush_disabled_a_record_is_acknowledged_after_the_write() {
     let mut disk = Disk::blank(8);
     let mut journal = Journal::new(Config { flush: false, ..CONFIG });
     disk.scan(&mut journal);
@@ -170,7 +170,7 @@ fn scan_counts_bad_records() {
 }
 
 #[test]
-fn the_scan_reads_in_large_pieces_and_one_by_one_after_an_error() {
+fn the_scan_reads_in_batches_and_sector_by_sector_after_an_error() {
     let usable = SCAN_SECTORS + 3;
     let mut disk = Disk::with_records(usable as usize, 1..=usable - 1);
     let mut journal = Journal::new(Config { usable, ..CONFIG });
@@ -208,7 +208,7 @@ fn an_interval_of_zero_switches_the_journal_off_until_it_is_changed() {
 }
 
 #[test]
-fn a_disk_of_one_sector_and_one_of_none_work() {
+fn the_journal_handles_disks_of_one_sector_and_of_zero_sectors() {
     let (mut disk, mut journal) = (Disk::blank(1), Journal::new(Config { usable: 1, ..CONFIG }));
     disk.scan(&mut journal);
     disk.step(&mut journal, 0);

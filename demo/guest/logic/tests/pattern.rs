@@ -128,7 +128,7 @@ fn an_empty_pattern_and_an_empty_fill_do_nothing() {
 }
 
 #[test]
-fn streams_of_adjacent_keys_differ() {
+fn adjacent_keys_generate_different_page_contents() {
     let key = Key { seed: 1, page: 2, generation: 3 };
     let others = [Key { seed: 2, ..key }, Key { page: 3, ..key }, Key { generation: 4, ..key }];
     let words: Vec<_> = key.words().collect();
@@ -140,7 +140,7 @@ fn streams_of_adjacent_keys_differ() {
 }
 
 #[test]
-fn a_budget_gives_its_rate_and_no_more_than_its_cap() {
+fn the_page_budget_accrues_at_its_rate_up_to_its_cap() {
     let mut budget = Budget::new(1);
     let pages: usize = (0..1000)
         .map(|_| {

@@ -213,7 +213,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_quick_comparison_finds_what_the_complete_one_finds(
+    fn incremental_comparison_of_prefetched_memory_matches_the_full_comparison(
         save in save(), other in save(), all in proptest::collection::vec(placings(), 24),
     ) {
         let directories: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());

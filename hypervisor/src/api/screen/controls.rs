@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_that_reads_nothing_is_waited_for_once() {
+    async fn input_to_an_unresponsive_guest_times_out_once_and_is_then_dropped_at_once() {
         let (queue, gate) = (Queue::default(), open_gate());
         let mut controls = Controls::new(&queue, &gate);
         controls.wait_max = RETRY_INTERVAL;

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_entries_are_found_among_others() {
+    fn known_balloon_statistics_are_parsed_and_unknown_tags_are_skipped() {
         let entry = |tag: u16, value: u64| [&tag.to_le_bytes()[..], &value.to_le_bytes()].concat();
         let bytes = [entry(99, 1), entry(4, 2), entry(6, 3), vec![5, 0, 1]].concat();
         assert_eq!(Stats::read(&bytes), Stats { free: 2, total: 0, available: 3 });

@@ -341,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_piece_starts_at_any_offset() {
+    fn scatter_gather_iteration_can_start_at_any_offset() {
         let piece = |address, len| Piece { address: GuestAddress(address), len };
         let pieces = [piece(100, 10), piece(50, 0), piece(u64::MAX - 1, 1), piece(200, 10)];
         for (from, len, expected) in [

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_expires_unless_it_was_promised() {
+    fn the_mirror_stops_blocking_guest_io_after_a_timeout_unless_in_stage_promised() {
         for is_promised in [false, true] {
             let mirror = Mirror::new(0);
             assert!(mirror.pass(&Stage::Copying, Stage::Holding) && !mirror.promise());

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_ends_the_copy() {
+    fn a_cancelled_copy_returns_an_error() {
         let disk = disk();
         disk.write_all_at(&[1; 512], 0).unwrap();
         assert!(copy_of(LENGTH).1.complete(&disk, |_| false).is_err());

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_reads_as_it_was_until_it_is_released() {
+    fn a_preserved_block_keeps_its_old_content_until_it_is_released() {
         let (disk, preserved) = preserved(7);
         for offset in [BLOCK - 512, BLOCK - 512, BLOCK + 4000, BLOCK + 20_000, 100, 3 * BLOCK] {
             change(&disk, &preserved, offset);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_needed_blocks_take_space_and_too_many_fail_the_point() {
+    fn only_needed_blocks_are_preserved_and_exceeding_the_budget_fails_the_point() {
         let (disk, preserved) = preserved(1);
         let mut wanted = Bitmap::new(BLOCK_BYTES);
         wanted.set(&(BLOCK_BYTES..3 * BLOCK_BYTES));

@@ -107,7 +107,7 @@ fn ovmf_detects_flash() {
 }
 
 #[test]
-fn a_write_is_on_the_disk_when_it_ends_and_an_erase_with_the_next_write() {
+fn a_write_is_persisted_at_once_and_an_erase_with_the_next_write() {
     let file = blank_disk();
     let rig = Rig::running(&file);
     rig.program(BLOCK - 2, b"boot");
@@ -149,7 +149,7 @@ fn nothing_is_written_without_a_permit() {
 }
 
 #[test]
-fn a_checkpoint_and_a_disk_move_see_a_write() {
+fn flash_writes_are_tracked_by_checkpoints_and_disk_migrations() {
     let (file, copy) = (blank_disk(), NamedTempFile::new().unwrap());
     let rig = Rig::running(&file);
     let (disk, mirror) = (rig.block.disk(), Arc::new(Mirror::new(0)));

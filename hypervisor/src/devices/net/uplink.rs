@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_announcement_comes_from_the_guests_address() {
+    fn the_rarp_announcement_uses_the_guests_mac_address() {
         let mac: Mac = "02:00:5e:10:00:01".parse().unwrap();
         let packet = announcement(mac);
         assert_eq!(packet.len(), 12 + 60);

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_space_of_another_device_is_refused() {
+    fn saved_config_space_of_another_device_is_refused() {
         let config = ConfigSpace::new(0x1af4, 0x1042, 0x01_0000);
         let mut other = ConfigSpace::new(0x1af4, 0x1041, 0x02_0000);
         assert!(other.restore(&config.save()).unwrap_err().contains("0x2"));

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_is_set_disabled_and_restored() {
+    fn a_pirq_route_can_be_set_disabled_and_restored() {
         let (interrupts, changes) = recorded();
         let bridge = IsaBridge::new(Arc::clone(&interrupts));
         let line = interrupts.intx(2, 1);

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn ovmf_moves_the_ports_and_powers_off_there() {
+    fn pm_ports_can_be_relocated_and_power_off_works_at_the_new_base() {
         let (pm, _) = device();
         pm.config_write(PM_BASE, &0xb001u32.to_le_bytes());
         assert_eq!(pm.offset_of(0xb004), None);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overflow_interrupts_once_it_is_enabled() {
+    fn a_timer_overflow_raises_the_interrupt_once_it_is_enabled() {
         let (pm, changes) = device();
         pm.restore(&PowerManagementV1 { has_overflowed: true, ..pm.save() }).unwrap();
         assert_eq!((pm.tick(), read(&pm, 0), changes()), (None, 1, vec![]));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn general_purpose_events_follow_the_timer() {
+    fn general_purpose_events_raise_and_clear_the_acpi_interrupt() {
         let (pm, changes) = device();
         pm.write(EVENTS + 2, &[2]);
         pm.acpi_pm.raise(1);

@@ -102,7 +102,7 @@ fn set_2_has_the_codes_of_a_real_keyboard() {
 }
 
 #[test]
-fn each_byte_gives_an_edge_on_the_line_of_its_port() {
+fn each_byte_raises_an_edge_on_the_irq_of_its_port() {
     let (interrupts, changes) = recorded();
     let ps2 = Ps2::new(interrupts.isa(1), interrupts.isa(12));
     assert_eq!(tap(&ps2, 0x1c), [0x1c, 0x9c]);
@@ -116,7 +116,7 @@ fn each_byte_gives_an_edge_on_the_line_of_its_port() {
 }
 
 #[test]
-fn commands_overtake_scan_codes_and_lose_none() {
+fn command_replies_precede_queued_scan_codes_and_none_is_lost() {
     let ps2 = unconnected();
     ps2.key(0x3a, true);
     ps2.key(0x3a, false);
@@ -163,7 +163,7 @@ fn a_slow_guest_loses_no_motion() {
 }
 
 #[test]
-fn the_golden_state_continues_and_releases_its_keys() {
+fn the_golden_state_restores_queued_bytes_and_releases_held_keys() {
     let source = unconnected();
     send_to_mouse(&source, &[0xf4]);
     source.key(0xe01d, true);

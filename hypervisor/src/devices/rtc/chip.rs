@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_linux_sets_keeps_its_offset_from_the_hosts() {
+    fn a_time_set_by_the_guest_keeps_its_offset_from_the_host_clock() {
         let rtc = &mut RtcV1::new(START_NS);
         assert_eq!(date_after(rtc, 1000), [0x20, 0, 2, 0x29, 0, 0, 0]);
         write(rtc, [(CONTROL, SET | HOURS_24), (RATE, 0x76)]);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn hours_can_count_to_12() {
+    fn twelve_hour_mode_is_supported() {
         let rtc = &mut RtcV1::new(START_NS);
         write(rtc, [(CONTROL, 0)]);
         assert_eq!([0, 1000].map(|ms| date_after(rtc, ms)[4]), [AFTERNOON | 0x11, 0x12]);

@@ -234,7 +234,7 @@ fn the_timer_slows_down_when_idle_and_stops_with_the_schedule() {
 }
 
 #[test]
-fn the_thread_delivers_a_report_and_interrupts() {
+fn the_ticker_thread_delivers_a_tablet_report_and_raises_an_interrupt() {
     let (sender, levels) = std::sync::mpsc::channel();
     let interrupts = Interrupts::new(move |_, level| _ = sender.send(level));
     let driver = Driver::configured(interrupts.isa(11));

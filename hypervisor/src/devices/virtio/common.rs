@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_changes_after_activation() {
+    fn queues_and_features_cannot_be_changed_after_activation() {
         let mut common = negotiated();
         common.write(0x18, 128, 2);
         common.write(0x20, 0x1000, 4);

@@ -85,7 +85,7 @@ mod tests {
 
     /// An ioctl number encodes the size of its argument, so `Info` must have exactly that size.
     #[test]
-    fn the_structure_has_the_size_that_its_request_encodes() {
+    fn ioctl_numbers_encode_the_sizes_of_their_arguments() {
         assert_eq!((WDIOC_GETSUPPORT as usize >> 16) & 0x3fff, size_of::<Info>());
         assert_eq!((WDIOC_GETTIMEOUT as usize >> 16) & 0x3fff, size_of::<c_int>());
     }

@@ -84,7 +84,7 @@ async fn tracking_is_used_until_something_else_writes_the_disk() {
 }
 
 #[tokio::test]
-async fn the_thirtieth_backup_finds_what_tracking_has_missed() {
+async fn every_thirtieth_backup_compares_the_disk_and_finds_untracked_changes() {
     let site = Site::new().await;
     let tracker = begin_tracking(&site, 28);
     site.write(9 * MIB, b"missed");

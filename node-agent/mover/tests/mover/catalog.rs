@@ -20,7 +20,7 @@ async fn a_repository_opens_only_with_its_key_and_its_id() {
 }
 
 #[tokio::test]
-async fn a_prune_keeps_what_is_pinned_or_of_another_policy() {
+async fn prune_keeps_pinned_backups_and_those_of_other_policies() {
     let site = Site::new().await;
     let mut backups = Vec::new();
     for (seed, policy) in (100..).zip(["", "nightly", "nightly", "nightly"]) {
@@ -71,7 +71,7 @@ async fn a_prune_spares_other_clusters_and_prefers_good_backups_to_damaged_ones(
 }
 
 #[tokio::test]
-async fn damage_is_found_and_the_next_backup_does_not_build_on_it() {
+async fn verify_detects_damage_and_the_next_backup_compares_the_whole_disk() {
     let site = Site::new().await;
     let backup = site.back_up().await;
     let verify = |vm: &str| site.run(Job::Verify(v1::VerifyJob { vm: vm.into() }));

@@ -151,7 +151,7 @@ fn only_a_job_on_s3_has_a_port() {
 }
 
 #[test]
-fn a_sender_reads_the_files_that_a_cut_names() {
+fn send_job_is_granted_read_access_to_the_files_in_a_cut_request() {
     let send = v1::SendJob { replica: Some(replica()), vm_id: VM.into(), runs_here: false };
     let send = job(Job::Send(send));
     assert_grants(&send, &[DIRECTORIES, &TRACKING.replace("w ", "r ")]);
@@ -191,7 +191,7 @@ fn points_are_listed_and_copied_without_writing_the_replica() {
 }
 
 #[test]
-fn a_change_of_owner_writes_the_disks_and_their_tracking() {
+fn promote_and_demote_jobs_may_write_the_disks_and_their_tracking_files() {
     let both = [DIRECTORIES, OWN_DISK, ORIGINAL, TRACKING].join(", ");
     let promote = v1::PromoteJob { replica: Some(replica()), number: 0 };
     assert_grants(&job(Job::Promote(promote)), &[&both]);
@@ -201,7 +201,7 @@ fn a_change_of_owner_writes_the_disks_and_their_tracking() {
 }
 
 #[test]
-fn a_removal_reaches_no_disk_that_it_does_not_list() {
+fn replica_removal_is_granted_no_unlisted_disk() {
     let remove = |replica| v1::RemoveReplicaJob { replica, files: Vec::new(), number: 0 };
     assert_grants(&job(Job::RemoveReplica(remove(Some(replica())))), &[DIRECTORIES]);
     let invalid = v1::ReplicaRef { id: "..".into(), ..replica() };

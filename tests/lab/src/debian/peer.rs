@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_the_next_boot_lacks_is_lost() {
+    fn flushed_record_missing_after_a_reboot_is_reported_as_lost() {
         let second_boot = |found: &str| log(&format!("2 boot B\n{found}2 ready\n2 flushed 4 dd\n"));
         // Record 3 reached the disk, but the power failed before it was reported.
         let whole = second_boot("2 found 1 aa\n2 found 2 bb\n2 found 3 cc\n");
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_the_disk_lacks_is_lost() {
+    fn flushed_record_missing_from_the_disk_is_reported_as_lost() {
         assert_eq!(log("").lost_from("1 aa\n2 bb\n3 cc\n"), None);
         assert!(log("").lost_from("2 bb\n").unwrap().contains("`1 aa`"));
     }

@@ -557,7 +557,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_read() {
+    fn scenario_steps_are_parsed() {
         let cut = Step::Cut {
             network: Network::Storage,
             host: "$old".to_owned(),
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_line() {
+    fn parse_errors_name_their_line() {
         for (text, part) in [
             ("vm web\ncut power node1", "the networks are"),
             ("vm web\nclock node1 1 hour", "no such step"),

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_orbit_depends_on_its_start() {
+    fn floating_point_check_passes_and_its_result_depends_on_the_seed() {
         assert_eq!(check(1), Ok(()));
         assert_ne!(orbit(1).map(f64::to_bits), orbit(2).map(f64::to_bits));
     }

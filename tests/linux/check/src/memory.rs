@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bit_that_changes_is_found() {
+    fn flipped_bit_is_detected() {
         let mut pattern = Pattern::new(3, 1000);
         assert_eq!(pattern.check_and_advance(), Ok(()));
         assert_eq!(pattern.check_and_advance(), Ok(()));
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_an_older_generation_is_found() {
+    fn stale_memory_word_is_detected() {
         let mut pattern = Pattern::new(3, 1000);
         let old = pattern.words[5];
         assert_eq!(pattern.check_and_advance(), Ok(()));

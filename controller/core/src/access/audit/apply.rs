@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_belongs_to_its_caller_and_expires() {
+    fn an_idempotency_key_is_scoped_to_its_caller_and_expires() {
         let mut state = State::default();
         let stale = KeyChange::Free { caller: "ann".into(), id: id(1), at_ms: 6 };
         let keys =
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_caller_displaces_only_their_own_keys() {
+    fn a_busy_caller_evicts_only_their_own_idempotency_keys() {
         let mut state = State::default();
         let count = KEYS_BYTES_MAX / REPLY_BYTES_MAX;
         let busy = (0..count).map(|at| put("bob", at, KeyAnswer::Reply(vec![0; REPLY_BYTES_MAX])));

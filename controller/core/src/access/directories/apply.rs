@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn names_kinds_and_the_number_are_checked() {
+    fn invalid_directories_kind_changes_and_too_many_directories_are_refused() {
         let mut state = State::default();
         assert!(!set(&mut state, "Corp", ldap("ldaps://a", "")));
         assert!(!set(&mut state, "corp", ldap("ldaps://a\n", "")));

@@ -79,7 +79,7 @@ fn stored_names_become_ids_when_the_version_rises() {
 }
 
 #[test]
-fn only_its_restored_copy_takes_the_place_of_a_deleted_vm() {
+fn only_a_restored_copy_inherits_the_backup_policies_of_a_deleted_vm() {
     let mut model = at_version(BY_ID);
     let deleted = model.create("db");
     select(&mut model, &["db"]);

@@ -84,7 +84,7 @@ fn a_stale_refusal_does_not_resume_a_vm_after_a_restart_of_the_site() {
 }
 
 #[test]
-fn a_start_that_is_under_way_gets_no_runner() {
+fn a_start_in_progress_does_not_run_the_vm_after_the_other_site_takes_over() {
     let (mut a, mut b, vm) = two_sites();
     take_over(&a, &mut b, vm);
     stop(&mut a, vm);

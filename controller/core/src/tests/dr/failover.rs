@@ -69,7 +69,7 @@ fn a_failover_during_a_switchover_does_not_count_as_accepting_it() {
 }
 
 #[test]
-fn when_both_sites_force_a_failover_one_gives_way() {
+fn when_both_sites_force_a_failover_only_one_remains_the_owner() {
     for is_installed in [false, true] {
         let (mut a, mut b, vm) = two_sites();
         let memory = a.memory(vm);
@@ -91,7 +91,7 @@ fn when_both_sites_force_a_failover_one_gives_way() {
 }
 
 #[test]
-fn a_site_that_takes_over_records_the_disks_that_it_begins_with() {
+fn a_site_that_takes_over_records_the_vms_initial_disks() {
     let (mut a, mut b, vm) = two_sites();
     a.seal_for_switchover(vm);
     a.once(a.surrender(vm));
@@ -103,7 +103,7 @@ fn a_site_that_takes_over_records_the_disks_that_it_begins_with() {
 }
 
 #[test]
-fn an_owner_that_is_disabling_still_gives_way() {
+fn an_owner_that_is_disabling_replication_is_still_demoted_by_a_failover() {
     let (mut a, mut b, vm) = two_sites();
     a.once(DrChange::Disable { id: id() });
     take_over(&a, &mut b, vm);

@@ -27,7 +27,7 @@ fn a_replication_follows_the_name_of_its_vm() {
 }
 
 #[test]
-fn a_network_stays_while_a_replica_needs_it() {
+fn a_network_cannot_be_deleted_while_a_replica_needs_it() {
     let (_, mut b, vm) = upgraded_sites();
     for name in ["lan", "dr-lan"] {
         let network = Network { bridge: name.into(), ..Default::default() };

@@ -49,7 +49,7 @@ fn an_invitation_works_once_and_expires() {
 }
 
 #[test]
-fn new_credentials_replace_those_of_a_site_only_under_its_name() {
+fn rekeying_a_site_needs_an_invitation_for_its_name_and_keeps_its_mappings() {
     let (_, mut b, _) = two_sites();
     let networks = [("lan".into(), "dr-lan".into())].into();
     b.once(DrChange::EditSite {
@@ -156,7 +156,7 @@ fn a_vm_that_has_arrived_counts_against_the_quota_of_its_first_site() {
 }
 
 #[test]
-fn a_storage_and_a_site_stay_while_a_replica_needs_them() {
+fn a_storage_or_site_cannot_be_removed_while_a_replica_needs_it() {
     let (_, mut b, vm) = two_sites();
     let storage = Storage { path: "/fast".into(), marker: "m".into() };
     b.apply(Change::Catalog(CatalogChange::AddStorage { name: "fast".into(), storage }));
@@ -203,7 +203,7 @@ fn removing_a_replica_deletes_the_kept_vm_and_leaves_its_disk() {
 }
 
 #[test]
-fn a_paused_owner_waits_and_a_missed_rpo_is_one_event() {
+fn a_paused_replication_sends_nothing_and_a_missed_rpo_raises_one_event() {
     let (mut a, ..) = two_sites();
     a.once(DrChange::NoteRpo { id: id(), is_missed: true, why: "the link is slow".into() });
     assert_eq!(a.events(Level::Warn, "misses its RPO: the link is slow"), 1);

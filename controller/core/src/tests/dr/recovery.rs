@@ -47,7 +47,7 @@ fn a_vm_that_arrived_in_the_lost_log_is_adopted_and_its_replication_ends() {
 }
 
 #[test]
-fn a_replica_whose_vm_has_run_here_and_is_not_running_cannot_be_failed_over_to() {
+fn recovery_drops_a_replica_whose_vm_has_already_run_at_this_site() {
     for has_run in [false, true] {
         let (a, mut b, vm) = two_sites();
         let old = b.state.clone();

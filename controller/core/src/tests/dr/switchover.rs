@@ -25,7 +25,7 @@ fn a_vm_switches_over_and_back_with_its_memory() {
 }
 
 #[test]
-fn the_install_begins_the_restore_above_the_epoch_of_the_file() {
+fn an_arriving_vm_adopts_the_epoch_of_its_state_file_before_the_restore() {
     let (mut a, mut b, vm) = two_sites();
     a.seal_for_switchover(vm);
     b.once(prepare(1, 1));
@@ -106,7 +106,7 @@ fn a_refused_switchover_ignores_late_commands_and_resumes_the_vm() {
 }
 
 #[test]
-fn an_objection_refuses_a_prepared_attempt() {
+fn an_objection_by_the_target_site_refuses_a_prepared_switchover() {
     let (_, mut b, _) = two_sites();
     b.once(prepare(1, 1));
     let objection = Some("no\nmemory".into());
@@ -117,7 +117,7 @@ fn an_objection_refuses_a_prepared_attempt() {
 }
 
 #[test]
-fn a_kept_vm_keeps_its_rules_checkpoints_and_pending_changes() {
+fn a_vm_that_switches_back_keeps_its_rules_checkpoints_and_pending_changes() {
     let (mut a, mut b, vm) = two_sites();
     let request = crate::tasks::task::TaskRequest {
         vm,

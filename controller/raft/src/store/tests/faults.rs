@@ -271,7 +271,7 @@ fn random_script(rng: &mut u64, length: usize) -> Vec<Step> {
 
 /// Random scripts with a fault at a random operation; a failure names the seed.
 #[tokio::test]
-async fn random_scripts_on_a_failing_device() {
+async fn random_operations_on_a_failing_device_lose_nothing_acknowledged() {
     for seed in 1..=20 {
         let mut rng = seed;
         let script = random_script(&mut rng, 25);

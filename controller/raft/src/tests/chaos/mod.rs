@@ -449,7 +449,7 @@ fn acknowledged_writes_survive_random_faults() {
 /// The long chaos test, which `cargo xtask sim --openraft` runs.
 #[test]
 #[ignore = "runs for as long as it is told to"]
-fn seed_after_seed() {
+fn acknowledged_writes_survive_random_faults_over_many_seeds() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seconds = number("BELLWETHER_CHAOS_SECONDS").unwrap_or(60);
     let first = number("BELLWETHER_CHAOS_SEED").unwrap_or(1);

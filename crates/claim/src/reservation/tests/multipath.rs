@@ -113,7 +113,7 @@ fn a_lun_is_taken_with_a_path_down_which_is_registered_when_it_returns() {
 }
 
 #[test]
-fn without_any_path_the_outcome_is_an_error() {
+fn reserving_or_registering_fails_without_a_working_path() {
     let lun = RefCell::default();
     let host = host(1, &lun);
     let reservation = ours(&host, key(7, 4));

@@ -33,7 +33,7 @@ fn segmentation(segment_bytes: u64) -> [u64; 2] {
 }
 
 #[test]
-fn the_sum_is_that_of_rfc_1071() {
+fn the_checksum_matches_rfc_1071() {
     assert_eq!(sum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), 0xddf2);
     assert_eq!(sum(&[0xff, 0xff, 0x01]), 0x0100);
 }
@@ -137,7 +137,7 @@ fn addresses_are_filtered() {
 }
 
 #[test]
-fn a_long_frame_waits_until_all_its_buffers_are_there() {
+fn a_jumbo_frame_waits_for_enough_receive_buffers() {
     let (mut driver, jumbo) = (Driver::new(), frame(MAC.0, 4094));
     assert_eq!(driver.offer(&jumbo), Reception::Dropped);
     driver.set(&[(RCTL, RCTL_EN | RCTL_LPE), (RDT, 2)]);

@@ -50,7 +50,7 @@ fn the_phy_and_the_status_follow_the_link() {
 }
 
 #[test]
-fn negotiation_is_reported_once_the_driver_listens() {
+fn autonegotiation_is_reported_once_the_driver_unmasks_the_link_interrupt() {
     let mut driver = Driver::new();
     driver.set(&[(MDIC, 1 << 26 | 1 << 21 | 0x9340)]);
     assert_eq!((read_phy(&mut driver, 0), driver.get(ICR)), (0x1140, 0));
@@ -61,7 +61,7 @@ fn negotiation_is_reported_once_the_driver_listens() {
 }
 
 #[test]
-fn causes_interrupt_while_they_are_unmasked_and_unread() {
+fn the_interrupt_is_raised_while_a_cause_is_unmasked_and_unread() {
     let mut driver = Driver::new();
     let mut interrupts_after = |register, value| {
         driver.set(&[(register, value)]);
@@ -89,7 +89,7 @@ fn a_reset_through_the_io_bar_reloads_the_address() {
 }
 
 #[test]
-fn the_golden_state_finishes_its_packet() {
+fn the_golden_state_restores_and_completes_a_partly_sent_packet() {
     let (mut source, packet) = (Driver::new(), frame([0xff; 6], 100));
     source.send(&packet[..30], 0);
     let saved = golden("e1000.v1", &E1000V1 { config: config_space().save(), chip: source.chip });
