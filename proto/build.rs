@@ -67,7 +67,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Makes the generated clients and servers use `src/rpc.rs` for each RPC with a single request.
+/// Rewrites the generated clients and servers so that each unary or server-streaming RPC calls the shared code in
+/// `src/rpc.rs`.
 fn share_calls(code: &str) -> Option<String> {
     const ARM_START: &str = "\" => {\n                    #[allow(non_camel_case_types)]";
     const ARM_END: &str = "\n                }\n";

@@ -276,7 +276,8 @@ struct Attempts<'a> {
     until: Instant,
     /// Why each controller has failed in this round.
     reasons: Vec<(SocketAddr, String)>,
-    /// How many of the controllers that failed will be able to serve soon.
+    /// How many controllers replied in this round that they cannot serve the request yet, as they do during an
+    /// election.
     answering: usize,
     /// See [`Failure::is_untrusted`].
     is_untrusted: bool,
@@ -343,8 +344,9 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// Whether enough time is left for another attempt. A controller takes a while to reply that it has no leader. An
-    /// attempt that timed out before that reply would hide this reason, and leave the outcome of a mutation unknown.
+    /// Whether enough time is left for another attempt. A controller takes a while to reply that it has no leader, and
+    /// the attempt must be able to wait that long. Otherwise the user would see a timeout instead of that reply, and
+    /// the outcome of a mutation would be unknown.
     fn has_time(&self) -> bool {
         Instant::now() + QUERY_TIMEOUT_MIN < self.until
     }

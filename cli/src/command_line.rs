@@ -20,7 +20,7 @@ fn with_excerpts(mut error: clap::Error) -> clap::Error {
         let short = excerpt(value);
         if short != *value {
             error.insert(kind, ContextValue::String(short));
-            // Remove clap's suggestions, because they repeat the bad argument.
+            // Remove clap's suggestions, because they would repeat the bad argument in full, unescaped.
             error.remove(ContextKind::Suggested);
         }
     }

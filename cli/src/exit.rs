@@ -94,8 +94,9 @@ impl Failure {
         self
     }
 
-    /// The reader has closed our output, as `head` does. This is not an error and prints nothing. A command whose task
-    /// or checks failed returns that failure instead.
+    /// Ends a command because the process that reads its output has closed the pipe, as `head` does. This is not an
+    /// error and prints nothing. If the command's task or checks have failed, the command returns that failure rather
+    /// than this one.
     pub fn output_closed() -> Self {
         Self::new(Exit::Done, "")
     }
@@ -154,7 +155,7 @@ fn without_repeats(what: &str, cause: &str) -> String {
     cause.strip_prefix(&label).unwrap_or(cause).replace(&format!("; {label}"), "; ")
 }
 
-/// The subject of a command, so that a remedy can name the next command.
+/// What a command acts on. If the command fails, the error message uses this to suggest which command to run next.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Subject {
     Cluster,
@@ -163,9 +164,9 @@ pub enum Subject {
     /// A VM that is being created.
     NewVm(String),
     Task(u64),
-    /// The subject of any `bell backup` command.
+    /// Whatever a `bell backup` command acts on.
     Backup,
-    /// The subject of any `bell site`, `bell replication` or `bell dr` command.
+    /// Disaster recovery, which stands for whatever a `bell site`, `bell replication` or `bell dr` command acts on.
     Recovery,
 }
 

@@ -108,7 +108,7 @@ pub async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>)
 pub enum Rpc {
     /// Every release has this RPC, but it returns only the task.
     WatchTask,
-    /// This RPC also returns the progress and the result of the task's request.
+    /// Returns the task and, unlike `WatchTask`, also the progress and the result of the task's request.
     AwaitTask,
 }
 

@@ -50,10 +50,10 @@ const JOBS: &[&tasks::Job] = &[
     &dr::service::recovery::SWITCHOVER,
 ];
 
-/// A loop that never ends, and the name under which it appears in metrics and findings.
+/// A loop that never ends, and the name under which it appears in metrics and in the output of `bell cluster validate`.
 type Loop = (&'static str, fn(Arc<Controller>) -> BoxFuture<'static, ()>);
 
-/// These loops also run while a cluster recovery is still being finished.
+/// The loops that a new leader starts first, before it finishes any recovery from a lost quorum.
 const FIRST_LOOPS: &[Loop] = &[
     ("voters", |it| Box::pin(voters::reconcile_voters(it))),
     ("lost-controllers", |it| Box::pin(recovery::shut_out::notify_lost(it))),

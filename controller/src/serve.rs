@@ -41,8 +41,8 @@ use crate::{api, audit, lead, web};
 /// Keep-alives close the connections that a host leaves behind when it loses power.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limits on unauthenticated connections to the join port. A join takes only one commit, so connections beyond
-/// these limits are not legitimate.
+/// The limits on unauthenticated connections to the join port. A join needs only one Raft commit and ends quickly, so
+/// connections beyond these limits are not legitimate.
 const JOIN_LIMITS: StayLimits = StayLimits { time: Duration::from_secs(30), connections_max: 256 };
 /// The most concurrent requests on an unauthenticated connection. A joining host needs only one, and each further
 /// request could use as much memory again.

@@ -79,7 +79,8 @@ fn certificates_are_renewed_even_when_they_have_expired() {
     let mode = std::fs::metadata(report.data_dir.join("cert.pem")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644, "the unit's user reads what root has written");
 
-    // Renewing another identity needs only its certificate file. The new certificate is printed.
+    // To renew someone else's certificate, here the administrator's, the controller needs only the certificate file. It
+    // prints the new certificate.
     let admin = &report.admin.dir;
     expire(&ca, admin);
     let path = admin.join("cert.pem");

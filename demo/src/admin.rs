@@ -56,7 +56,7 @@ impl Admin {
         self.ask_over(|channel| question(AdminClient::new(channel))).await
     }
 
-    /// Like `ask`, for a controller's other services.
+    /// Like `ask`, but passes `question` the gRPC channel, so that it can call services other than `Admin`.
     pub async fn ask_over<T, F>(&self, question: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 const SECTOR: usize = 512;
 const IMAGE_BYTES: usize = 4 << 20;
-/// The maximum size that the loader reads.
+/// The largest guest kernel that the boot sector can load.
 const GUEST_BYTES_MAX: usize = 0x7_0000;
 const LOAD_ADDRESS: usize = 0x10_0000;
 /// The guest's command line. The guest's disk journal is off, because writing it would overwrite the boot loader.

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-/// Compiles the library. Any machine that can link Rust programs has a C compiler.
+/// Compiles `fakeclock.c`, the preloaded library that shifts a process's wall clock. This needs a C compiler, which any
+/// machine that can link Rust programs has.
 pub fn build_library(root: &Path) -> Result<PathBuf> {
     let source = root.join("fakeclock.c");
     std::fs::write(&source, include_str!("fakeclock.c")).context("write the library's source")?;

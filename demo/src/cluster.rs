@@ -189,7 +189,7 @@ impl Cluster {
         self.nodes[index].start_agent()
     }
 
-    /// Joins a replaced host to the cluster, in the same way as the host that it replaces.
+    /// Joins the blank host that has replaced node `number` to the cluster, as a controller and as an agent.
     pub async fn rejoin(&mut self, number: usize) -> Result<()> {
         self.add_controller(number - 1).await?;
         self.add_agent(number - 1).await
@@ -345,12 +345,12 @@ impl Cluster {
         vmms.len()
     }
 
-    /// A small VM of the test guest with a new disk, not yet created.
+    /// Describes a small VM that runs the test guest, and creates its disk. It does not create the VM.
     pub fn guest(&self, name: &str) -> Result<Guest> {
         Guest::small(name, &self.binaries.guest).with_disk(self.storage())
     }
 
-    /// Creates and starts a VM, and waits until its guest prints a tick.
+    /// Creates and starts a VM, and waits until the test guest prints one of its periodic `tick` lines.
     pub async fn run(&self, guest: &Guest) -> Result<Watch> {
         let reply = self.admin.create_vm(&guest.spec(), true).await?;
         let vm = reply.vm.context("the reply has no VM")?;

@@ -47,7 +47,7 @@ impl Failpoints {
         for entry in std::fs::read_dir(&self.dir)? {
             let path = entry?.path();
             match std::fs::remove_file(&path) {
-                // A process may already have removed its own kill file.
+                // A process that reaches a kill failpoint removes its `.kill` file, so the file may be gone already.
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(error).with_context(|| format!("remove {}", path.display()));
                 }

@@ -19,7 +19,7 @@ pub struct Guest {
     pub never_restart: bool,
 }
 
-/// Space for the whole journal: 8192 sectors.
+/// The size of the test guest's disk: the 8192 sectors to which the guest writes its journal records.
 const DISK_BYTES: u64 = 8192 * 512;
 
 impl Guest {

@@ -21,7 +21,7 @@ pub struct Journal {
     pub bad: u64,
     /// The numbers of the missing records.
     pub holes: Vec<u64>,
-    /// The numbers of the records that are there.
+    /// The sequence numbers of the valid records that the scan found on the disk.
     seqs: std::collections::BTreeSet<u64>,
 }
 

@@ -210,7 +210,7 @@ fn hold(found: &Found) -> Option<Held> {
     (found.arguments.first()?.as_bytes() == first).then_some(held)
 }
 
-/// Sends SIGKILL to everything that belongs to a directory, as simultaneously as possible.
+/// Sends SIGKILL to all processes of the cluster or node whose directory is `dir`, as simultaneously as possible.
 pub fn kill_all_of(dir: &Path) {
     for _ in 0..ROUNDS {
         let found = processes_of(dir);

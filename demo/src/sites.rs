@@ -83,8 +83,8 @@ pub async fn caught_up(replica: &Cluster, name: &str, timeout: Duration) -> Resu
     .await
 }
 
-/// Waits until the guest boots and reads its journal, in the output after `mark`. Returns the number of the journal's
-/// newest record, or an error if the journal is damaged.
+/// Waits until the test guest boots and reads the journal on its disk, considering only output after the first `mark`
+/// lines. Returns the number of the journal's newest record, or an error if the journal is damaged.
 pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<u64> {
     let is_scan = |line: &Line| matches!(line, Line::Disk { .. });
     let scan =

@@ -46,7 +46,7 @@ impl Shape {
 pub enum Cut {
     /// Open and new connections are reset.
     Reset,
-    /// Data is silently held back. Connections that both ends keep open continue afterwards.
+    /// Data is silently held back. A connection that both ends keep open continues when the link is restored.
     BlackHole,
 }
 
@@ -116,7 +116,7 @@ impl Wan {
         self.link.towards[end].delivered_bytes.load(Ordering::Relaxed)
     }
 
-    /// The TCP payload that has arrived at both ends together.
+    /// The total bytes of TCP payload that were delivered in both directions.
     pub fn bytes(&self) -> u64 {
         self.bytes_to(0) + self.bytes_to(1)
     }
@@ -222,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// Both ends of a connection from end 0 to end 1.
+    /// Connects over the link, from its end 0 to its end 1. Returns the client's socket and the server's socket.
     async fn connection(wan: &mut Wan) -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = wan.expose(1, listener.local_addr().unwrap()).unwrap();

@@ -68,15 +68,17 @@ struct Shared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Next {
     AfterPeriod,
-    /// Immediately. The last renewal took so long that its success does not prove that the lock is still held.
+    /// Renew the claim again immediately. The last renewal took so long that its success does not prove that the lock
+    /// is still held.
     AtOnce,
-    /// Never, because the claim is lost permanently.
+    /// The claim is not renewed again, because it is lost permanently.
     Never,
 }
 
 impl WatchedClaim {
-    /// Starts a thread that renews the claim. If a server holds the lock under a lease, a second thread detects
-    /// hung renewals. `fixed_lease` overrides the lease that the claim's mount reports.
+    /// Starts a thread that rewrites the claim regularly. If an NFS or Ceph server drops a silent client's locks after
+    /// a lease, a second thread detects writes that hang. `fixed_lease` overrides the lease time that the claim's mount
+    /// reports.
     pub fn start(
         claim: Claim,
         fixed_lease: Option<Duration>,
@@ -177,8 +179,8 @@ impl Shared {
         !self.gate.is_held(Hold::NotStarted)
     }
 
-    /// The loop of the thread that renews the claim. It stops once this runner has been shut out of a disk, so that a
-    /// successor can take the claim. That is impossible while the renewals continue.
+    /// The loop of the thread that renews the claim. A successor cannot take the claim while the renewals continue, so
+    /// the loop stops once this runner has been shut out of a disk.
     fn renew(&self) {
         be_prompt();
         let mut pause = self.period();
@@ -210,8 +212,9 @@ impl Shared {
         }
     }
 
-    /// The loop of the thread that detects hung renewals. It looks up the storage server's lease time on every
-    /// iteration, because the server may have restarted with a different setting.
+    /// The loop of the thread that pauses the guest when a renewal of the claim hangs for almost the NFS server's lease
+    /// time. The loop looks that time up on every iteration, because the server may have restarted with a different
+    /// setting.
     fn listen(&self, current_lease: impl Fn() -> Duration) {
         let Some(silence) = &self.silence else { return };
         be_prompt();
@@ -242,7 +245,8 @@ impl Shared {
         }
     }
 
-    /// Pauses or resumes the guest according to a renewal's result. `Ok` carries the time at which the write began.
+    /// Pauses or resumes the guest according to the result of renewing the claim. `Ok` carries the time at which the
+    /// write to the claim began.
     fn judge(&self, renewed: Result<u64, ClaimError>) -> Next {
         let mut next = Next::AfterPeriod;
         let is_revoked = self.silence.is_some() && renewed.as_ref().is_err_and(ClaimError::is_eio);

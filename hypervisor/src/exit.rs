@@ -18,8 +18,8 @@ pub const CODE_INTERNAL: u8 = 5;
 pub const CODE_PANIC: u8 = 6;
 pub const CODE_WATCHDOG: u8 = 7;
 
-/// The length limit for the reason in a jailed VMM. Even if JSON escapes every byte of it, the record stays within the
-/// jailer's size limit.
+/// The length limit for a jailed VMM's exit reason. Even if JSON escapes every byte of the reason, the exit record
+/// stays within the jailer's size limit.
 const JAILED_REASON_BYTES_MAX: usize = 1 << 10;
 
 /// The contents of the exit file, in JSON.
@@ -57,8 +57,9 @@ struct Recorder {
 
 static RECORDER: OnceLock<Recorder> = OnceLock::new();
 
-/// Sets the exit file's path, and removes the file of an earlier VMM. Also installs a panic hook that records the
-/// panic and aborts the process, because a VMM with a dead thread must not keep its locks.
+/// Sets the path of the file that records why the VMM exited, and removes an earlier VMM's file at that path. Also
+/// installs a panic hook that records the panic and aborts the process, because a VMM with a dead thread must not keep
+/// its locks.
 pub fn install(path: &Path) {
     let _nothing_there = fs::remove_file(path);
     let recorder = Recorder { path: path.to_path_buf(), last: Mutex::default() };

@@ -85,7 +85,7 @@ pub struct Gate {
     kick: OnceLock<Kick>,
     permit: OnceLock<Permit>,
     wake: OnceLock<Wake>,
-    /// The last value of `opening` for which the devices were woken.
+    /// How many times the gate had opened when the devices were last woken.
     woken: Mutex<u64>,
 }
 
@@ -122,7 +122,7 @@ impl Gate {
         let _set_before = self.kick.set(kick);
     }
 
-    /// Sets the check for each disk submission. Later calls are ignored.
+    /// Sets the callback that must permit each submission of disk I/O. Later calls are ignored.
     pub fn set_permit(&self, permit: Permit) {
         let _set_before = self.permit.set(permit);
     }
@@ -166,7 +166,7 @@ impl Gate {
         }
     }
 
-    /// Releases the hold `reason`, and opens the gate if it was the last one. Returns true if it was set.
+    /// Releases the hold `reason`, and opens the gate if no other hold remains. Returns true if that hold was set.
     pub fn release(&self, reason: Hold) -> bool {
         let before = {
             let mut inside = self.lock();
@@ -269,7 +269,7 @@ impl Gate {
         self.wait_until(longest, |inside| inside.vcpus == 0)
     }
 
-    /// Waits until no disk request is outstanding; false after `longest`.
+    /// Waits until no disk request is outstanding. Returns false if the timeout `longest` expires first.
     pub fn wait_disks_idle(&self, longest: Duration) -> bool {
         self.wait_until(longest, |inside| inside.disks == 0)
     }

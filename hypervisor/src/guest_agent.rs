@@ -1,4 +1,5 @@
-//! Runs the services that use the guest agent ([`bellwether_guest_agent`]) for this VMM's machine, on the API's thread.
+//! Runs the services of [`bellwether_guest_agent`], such as polling the guest agent and watching its heartbeat. They
+//! run on the thread that serves the VMM's API.
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;

@@ -46,9 +46,10 @@ pub struct LeaseGuard {
     written_ns: AtomicU64,
     gate: Arc<Gate>,
     nudge: OwnedFd,
-    /// Serialises updates of the page's "held" flag with resuming the guest.
+    /// Serialises resuming the guest with updates of the lease page's "held" flag, which tells the fencer that the
+    /// guest is paused.
     telling: Mutex<()>,
-    /// Tells the driver that the locks must be released or reacquired.
+    /// Tells the VMM's driver thread that the locks must be released or reacquired.
     changed: Changed,
     /// Set while a `changed` notification is pending, to avoid duplicates.
     is_notified: AtomicBool,
@@ -96,7 +97,7 @@ impl LeaseGuard {
         Ok(guard)
     }
 
-    /// Sets the epoch of the locks, and re-evaluates the lease before it returns.
+    /// Records the epoch under which this VMM holds its locks, and re-evaluates the lease before returning.
     pub fn set_epoch(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::SeqCst);
         self.enforce();
@@ -115,12 +116,14 @@ impl LeaseGuard {
         self.written_ns.fetch_max(begun_ns, Ordering::SeqCst);
     }
 
-    /// The deadline that the lease page gives this epoch, or 0.
+    /// The deadline in the lease page. Returns 0, which means no lease, if the page is unreadable or is for another
+    /// epoch.
     pub fn deadline_ns_of(&self, epoch: u64) -> u64 {
         promise::lease_deadline_ns(epoch, self.view())
     }
 
-    /// Like `deadline_ns_of`, for the epoch of the locks.
+    /// The lease deadline for the epoch under which this VMM took its locks, or 0 if the lease page gives that epoch
+    /// none.
     pub fn own_deadline_ns(&self) -> u64 {
         self.deadline_ns_of(self.epoch.load(Ordering::SeqCst))
     }
@@ -150,7 +153,7 @@ impl LeaseGuard {
         }
     }
 
-    /// The deadline that the lease page shows, or 0.
+    /// The deadline in the lease page. Returns 0 if there is no lease page or it cannot be read.
     pub fn deadline_ns(&self) -> u64 {
         self.view().map_or(0, |view| view.deadline_ns)
     }

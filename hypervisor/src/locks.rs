@@ -96,7 +96,7 @@ impl Claimant {
     }
 }
 
-/// The parts of the VMM that acquiring and monitoring the locks needs.
+/// The parts of the VMM that are needed to acquire and monitor the locks.
 #[derive(Clone, Copy)]
 pub struct Host<'a> {
     /// Set when the VMM is to stop.
@@ -227,8 +227,8 @@ impl Locks {
         self.disks.push((path, lock));
     }
 
-    /// Releases all disk locks, and locks the machine's current disks. Call this if a load has changed the disks,
-    /// before the guest resumes.
+    /// Releases all disk locks, and locks the machine's current disks. Call this before the guest resumes, if loading a
+    /// state file has changed which disks the machine has.
     pub fn follow(&mut self, machine: &Machine) -> Result<(), LockError> {
         self.disks.clear();
         self.disks = lock_all(machine, self.claimant.key(self.epoch))?;

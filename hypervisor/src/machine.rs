@@ -83,7 +83,7 @@ pub enum MachineError {
 pub enum SerialOutput {
     #[default]
     RingOnly,
-    /// Appended to a file.
+    /// The output is appended to this file.
     File(PathBuf),
     /// The VMM's own standard output. Only the command line can select this.
     Stdout,

@@ -87,8 +87,8 @@ impl Nvram {
         }
     }
 
-    /// Reads from an area. Before the guest's first start, this fails with `WouldBlock` if the range has not been
-    /// restored from a backup yet.
+    /// Reads from the UEFI or TPM area of the NVRAM disk. Before the guest's first start, this fails with `WouldBlock`
+    /// if the range has not been restored from a backup yet.
     pub fn read(&self, area: Area, offset: u64, data: &mut [u8]) -> io::Result<()> {
         let at = place(area, offset, data.len())?;
         let mut buffer = AlignedBuf::new(data.len());
@@ -97,7 +97,7 @@ impl Nvram {
         Ok(())
     }
 
-    /// Writes to an area. The data is durable only after [`Self::flush`].
+    /// Writes to the UEFI or TPM area of the NVRAM disk. The data is durable only after [`Self::flush`].
     pub fn write(&self, area: Area, offset: u64, data: &[u8]) -> io::Result<()> {
         let at = place(area, offset, data.len())?;
         let mut buffer = AlignedBuf::new(data.len());
@@ -118,8 +118,8 @@ impl Nvram {
 
     fn run(&self, access: &mut Access<'_>) -> io::Result<()> {
         let gate = self.faults.gate();
-        // Before the guest's first start, only the driver calls this, and it holds the locks. So the `NotStarted` hold
-        // can be ignored.
+        // Before the guest's first start, only the VMM's driver calls this, and the driver holds the disk locks. The
+        // access is therefore safe, although the `NotStarted` hold still keeps the gate closed.
         let despite = (!gate.has_opened()).then_some(Hold::NotStarted);
         while let Some(pass) = gate.try_enter(despite) {
             let block = (self.find)().ok_or_else(absent)?;
@@ -168,8 +168,8 @@ impl Nvram {
                 }
             }
             this.is_probing.store(false, Ordering::SeqCst);
-            // Clear `is_probing` before resuming the guest. The retried access may fail again, and must then be able to
-            // start a new probe.
+            // `is_probing` must be cleared before the guest resumes. The retried access may fail again, and must then
+            // be able to start a new thread that tests the storage.
             if let Some(block) = (this.find)().filter(|it| this.may_repeat(it)) {
                 this.faults.clear_fault(block.disk().index());
             }
@@ -198,7 +198,7 @@ fn absent() -> io::Error {
     io::Error::new(ErrorKind::NotFound, "the VM has no NVRAM disk any more; restart it")
 }
 
-/// Validates an access to an area, and returns its offset on the disk.
+/// Validates an access to one half of the NVRAM disk, and returns the access's offset from the start of the disk.
 fn place(area: Area, offset: u64, bytes: usize) -> io::Result<u64> {
     let is_aligned = (offset | bytes as u64).is_multiple_of(BLOCK_BYTES as u64);
     if is_aligned && offset.saturating_add(bytes as u64) <= AREA_BYTES {

@@ -1,9 +1,9 @@
 //! Decides how long the storage may be unresponsive before the guest is paused.
 //!
-//! An NFSv4 server gives the locks of a host that was unreachable for its lease time to any other client. The
-//! isolated host is not notified. Its writes to the claim and to the disks hang, but guest activity that needs no
-//! disk, including network traffic, would continue alongside the successor (split brain). The guest is therefore
-//! paused before the lease can expire:
+//! If a host is unreachable for an NFSv4 server's lease time, the server gives the host's locks to any other client.
+//! The isolated host is not notified. Its writes to the claim and to the disks hang, but guest activity that needs no
+//! disk, including network traffic, would continue alongside the successor (split brain). The guest is therefore paused
+//! before the server's lease can expire. `longest` is how long it may run after a successful write began:
 //!
 //! ```text
 //! write to the claim: begun   answered                          longest        lease, by the server's clock
@@ -11,10 +11,10 @@
 //!                       the server heard us after this             |<- time to stop ->|
 //! ```
 //!
-//! A write that starts after the interruption and succeeds proves that the locks are still held.
+//! A write that starts after the storage outage and succeeds proves that the locks are still held.
 //!
-//! The lease can change when the server restarts. A shorter one applies at once, a longer one from the next
-//! successful write.
+//! The lease time can change when the server restarts. A shorter one applies at once, and a longer one applies from the
+//! next successful write.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -26,7 +26,8 @@ const VCPU_STOP_MARGIN: Duration = Duration::from_millis(500);
 /// The allowance for this host's clock running slower than the server's: 10%.
 const DRIFT_PERMILLE: u32 = 100;
 
-/// Tracks the time since the last successful write to a server that holds the locks under a lease.
+/// Tracks the time since the last successful write to the NFS server, which keeps a silent host's locks only for its
+/// lease time.
 pub struct Silence {
     state: Mutex<State>,
 }
@@ -36,7 +37,7 @@ struct State {
     last_write_ns: u64,
     /// How long after `last_write_ns` the guest may keep running without another successful write.
     longest: Duration,
-    /// The server's lease as last reported.
+    /// The NFS server's lease time, as last reported.
     lease: Duration,
 }
 
@@ -50,7 +51,7 @@ impl State {
     }
 }
 
-/// Whether the server's lease may have expired, so that another host could hold the locks.
+/// Whether this host's lease at the NFS server may have expired, so that another host could hold the VM's locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerContact {
     /// The lease is certain to last at least this much longer.
@@ -63,15 +64,16 @@ impl Silence {
         Self { state: Mutex::new(State { last_write_ns, longest: longest(lease), lease }) }
     }
 
-    /// Records the server's current lease; true if it has changed.
+    /// Records the NFS server's current lease time. Returns true if it has changed.
     pub fn set_lease(&self, lease: Duration) -> bool {
         let mut state = self.lock();
         state.longest = state.longest.min(longest(lease));
         std::mem::replace(&mut state.lease, lease) != lease
     }
 
-    /// Records a successful write that began at `begun_ns`. The callback `then` receives the resulting
-    /// [`ServerContact`]. It runs under the lock, so no other check can come in between.
+    /// Records a successful write to the claim that began at `begun_ns`. The callback `then` receives the resulting
+    /// [`ServerContact`]. It runs with the state's mutex held, so a concurrent `check` cannot come between the update
+    /// and the callback.
     pub fn record_write(&self, begun_ns: u64, then: impl FnOnce(ServerContact)) {
         let mut state = self.lock();
         if begun_ns > state.last_write_ns {
@@ -80,7 +82,7 @@ impl Silence {
         then(state.judge());
     }
 
-    /// Passes the current [`ServerContact`] to the callback `then`, which runs under the lock, and also returns it.
+    /// Returns the current [`ServerContact`]. It is first passed to the callback `then`, which runs under the lock.
     pub fn check(&self, then: impl FnOnce(ServerContact)) -> ServerContact {
         let state = self.lock();
         let contact = state.judge();
@@ -100,8 +102,8 @@ impl Silence {
     }
 }
 
-/// How long the guest may run after the start of a successful write, by this host's clock. The margins ensure that the
-/// guest has stopped before the server's lease expires, even at the maximum clock drift.
+/// How long the guest may run after the start of a successful write to the claim, by this host's clock. The margins
+/// ensure that the guest has stopped before the NFS server's lease expires, even at the maximum clock drift.
 fn longest(lease: Duration) -> Duration {
     lease.saturating_sub(VCPU_STOP_MARGIN) * 1000 / (1000 + DRIFT_PERMILLE)
 }

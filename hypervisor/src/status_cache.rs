@@ -43,7 +43,7 @@ pub struct View {
     /// The problem with the claim or the locks that has paused the guest. Meaningful only while the guest is paused for
     /// that reason.
     pub claim_fault: String,
-    /// Names a disk file that was deleted or replaced, and how to rescue it; empty if there is none.
+    /// A warning that names a deleted or replaced disk file and says how to rescue it; empty if there is no such file.
     pub disk_warning: String,
     pub locked: bool,
     pub sealed: Option<Sealed>,

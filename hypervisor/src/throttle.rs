@@ -134,7 +134,8 @@ mod tests {
             longest = longest.max(entering.elapsed());
             assert!(begun.elapsed() < Duration::from_secs(30), "the throttle never engages");
         }
-        // The abort signal must end the throttling even if the guard's owner is blocked.
+        // Setting `given_up` must end the throttling even though the `ThrottleGuard` still exists, because the thread
+        // that holds the guard may be blocked.
         given_up.set();
         eventually("the thread is still running", || Arc::strong_count(&given_up) == 1);
         throttle.pass();

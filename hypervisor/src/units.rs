@@ -41,7 +41,7 @@ pub struct Unit<D> {
 pub type OnBus = (usize, Arc<dyn PciDevice>);
 
 impl<D> Unit<D> {
-    /// The instance number of the transport's section in a state file.
+    /// The instance number of the state file section that holds this device's virtio PCI transport.
     pub fn instance(&self) -> usize {
         self.slot - 1
     }
@@ -102,7 +102,7 @@ impl Host {
         Ok(Unit { device, transport, slot })
     }
 
-    /// Creates a device that runs on a virtio engine, with its transport.
+    /// Creates a virtio device by calling `make`, and gives it a PCI transport in `slot`.
     fn unit<D: VirtioDevice + 'static>(
         &self,
         slot: usize,

@@ -227,7 +227,7 @@ async fn bad_kernels_are_refused_with_the_reason() {
     .await;
     std::fs::write(path("short"), b"\x7fELF").unwrap();
     assert_kernel_refused(&path("short"), 64, Code::InvalidArgument, &["is truncated"]).await;
-    // This test itself is an ELF executable without a PVH note.
+    // This test's own binary serves as an ELF executable without a PVH note.
     let ordinary = std::env::current_exe().unwrap();
     assert_kernel_refused(&ordinary, 64, Code::InvalidArgument, &["no PVH entry point"]).await;
     // The test guest's image, with an enormous memory size for its last segment.

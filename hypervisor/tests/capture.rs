@@ -228,7 +228,7 @@ async fn a_guest_waits_for_missing_blocks_and_its_writes_survive_a_crash() {
     let mut console = vmm.console().await;
     console.wait_for("tick 20 ").await;
     assert!(!console.lines.iter().any(|line| line.starts_with("disk ")), "read missing blocks");
-    // A disk request that waits for a block from the backup does not prevent a migration.
+    // A disk request that waits for the instant restore to fill its block does not prevent a migration.
     let file = vmm.save(directory.path(), 1).await.unwrap().file.unwrap();
     vmm.stop().await;
     let mut vmm = Vmm::created(directory.path(), &config).await;

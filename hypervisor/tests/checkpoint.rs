@@ -139,7 +139,8 @@ async fn bring_back(vmm: &mut Vmm, from: &str, to: &str) -> Result<CopyProgress,
     Ok(vmm.client.bring_back(request).await?.into_inner())
 }
 
-/// Returns the number of the journal's last record, after checking that the records form one chain.
+/// Returns the number of the last record in the journal that the test guest writes to its disk, after checking that the
+/// records form one chain.
 fn last_record(disk: &Path) -> u64 {
     let bytes = fs::read(disk).unwrap();
     let (sectors, _) = bytes[..4096 * SECTOR_BYTES].as_chunks::<SECTOR_BYTES>();
@@ -170,8 +171,8 @@ async fn memory_and_disk_are_consistent_despite_concurrent_writes() {
     let file = taken.file.unwrap();
     for epoch in [2, 3] {
         let first = busy.go_back(&file, epoch).await;
-        // The two record numbers may differ by one, because the guest submits a journal record before it reports the
-        // previous one.
+        // The last journal record on the copied disk and the first that the resumed guest reports may differ by one,
+        // because the guest submits a record before it reports the previous one.
         assert!(
             (last - 1..=last + 1).contains(&first),
             "the disk ends with {last}, memory continues with {first}"

@@ -77,8 +77,8 @@ async fn a_replaced_read_only_image_blocks_a_save_but_causes_no_warning() {
     replace_by_copy(&image);
     let refused = vmm.save(directory.path(), 1).await;
     assert_refused(refused, Code::FailedPrecondition, &["read-only disk", "was replaced"]);
-    // The VMM checks the disks in order, and reports the first problem. So a warning that names the data disk shows
-    // that the replaced image, which comes first, caused none.
+    // The VMM checks the disks in order, and reports the first problem. The replaced image comes first, so a warning
+    // that names the data disk shows that the image caused no warning.
     fs::remove_file(&data).unwrap();
     let status = vmm.wait_state("running", "disk-file: ").await;
     assert!(status.reason.contains("data.raw"), "{}", status.reason);

@@ -247,7 +247,8 @@ fn hear_all(driver: &mut Driver, count: u16) {
     assert_eq!(driver.under_way(), 0);
 }
 
-/// Asserts that each slot's area of the disk contains the value that the slot wrote in this round.
+/// Asserts that the writes of the driver's first `count` request slots have reached the disk. Each slot has its own
+/// area of `bytes` bytes, which must begin and end with that slot's value for this round.
 fn assert_written(image: &Path, count: u16, bytes: u64, round: u64) {
     let file = File::open(image).unwrap();
     for slot in 0..u64::from(count) {
@@ -332,15 +333,16 @@ fn no_disk_io_is_submitted_once_the_vcpu_gate_denies_permission() {
             let take = |left: u64| left.checked_sub(1);
             let may = lease.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok();
             if !may {
-                // A refusal pauses the guest, as an expired lease does.
+                // When the permission is refused, pause the guest, as an expired lease does.
                 gate.hold(Hold::Lease);
             }
             may
         }));
         device.start(&driver);
         for round in 1..30 {
-            // Allow only this many more I/O submissions. Each request needs at least one, so they run out before all
-            // requests are done: while the first batch is being submitted, or while part of that batch is in flight.
+            // Allow only `30 + round` more I/O submissions. Each request needs at least one, so the allowance runs out
+            // before all requests are done: while the first batch is being submitted, or while part of that batch is in
+            // flight.
             leave.store(30 + round, Ordering::SeqCst);
             for slot in 0..SLOTS {
                 fill(&driver, slot, BYTES / SECTOR, round << 8 | u64::from(slot));
@@ -483,7 +485,8 @@ fn write_zeroes_falls_back_to_plain_writes_on_einval() {
     assert!(std::fs::read(image.path()).unwrap()[..4096] == *expected.as_flattened());
 }
 
-/// Writes a separate block from each slot, and reads them all back.
+/// Writes eight different blocks with concurrent requests, one in each of the driver's request slots, and reads them
+/// all back.
 fn write_and_read(driver: &mut Driver, device: &Device, first: u64, value: u64) {
     const SLOTS: u16 = 8;
     let sector = |slot| first + 8 * u64::from(slot);

@@ -48,7 +48,8 @@ fn block_on(body: impl Future<Output = ()>) {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(body);
 }
 
-/// Unpacks a golden file into the directory. Returns its VM ID and its description.
+/// Unpacks a golden state file into the directory. Returns its VM ID, and the API message with its path, epoch and
+/// hash.
 fn unpack(packed: &Path, directory: &Path) -> (String, StateFile) {
     let path = directory.join(packed.file_stem().unwrap());
     let mut bytes = StreamingDecoder::new(File::open(packed).unwrap()).unwrap();
@@ -126,8 +127,8 @@ fn guests_saved_by_earlier_builds_resume() {
     });
 }
 
-/// Format version 1 is still in use: a VMM writes it if it has no key and does no pre-copy. So golden files that are
-/// saved in the future will have that version too.
+/// The golden files must cover format version 1, because it is still in use: a VMM writes it if it has no key and does
+/// no pre-copy. Golden files that are saved in the future will also have that version.
 #[test]
 fn the_golden_files_include_format_version_1() {
     let directory = tempdir().unwrap();
@@ -138,7 +139,7 @@ fn the_golden_files_include_format_version_1() {
     assert!(state_files().iter().any(is_of_it));
 }
 
-/// Saves a guest for the repository: `cargo nextest run --run-ignored only save_a_golden_guest`.
+/// Saves a guest as a new golden file in the source tree: `cargo nextest run --run-ignored only save_a_golden_guest`.
 #[test]
 #[ignore = "writes into the source tree; only for a new form of a device or section"]
 fn save_a_golden_guest() {

@@ -105,7 +105,8 @@ fn valid(kind: u32, sector: u64, data_flags: u16) -> Attack {
 /// Writes the attack's queue and request header into guest memory. Returns the device's view of the queue.
 fn lay_out(ram: &GuestRam, attack: &Attack) -> Queue {
     write_queue(ram, &attack.descriptors, &[attack.head], attack.available);
-    // Start every data page with the same words. The device may read them as a request header or as an indirect table.
+    // Start every data page with the attack's request type and sector. The device may read these bytes as a request
+    // header or as an indirect table.
     for page in 0..8 {
         let start = DATA + page * 0x1000;
         ram.memory().write_obj(attack.kind, GuestAddress(start)).unwrap();

@@ -282,8 +282,8 @@ fn a_nic_survives_every_attack() {
         let mut receiving = net(0, WRITE);
         // A bridge forwards a broadcast to every port.
         receiving.poke = Box::new(move || drop(sender.send_to(&[7; 100], "10.9.0.255:9")));
-        // The test packet is short, and the NIC stops reading a chain once it has enough buffer space. So it never
-        // notices that this chain is too long.
+        // The test packet is short, and the NIC stops reading a descriptor chain once it has enough buffer space. So it
+        // never notices that the chain of more than 4 GiB is too long.
         receiving.face_all_ignoring(&["more than 4 GiB in all"]);
     });
 }

@@ -72,8 +72,9 @@ fn a_flush_reports_a_lost_write_that_another_sync_saw_first() {
     disk.file().write_all_at(&[2; 512], 0).unwrap();
     device.fail();
     assert!(matches!(disk.sync(), Err(SyncError::Failed(_))));
-    // `sync` uses a separate descriptor, and has recorded the failure. A guest flush that is already in flight would
-    // not see that record. So the kernel must also report the error on the descriptor that serves the guest's I/O.
+    // The failed `sync` above used a separate descriptor, and marked the disk as having lost writes. A guest flush that
+    // is already in flight would not see that mark. So the kernel must also report the error on the descriptor that
+    // serves the guest's I/O.
     disk.file().sync_data().unwrap_err();
     assert!(matches!(disk.sync(), Err(SyncError::Lost)));
 }

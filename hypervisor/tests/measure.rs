@@ -33,7 +33,8 @@ async fn measure(memory_mib: u64) -> serde_json::Value {
         let saved = vmm.save(directory.path(), epoch).await.unwrap();
         let (file, timings) = (saved.file.unwrap(), saved.timings.unwrap());
         let loaded = target.load(&file).await.unwrap();
-        // The reply means that the locks are released. The process takes longer to free its memory.
+        // The VMM has released its locks when it replies to `stop`. Do not wait for its exit, which comes only after it
+        // has freed its memory.
         vmm.client.stop(StopRequest {}).await.unwrap();
         let started = target.start_within(epoch, 1000, true).await.unwrap().timings.unwrap();
         moves.push(json!({

@@ -57,7 +57,7 @@ const WAYS: [Way; 3] = [Way::StopAndCopy, Way::PreCopy, Way::Tail];
 struct Move {
     /// The downtime: the largest gap between two guest ticks, minus the normal tick interval.
     downtime: u64,
-    /// The source's share: stopping the guest, the final write, and sealing.
+    /// The source's share of the downtime: stopping the guest, the final write, and sealing.
     source: u64,
     load: u64,
     predicted: u64,
@@ -143,7 +143,8 @@ async fn move_once(
     target.start_within(epoch, 1000, true).await.unwrap();
     console.read_to_end().await;
     let before = last_tick(&console);
-    // The guest may first print ticks that it had queued, so search for the gap instead of using the first tick.
+    // The guest may first print ticks that it had queued before the pause. So measure the pause as the longest gap
+    // between ticks, not as the gap before the first tick.
     let (mut console, mut ticks) = (target.console().await, vec![before]);
     for _ in 0..TICKS_AFTER {
         ticks.push(tick_ns(&mut console).await);

@@ -112,7 +112,8 @@ fn isolated_nics_receive_from_all_but_each_other() {
             arrives(&ordinary, to, open);
             arrives(from, &ordinary, secret);
             ordinary.send(&packet(mac(last), last)).unwrap();
-            // Delivery is in order, so the other isolated NIC's packet would arrive before this one.
+            // Packets are delivered in order. So if the packet `secret` leaked from the other isolated NIC, it would
+            // arrive before the packet `last`.
             while let Some(mark) = next_mark(to, begun + LONG) {
                 assert_ne!(mark, secret);
                 if mark == last {
@@ -424,7 +425,8 @@ fn a_restored_nic_asks_its_guest_to_announce_itself() {
         target.net.connect();
         target.wait_status(UP | ANNOUNCE);
 
-        // If the NIC is saved before the driver acknowledges, the request stays pending.
+        // If the NIC is saved before the driver acknowledges the request for an announcement, that request stays
+        // pending.
         let state = target.net.save();
         let third = TestNic::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
         third.net.restore(&state).unwrap();
@@ -489,7 +491,7 @@ fn a_guest_announces_itself_after_a_restore() {
             let mut target = source.moved(directory.path(), &config).await;
             let mut console = target.console().await;
             console.wait_for("net announce").await;
-            // After its acknowledgement, the guest is not asked again.
+            // The guest has acknowledged the NIC's request to announce itself, so the NIC must not repeat the request.
             for _ in 0..5 {
                 console.wait_for("tick ").await;
             }

@@ -92,7 +92,8 @@ async fn a_disk_is_hotplugged_used_migrated_and_unplugged() {
     console.wait_for("journal 3").await;
 }
 
-/// If an agent is interrupted during a hotplug, the sealed guest's devices differ from the VM's specification.
+/// A saved guest can have other devices than the VM's specification lists, if an agent was interrupted during a
+/// hotplug.
 #[tokio::test]
 async fn a_restored_guest_gets_the_disks_that_it_was_saved_with() {
     let directory = tempdir().unwrap();

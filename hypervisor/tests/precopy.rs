@@ -143,7 +143,7 @@ async fn busy_guest_is_saved_after_its_pre_copy_converges() {
     let ready = wait_phase(&mut stream, "ready").await;
     assert!(ready.converged && ready.outage_us <= 50_000, "{ready:?}");
     assert!(ready.bytes_written > 80 * MIB && ready.bandwidth_bytes_per_s > 0, "{ready:?}");
-    // The guest keeps running while the pre-copy is ready.
+    // The guest keeps running while the pre-copy waits for the save, in the phase `ready`.
     let mut console = busy.vmm.console().await;
     console.number("journal").await;
     let before = busy.vmm.status().await.pre_copy.unwrap();
@@ -168,14 +168,15 @@ async fn a_sample_measures_the_dirty_rate_and_yields_to_a_pre_copy() {
     assert!((MIB..100 * MIB).contains(&rate.bytes_per_s), "{rate:?}");
     assert!(rate.in_use_bytes > Some(MIB), "{rate:?}");
 
-    // Start two samples. Once one is refused, the other is known to be running.
+    // Start two samples of the dirty rate. Only one may run at a time, so once one is refused, the other is known to be
+    // running.
     let mut samples = tokio::task::JoinSet::new();
     samples.spawn(sample());
     samples.spawn(sample());
     let refused = samples.join_next().await.unwrap().unwrap().unwrap_err();
     assert!(refused.message().contains("another sample"), "{refused}");
     let mut stream = busy.pre_copy(busy.request(2)).await.unwrap();
-    // On a slow host the sample may already have finished.
+    // The pre-copy interrupts the running dirty rate sample. On a slow host, the sample may already have succeeded.
     if let Err(ended) = samples.join_next().await.unwrap().unwrap() {
         assert!(ended.message().contains("interrupted by"), "{ended}");
     }
@@ -230,7 +231,8 @@ async fn an_aborted_pre_copy_leaves_no_trace() {
     }
     stream_end(&mut stream).await;
     busy.assert_no_file().await;
-    // A save of another generation also ends the pre-copy, and writes a complete file of its own.
+    // A save whose number (`generation`) differs from the pre-copy's also ends the pre-copy, and writes a complete file
+    // of its own.
     let request = busy.request(4);
     busy.pre_copy(request).await.unwrap();
     let file = busy.save(5).await.unwrap().file.unwrap();
@@ -282,7 +284,7 @@ async fn round_zero_waits_only_briefly_for_a_silent_destination() {
             break progress.bytes_written / MIB;
         }
     };
-    // The source waits once it is 64 MiB ahead of the destination, plus one piece per thread.
+    // The source waits once it is 64 MiB ahead of the destination. It may exceed that limit by one piece per thread.
     let held = written_when(|progress| progress.held_back_us > 0).await;
     assert!((64..=68).contains(&held), "{held} MiB");
     let later = written_when(|progress| progress.held_back_us > 1_300_000).await;
@@ -291,7 +293,7 @@ async fn round_zero_waits_only_briefly_for_a_silent_destination() {
     busy.assert_moves(&file, 2).await;
 }
 
-/// The destination takes so long for round 0 that the guest rewrites all of its test memory meanwhile.
+/// The destination takes so long to read pre-copy round 0 that the guest rewrites all of its test memory meanwhile.
 #[tokio::test]
 async fn rounds_wait_for_a_slow_destination_and_then_do_not_converge() {
     let mut busy = Busy::new(32).await;
@@ -443,8 +445,8 @@ async fn a_prefetching_destination_has_nearly_all_memory_at_the_load() {
         let loaded = tail_until_ready(&mut stream, &mut target).await;
         assert!(loaded > 80 * MIB, "{loaded}");
         assert_eq!(target.status().await.memory_ahead_bytes, loaded);
-        // The source keeps writing between the save request and the pause of the guest. The destination prefetches that
-        // too.
+        // The source keeps writing memory to the state file between the save request and the pause of the guest. The
+        // destination prefetches those pieces too.
         let (mut source, directory) = (busy.vmm.client.clone(), busy.path().display().to_string());
         let request = SaveRequest { directory, generation: epoch, ..Default::default() };
         let saving = tokio::spawn(async move { source.save(request).await });

@@ -82,7 +82,7 @@ async fn a_saved_guest_resumes_in_a_new_process() {
     target.start_within(6, 0, true).await.unwrap();
     let mut console = target.console().await;
     let (tick, journal) = (sealed.last("tick"), sealed.last("journal"));
-    // The line that was being printed when the guest was stopped may be cut in two.
+    // One tick may be missing, because stopping the guest may have cut the line that it was printing in two.
     let next = console.number("tick").await;
     assert!((tick + 1..=tick + 2).contains(&next), "tick {next} after {tick}");
     console.wait_for(&format!("journal {}", journal + 5)).await;

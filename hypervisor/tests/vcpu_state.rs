@@ -179,7 +179,8 @@ fn synchronised_tscs_are_aligned_to_the_latest_value() {
 #[test]
 fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
     const VECTOR: u8 = 0xec;
-    /// The position of the vector's bit in the in-service and interrupt request registers.
+    /// `ISR` and `IRR` are the offsets of the bytes that hold `VECTOR`'s bit in the local APIC's in-service and
+    /// interrupt request registers.
     const ISR: usize = 0x171;
     const IRR: usize = 0x271;
     const BIT: u8 = 1 << 4;
@@ -207,7 +208,7 @@ fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
 fn the_pit_ticks_without_acknowledgements() {
     let mut guest = Cpus::new();
     let mut states = guest.save();
-    // An enabled APIC whose LINT0 turns each tick into an NMI, which stays pending.
+    // Enable the local APIC, and set its LINT0 to turn each PIT tick into an NMI, which stays pending.
     (states[0].lapic.regs[0xf1], states[0].lapic.regs[0x351]) = (1, 4);
     guest.restore(&states).unwrap();
     let mut platform = guest.vm.save_platform().unwrap();

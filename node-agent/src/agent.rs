@@ -130,7 +130,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     }
 }
 
-/// The services that work on this host and its VMs.
+/// The gRPC services through which controllers manage this host and its VMs.
 fn services(
     node: &Arc<Node>,
     registry: &Arc<Registry>,

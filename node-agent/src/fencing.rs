@@ -60,7 +60,8 @@ impl Fencing {
         let Ok(facts) = self.facts() else { return };
         let deadline_ns = stamp.boot_ns.saturating_add(facts.pet_ms.saturating_mul(1_000_000));
         match self.write(term, deadline_ns) {
-            // The page stores the term as its epoch, so `OlderEpoch` means a deposed leader, which is ignored.
+            // The page shared with the fencer stores the Raft term in its epoch field. So `OlderEpoch` means that the
+            // grant came from a deposed leader. Ignore such a grant.
             Ok(()) | Err(LeaseError::OlderEpoch { .. }) => {}
             Err(error) => tracing::error!(%error, "cannot pass the grant to the fencer"),
         }

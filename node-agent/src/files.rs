@@ -40,7 +40,7 @@ pub struct FilesService {
     threads: Arc<Threads>,
 }
 
-/// A checked `FileRef`.
+/// The validated form of a request's `v1::FileRef`.
 struct FileRef {
     storage: Option<Storage>,
     target: Target,

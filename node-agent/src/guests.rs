@@ -1,7 +1,8 @@
-//! The `HostGuests` service, which passes the guest services' settings to the VMMs and collects their reports.
-//! It also applies each VM's CPU weight and limit to its cgroup.
+//! The `HostGuests` service, which passes the guest services' settings to the VMMs and collects their reports. It also
+//! applies each VM's CPU weight and limit to its cgroup.
 //!
-//! Each call has its own connection to a VMM and bypasses the VM's owner task, so it never delays a migration.
+//! Each call has its own connection to a VMM, and bypasses the tokio task that executes the VM's commands. So a call
+//! never delays a migration.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ use crate::registry::Registry;
 use crate::runtime_dir::RuntimeDir;
 use crate::{jail, vmm};
 
-/// The timeout for syncing all VMMs, which share one deadline.
+/// The timeout for sending the guest settings to all VMMs and collecting their reports. The calls share one deadline.
 const SYNC_MAX: Duration = Duration::from_secs(2);
 /// The limit on concurrent calls to VMMs, and so on open sockets.
 pub(crate) const CALLS_AT_ONCE: usize = 64;
@@ -41,7 +42,8 @@ pub struct GuestsService {
     applied: Arc<Mutex<Applied>>,
 }
 
-/// The values last written to the cgroup of each incarnation. Each write restarts the kernel's accounting period.
+/// The CPU weight and limit last written to the cgroup of each incarnation. Unchanged values are not written again,
+/// because each write restarts the kernel's accounting period.
 type Applied = BTreeMap<(VmId, Epoch), CpuShare>;
 
 impl GuestsService {
@@ -138,8 +140,8 @@ pub(crate) fn newest_homes(parent: &Path) -> io::Result<BTreeMap<VmId, Epoch>> {
     Ok(homes)
 }
 
-/// Sends the settings to one VMM, and returns its report. Returns nothing if the VMM is late, has exited, is too old to
-/// have the service, or reports too much.
+/// Sends the settings to one VMM, and returns its report. Returns `None` if the VMM misses the deadline, has exited or
+/// is too old to have the `Guest` service, or if its report exceeds the size limits.
 async fn sync(
     socket: PathBuf,
     settings: GuestSettings,

@@ -1,5 +1,5 @@
-//! The node's heartbeat on the shared storage, and the handover of its VMs when it is isolated from the
-//! controllers.
+//! The node's heartbeat on the shared storage, and the handover of its VMs when it is isolated from the controllers.
+//! The node also reads the heartbeats of other nodes, in the two cases shown below.
 //!
 //! ```text
 //!   renewal --pulse--> session --every 1 s--> <storage>/heartbeats/<node>
@@ -41,13 +41,13 @@ use crate::registry::Registry;
 use crate::session::Access;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Storage that takes longer to write a heartbeat counts as unreachable.
+/// The timeout for writing a heartbeat. If the write takes longer, the storage counts as unreachable.
 const STORAGE_MAX: Duration = Duration::from_secs(5);
 /// The timeout for reading another node's heartbeat. The result of a slower read is collected in a later round.
 const READ_MAX: Duration = Duration::from_millis(400);
 /// A heartbeat is one write of this many bytes, padded with spaces.
 const HEARTBEAT_BYTES: usize = 512;
-/// The most heartbeats that are read.
+/// The maximum number of entries that are listed from the storage's heartbeat directory, which has one file per node.
 const NODES_MAX: usize = 10_000;
 /// The delay before a failed handover is retried.
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -123,8 +123,8 @@ impl HeartbeatTask {
             handover_after,
             isolation: Isolation::default(),
             verdict: Connectivity::InTouch,
-            // Start at the uptime in milliseconds. That exceeds the count of any earlier agent of this boot, because
-            // that agent started the same way and added at most one per second.
+            // Start the heartbeat counter at the uptime in milliseconds. That exceeds the counter of any earlier agent
+            // of this boot, because that agent started the same way and added at most 1 per second.
             beat: clock::now().boot_ns / 1_000_000,
             done: BTreeSet::new(),
             handing_over: None,

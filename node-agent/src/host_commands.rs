@@ -39,8 +39,8 @@ pub struct CommandsService {
     reboot: Option<CommandConfig>,
     is_unit: bool,
     records: Records,
-    /// Serialises requests. A request briefly takes the lock file to test it, which a concurrent request would mistake
-    /// for a running command.
+    /// Serialises requests. To test whether a command is running, a request briefly takes the file lock that a running
+    /// command holds. A concurrent request would mistake that test for a running command.
     turn: Arc<Mutex<()>>,
 }
 
@@ -48,7 +48,7 @@ impl CommandsService {
     pub fn new(node: Arc<Node>, config: &AgentConfig, data_dir: &Path) -> Self {
         let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let is_unit = groups.lines().any(|line| line.ends_with(AGENT_UNIT));
-        // Make the path absolute, because the runner process has a different working directory.
+        // Make the path absolute, because the separate process that runs a command has a different working directory.
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.into());
         Self {
             node,
@@ -104,8 +104,8 @@ impl CommandsService {
         Ok(v1::RunCommandReply { state: "starting".into(), ..Default::default() })
     }
 
-    /// Starts the process that runs the record's command. Repeating this is harmless: only the first process started
-    /// for a record runs the command.
+    /// Starts the process that runs the maintenance command stored in `record`. Repeating this is harmless: of all the
+    /// processes started for one record, only the first runs the command.
     async fn launch(&self, record: &Record) -> io::Result<()> {
         let arguments: [OsString; 2] = [runner::SUBCOMMAND.into(), record.dir().into()];
         if !self.is_unit {

@@ -19,7 +19,8 @@ const CPU_WEIGHT_DEFAULT: u32 = 100;
 /// The base of a VMM's memory limit. It covers the VMM's code, threads and buffers, the kernel's page tables, video
 /// memory, firmware and swtpm.
 const MEMORY_BASE_BYTES: u64 = 1 << 30;
-/// The base of a VMM's task limit. It is high because io_uring's workers count as tasks.
+/// A VMM's cgroup may have this many threads, plus one for each vCPU. The limit is high because io_uring's workers
+/// count towards it.
 const TASKS_BASE: u32 = 4096;
 const TMPFS_MAGIC: i128 = 0x0102_1994;
 
@@ -128,8 +129,8 @@ pub fn cpu(share: v1::CpuShare) -> Cpu {
     Cpu { weight, limit_percent: given(share.limit_percent) }
 }
 
-/// The resource limits of a VMM. They stop a runaway VMM, and a healthy one must never reach them. This may block on
-/// the storage.
+/// Computes the resource limits of a VMM. They stop a runaway VMM, and a healthy one must never reach them. This
+/// function examines the VM's disk files, so it may block on the storage.
 pub fn limits(spec: &VmSpec, storage: &Path, share: v1::CpuShare) -> Limits {
     // Allow twice the guest's memory: the page cache of a state file is charged to the VMM too, and cannot be reclaimed
     // while it is dirty.

@@ -33,13 +33,13 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// The running agent's own executable serves as the shim. `/proc/self/exe` still points to it after an upgrade has
-    /// replaced its file.
+    /// Uses the running agent's own executable as the shim that executes the VMM. `/proc/self/exe` still points to that
+    /// executable after an upgrade has replaced its file.
     pub fn new(vmm: PathBuf) -> Self {
         Self { shim: "/proc/self/exe".into(), vmm }
     }
 
-    /// Starts an empty VMM in its directory, without a jail.
+    /// Starts a VMM that has no VM yet, in the directory `home` and without a jail.
     #[allow(clippy::zombie_processes, reason = "the owner of the VM reaps it through its pidfd")]
     pub fn spawn(&self, home: &Home) -> io::Result<Process> {
         let mut command = Command::new(&self.shim);
@@ -69,14 +69,14 @@ impl Launcher {
         let spawn = move || bellwether_jailer::spawn(&agent, &plan, configure);
         let spawned = tokio::task::spawn_blocking(spawn).await??;
         let jailer = Process::open(spawned.jailer.id())?;
-        // Check that the process is this jailer's child. The jailer reaps its child, so the PID may already have been
-        // reused.
+        // Check that the process with the VMM's PID is this jailer's child. If the VMM has already exited, the jailer
+        // has reaped it, and another process may have reused the PID.
         let is_its = |vmm: &Process| vmm.find_jailer().is_some_and(|it| it.pid() == jailer.pid());
         let vmm = Process::open(spawned.pid).ok().filter(is_its);
         Ok(match vmm {
             Some(vmm) => vmm.with_jailer(Some(jailer)),
-            // The VMM has already exited, so return the jailer in its place. The caller notices the exit when it tries
-            // to connect.
+            // The VMM has already exited, so return the jailer's process instead of the VMM's. The caller notices the
+            // exit when it tries to connect to the VMM.
             None => jailer,
         })
     }

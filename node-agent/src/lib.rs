@@ -1,5 +1,5 @@
-//! The Bellwether node agent. It runs VMM processes on the controllers' commands, reports their state, and holds
-//! the node's lease.
+//! The Bellwether node agent. It runs VMM processes on the controllers' commands, reports their state, and holds the
+//! node's lease.
 //!
 //! ```text
 //!   controllers ---RPCs---> [service] --> [registry] --> [owner] one task for each VM --> VMM process
@@ -10,8 +10,9 @@
 //!
 //! - [`service`]: the Agent service (`agent.proto`), for controllers only.
 //! - [`registry`], [`owner`]: route commands to each VM and execute them; decisions are in `bellwether-agent-core`.
-//! - [`renewal`], [`session`], [`status_cache`]: registration, lease, grants and observations.
-//! - [`fencing`]: the fencer's watchdog guarantee, and the grants that allow it to pet the watchdog.
+//! - [`renewal`], [`session`], [`status_cache`]: registration, the lease, the epoch granted to each VM, and
+//!   observations.
+//! - [`fencing`]: the fencer's watchdog guarantee, and the leader's permission to pet the watchdog.
 //! - [`launch`], [`process`], [`guests_group`], [`runtime_dir`], [`vmm`]: processes that outlive the agent.
 //! - [`jail`], [`own_files`]: whether VMMs are jailed, their limits, and the files that no VM may have.
 //! - [`heartbeat`]: the storage heartbeat, and handover when this node is isolated from the controllers.
@@ -20,10 +21,10 @@
 //! - [`host_commands`]: the commands and the reboot of a rolling maintenance.
 //! - `backups`: starts the data movers, and relays their messages.
 //!
-//! *Ownership.* A VM's record belongs to its owner task, the lease to the renewal task, and the files in the
-//! runtime directory to the running agent (it holds `agent.lock`). *Crashes.* SIGKILL of the agent affects only the
-//! agent. The next agent finds each VMM by its directory, checks that the process is the one that was started
-//! there, and queries its state.
+//! *Ownership.* A VM's record belongs to its owner task, the lease to the renewal task, and the files in the runtime
+//! directory to the running agent (it holds `agent.lock`). *Crashes.* SIGKILL of the agent affects only the agent. The
+//! next agent finds each VMM by its directory, checks that the process is the one that was started there, and queries
+//! its state.
 #![forbid(unsafe_code)]
 
 pub mod agent;

@@ -1,4 +1,4 @@
-//! The state that all VM owner tasks share.
+//! The state that is shared by the agent's per-VM tasks (the module `owner`).
 
 use std::net::IpAddr;
 use std::sync::Arc;

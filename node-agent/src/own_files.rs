@@ -21,12 +21,13 @@ use crate::{heartbeat, storage};
 const KEYS: &str = "a member's keys and databases";
 /// The sysfs directory with a link for each block device, named by its device number.
 const BLOCK_DEVICES: &str = "/sys/dev/block";
-/// How many entries one search for a hard link looks at.
+/// The search for a hard link to a VM's file looks at no more than this many entries below each of the cluster's
+/// directories.
 const ENTRIES_MAX: usize = 1_000_000;
 /// The search for a controller's data directory looks at no more than this many siblings of the agent's data directory.
 const NEIGHBOURS_MAX: usize = 1_000;
 
-/// Where this node keeps the cluster's files, apart from the shared storage.
+/// The local directories in which this node keeps the cluster's files. The shared storage is not among them.
 #[derive(Clone, Debug)]
 pub struct OwnFiles {
     pub data_dir: PathBuf,
@@ -37,8 +38,8 @@ pub struct OwnFiles {
 type Place = (PathBuf, &'static str);
 
 impl OwnFiles {
-    /// Returns an error message for each file of the VM that belongs to the cluster itself. This may block on the
-    /// storage.
+    /// Returns an error message for each path in `spec` that leads to one of the cluster's own files, which no VM may
+    /// use. This may block on the storage.
     pub fn problems(&self, spec: &VmSpec, storage: &Path) -> Vec<v1::InspectProblem> {
         let firmware = BIOS_PATHS.iter().map(Path::new).filter(|_| spec.kernel.is_none());
         let files = (spec.kernel.iter().map(|path| ("kernel", path.as_path())))
@@ -132,8 +133,9 @@ fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
     is_named && fs::canonicalize(path).ok().is_none_or(|real| real == states.join(below))
 }
 
-/// Finds a directory with keys among a file's `ancestors`, which start with the file itself. That is the data directory
-/// of a controller or agent or, if the file is an administrator's private key, the key's directory.
+/// Finds a directory that holds keys among a file's `ancestors`, which start with the file itself. The data directory
+/// of a controller or agent always counts. The file's own directory also counts if the file is an administrator's
+/// private key.
 fn keys_among(ancestors: &[&Path]) -> Option<Place> {
     if let Some(directory) = ancestors.iter().find(|it| it.join(MEMBER_FILE).exists()) {
         return Some((directory.to_path_buf(), KEYS));

@@ -29,14 +29,14 @@ struct Probed {
     problem: Option<String>,
 }
 
-/// The results of this node's probes.
+/// The results of this node's probes of whether each storage supports fencing by ownership.
 #[derive(Debug)]
 pub struct OwnerFencing {
     /// If fencing by ownership is disabled for all storages of this node, the reason.
     off: Option<&'static str>,
     file: PathBuf,
     results: Mutex<BTreeMap<PathBuf, Probed>>,
-    /// Locked while the file is written.
+    /// Locked while the probe results are written to `file`.
     saving: Mutex<()>,
     /// A cache of paths with their symbolic links resolved. An entry is `None` while it is being resolved.
     real_paths: Arc<Mutex<BTreeMap<PathBuf, Option<PathBuf>>>>,
@@ -78,8 +78,8 @@ impl OwnerFencing {
         let results = lock(&self.results).clone();
         let default = default.map(|root| (self.real_path(&root), root));
         let default_root = default.as_ref().map(|(_, root)| root.clone());
-        // Report only storages whose mount is unchanged. The others may have been removed from the cluster and
-        // unmounted.
+        // Report only storages whose mount is unchanged since they were probed. The others may have been removed from
+        // the cluster and unmounted.
         let named = results.into_iter().filter(|(root, probed)| {
             Some(root) != default_root.as_ref() && probed.is_current(&table)
         });
@@ -123,7 +123,7 @@ impl OwnerFencing {
         v1::StorageFencing { path, method: method.to_owned(), reason: reason.to_owned() }
     }
 
-    /// Whether this storage has to be probed. Blocks.
+    /// Whether the storage is on NFS, and so needs a probe for fencing by ownership. This call may block.
     pub fn needs_probe(root: &Path) -> bool {
         let mount = root.canonicalize().ok().and_then(|path| Mount::of(&mount_table(), &path));
         mount.is_some_and(|mount| mount.is_nfs())

@@ -94,7 +94,8 @@ impl Process {
     pub async fn exited(&self) -> io::Result<()> {
         self.exited_alone().await?;
         let Some(jailer) = self.jailer() else { return Ok(()) };
-        // Count from the first observed exit, because callers may cancel and restart this wait.
+        // Callers may cancel and restart this wait, so the jailer's time limit counts from when this process was first
+        // seen to have exited.
         let deadline = *self.exited_at.get_or_init(Instant::now) + JAILER_EXIT_MAX;
         if timeout_at(deadline, jailer.exited_alone()).await.is_err() {
             jailer.kill()?;

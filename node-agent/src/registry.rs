@@ -33,7 +33,7 @@ pub enum AdoptError {
     Stuck(String),
 }
 
-/// The owners of all VMs.
+/// The handles of the *owner tasks*, each of which executes the commands for one VM on this node.
 #[derive(Debug)]
 pub struct Registry {
     node: Arc<Node>,
@@ -60,7 +60,8 @@ impl Registry {
         Ok(registry)
     }
 
-    /// Reads all incarnations and keeps one for each VM.
+    /// Reads all incarnations in the runtime directory, and returns at most one for each VM. Kills those of an earlier
+    /// boot, and all but one if a VM has several.
     async fn scan(&self) -> Result<BTreeMap<VmId, Body>, AdoptError> {
         let mut kept: BTreeMap<VmId, Body> = BTreeMap::new();
         for (home, record) in self.node.runtime.incarnations()? {
@@ -110,8 +111,8 @@ impl Registry {
         self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the handle of a VM's owner task. The task is created, and the VM's floor is read, only on first use,
-    /// because a node may have floors for very many past VMs.
+    /// Returns the handle of the async task that executes a VM's commands. The task is created, and the VM's floor is
+    /// read, only on first use, because a node may have floors for very many past VMs.
     fn handle(&self, vm: VmId) -> Result<Handle, RuntimeError> {
         let mut owners = self.lock();
         if let Some(handle) = owners.get(&vm) {
@@ -136,7 +137,7 @@ impl Registry {
         self.node.boot_id
     }
 
-    /// Sends a command to the owner of its VM, and waits for the reply.
+    /// Sends a command to the task that executes this VM's commands, and waits for the reply.
     pub async fn order(&self, vm: VmId, command: Command) -> Result<Reply, Status> {
         self.ask(vm, command).await.map_err(|status| {
             let text = format!("node {}: {}", self.node.name, status.message());
@@ -161,7 +162,8 @@ impl Registry {
             )),
             TrySendError::Closed(_) => lost(vm),
         })?;
-        // Signal a release only after it is queued: a release that was refused must not cancel anything.
+        // Signalling a release cancels the VM's command in progress. So signal it only after it is queued: a release
+        // that was refused must not cancel anything.
         if let Some(release) = release {
             handle.releases.send_if_modified(|last| {
                 let newer = release > *last;
@@ -172,8 +174,8 @@ impl Registry {
         answer.await.map_err(|_| lost(vm))?
     }
 
-    /// Refuses a deposed leader before its command has any effect. The VM's owner task checks the term again when it
-    /// executes the command.
+    /// Refuses a deposed leader before its command has any effect. The async task that executes the VM's commands
+    /// checks the term again before it executes this one.
     fn check_term(&self, vm: VmId, stamped: &Stamped) -> Result<(), Status> {
         let (term, order) = (stamped.term, stamped.order.word());
         let seen = self.node.terms.record_term(term).map_err(|error| {

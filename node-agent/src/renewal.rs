@@ -86,7 +86,8 @@ pub struct Renewal {
     in_touch: bool,
     /// The errors that have been logged since a controller last answered.
     reasons: BTreeSet<String>,
-    /// The term of the last cluster recovery whose controllers were added to the list of controllers to try.
+    /// The Raft term of the last cluster recovery that was handled, by adding its controllers to those that this agent
+    /// tries.
     recovery_term: u64,
 }
 
@@ -292,8 +293,8 @@ impl Renewal {
         all.iter().map(|(vm, observation)| wire::observation(*vm, observation)).collect()
     }
 
-    /// Registers this node. Returns false if the registration must be repeated with the boot ID that the cluster has
-    /// recorded.
+    /// Registers this node. Returns false if the cluster knows the node under another boot ID. The registration must
+    /// then be repeated, and names that ID as the boot that it replaces.
     async fn register(&mut self) -> Result<bool, Status> {
         let mut client = self.client()?;
         let request = v1::RegisterRequest {
@@ -306,8 +307,8 @@ impl Renewal {
             vms: self.observations(),
             replaces: self.replaces.clone(),
             processor: self.processor.as_ref().map(v1::Processor::from),
-            // The reply to a registration grants no lease. An owner task that is waiting for a lease gets it from the
-            // next renewal.
+            // This takes a nonce as a renewal does, but the reply to a registration grants no lease. A VM that is
+            // waiting for a lease gets it from the next renewal.
             nonce: self.node.session.request().nonce,
             capabilities: self.capabilities(),
         };
@@ -380,7 +381,7 @@ impl Renewal {
         if !reply.storage.is_empty()
             && storage.is_some_and(|known| known.as_os_str() != reply.storage.as_str())
         {
-            // The default storage has moved; a registration switches to it.
+            // The default storage has moved. The node must register again, which switches it to the new path.
             return Ok(true);
         }
         let answer = self.node.session.answer(reply.nonce, reply.lease_ms, grants(&reply.grants));

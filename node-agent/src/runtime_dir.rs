@@ -193,7 +193,7 @@ impl RuntimeDir {
         self.root.join("floors").join(format!("{vm}.json"))
     }
 
-    /// The highest term of a cluster that an agent in this directory has seen; 0 for none.
+    /// The highest Raft term of `cluster` that any agent has saved in this runtime directory, or 0 if none was saved.
     pub fn term(&self, cluster: ClusterId) -> Result<u64, RuntimeError> {
         let path = self.term_file(cluster);
         match std::fs::read(&path) {

@@ -216,8 +216,8 @@ impl NodeSession {
         inner.write_page(vm, epoch, deadline_ns);
     }
 
-    /// Waits until the VM's lease page has an unexpired lease for `epoch`. Only a reply to a request whose nonce is
-    /// higher than `after` counts. Returns false on a timeout.
+    /// Waits until the VM's lease page has an unexpired lease for `epoch`. The lease counts only if the leader granted
+    /// it in reply to a lease request whose nonce is higher than `after`. Returns false on a timeout.
     pub async fn granted(&self, vm: VmId, epoch: Epoch, after: u64, at_most: Duration) -> bool {
         let mut answers = self.answers.subscribe();
         let granted = async {

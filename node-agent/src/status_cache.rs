@@ -14,9 +14,9 @@ const BOOT_REPORT_GAP_PER_VM: Duration = Duration::from_millis(10);
 /// How many VM boot reports can be sent in a burst before the rate limit applies. One VM's boot causes two reports.
 const BOOT_REPORTS_BURST: u32 = 8;
 
-/// Rate-limits the renewals that are sent early to report a VM's boot. Without a limit, booting many VMs would have a
-/// cost that grows with the square of their number. A boot that is not reported early appears in the next regular
-/// renewal.
+/// Rate-limits the renewals that are sent early to report a VM's boot. Each renewal lists all of the node's VMs, so
+/// without a limit the cost of booting many VMs would grow with the square of their number. A boot that is not reported
+/// early appears in the next regular renewal.
 #[derive(Debug, Default)]
 struct BootBudget {
     full_at: Option<Instant>,
@@ -41,7 +41,8 @@ fn is_boot(old: Option<VmState>, new: Option<VmState>) -> bool {
     matches!((old, new), (None, Some(Starting)) | (Some(Starting), Some(Running)))
 }
 
-/// The observations of all VMs. Each VM's owner task writes them, and the renewal task reads them.
+/// The latest observed state of each VM on this node. The task that supervises a VM writes that VM's entry, and the
+/// task that renews the lease reads all entries.
 #[derive(Debug, Default)]
 pub struct StatusCache {
     observations: Mutex<BTreeMap<VmId, Observation>>,

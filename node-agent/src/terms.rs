@@ -54,7 +54,8 @@ impl Terms {
         self.recovery().term
     }
 
-    /// Records a recovery. Returns false if it is not newer than the known one.
+    /// Records a recovery from a lost quorum. Returns false if its term is not higher than that of the last known
+    /// recovery.
     pub(crate) fn record_recovery(&self, notice: &Notice) -> bool {
         let mut known = self.recovery();
         let is_new = notice.term > known.term;

@@ -1,7 +1,7 @@
 //! The `HostUsage` service: the counters of this host from `/proc`, and those of each VMM's devices.
 //!
-//! Like `HostGuests`, it bypasses the VMs' owner tasks. It reads only files of `/proc` that need no lock of a VMM's
-//! address space, so a VMM that hangs on its storage blocks nothing.
+//! Like `HostGuests`, it bypasses the per-VM tasks that execute commands. It reads only files of `/proc` that need no
+//! lock of a VMM's address space, so a VMM that hangs on its storage blocks nothing.
 
 use std::path::PathBuf;
 use std::sync::Arc;

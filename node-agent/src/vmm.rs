@@ -149,7 +149,7 @@ pub(crate) fn channel(socket: &Path) -> Channel {
     Endpoint::from_static("http://vmm.internal").connect_with_connector_lazy(connector)
 }
 
-/// The highest release that has been queued, ordered by term and then by epoch.
+/// The term and epoch of the highest `Release` command that has been queued, ordered by term and then by epoch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LastRelease {
     /// This field comes first, so that the derived ordering compares it first.
@@ -171,7 +171,8 @@ impl Cancellation {
         let (term, epoch) = (self.term, self.epoch);
         let counts = |last: &LastRelease| last.term >= term && last.epoch >= epoch;
         if self.releases.wait_for(counts).await.is_err() {
-            // The sender is dropped only with the owner task. No release can arrive after that, so wait forever.
+            // The sender of `releases` is dropped only together with the async task that executes the VM's commands. No
+            // release can arrive after that, so wait forever.
             std::future::pending::<()>().await;
         }
     }

@@ -22,7 +22,8 @@ pub fn cut(text: &str) -> String {
 
 /// Truncates the lists and texts in a VMM's reply to a hotplug, because the leader writes the reply to the Raft log.
 pub fn plugged(reply: v1::PlugReply) -> v1::PlugReply {
-    // Devices that the guest has not released yet may be listed beside their replacements.
+    // Allow twice the usual number of devices, because a device that the guest has not released yet may be listed
+    // beside its replacement.
     let (disks_max, nics_max) = (2 * DISKS_MAX, 2 * NICS_MAX);
     let texts = |all: &[String], count| all.iter().take(count).map(|it| cut(it)).collect();
     let disks = reply.disks.into_iter().filter(|path| path.len() <= PATH_BYTES_MAX);

@@ -1,5 +1,5 @@
-//! Tests the agent with the real VMM and the test guest, under KVM. The tests fail if any of the three is missing.
-//! BELLWETHER_VMM and BELLWETHER_TEST_GUEST give the paths; the default is where `cargo` builds them.
+//! Tests the agent with the real VMM and the test guest, under KVM. The tests fail if the VMM, the guest or KVM is
+//! missing. BELLWETHER_VMM and BELLWETHER_TEST_GUEST give the paths; the default is where `cargo` builds them.
 
 mod common;
 

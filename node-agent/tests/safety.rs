@@ -1,5 +1,5 @@
-//! Safety tests: no guest runs without a record, no command from a deposed leader is executed, and no state is
-//! reported unless it is known.
+//! Safety tests: no guest runs unless the agent has recorded its incarnation on disk, no command from a deposed leader
+//! is executed, and the agent reports a VM's state only if it knows that state.
 
 mod common;
 
@@ -9,7 +9,7 @@ use common::{Lab, new_vm, order, order_of, signal};
 use rustix::process::Signal;
 use tonic::{Code, Status};
 
-/// Makes the record of an incarnation unwritable until it is dropped.
+/// A guard that keeps an incarnation's record file unwritable until the guard is dropped.
 struct Unwritable(std::path::PathBuf);
 
 impl Unwritable {

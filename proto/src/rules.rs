@@ -35,7 +35,8 @@ impl From<v1::SetClusterRequest> for ClusterPatch {
             quarantine_window_s,
             quarantine_s,
             pre_copy_mib_s,
-            // The controller stores the request's other fields in the labels and in its policy, not in this patch.
+            // The request's other fields are not part of this patch. The controller stores them in the topology and in
+            // the placement policy.
             ..
         } = request;
         Self { reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s }

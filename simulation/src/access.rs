@@ -76,7 +76,8 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
 fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
     let name = TARGET.to_owned();
     if state.notifications.targets.contains_key(TARGET) {
-        // Report delivery up to any past event, not only the newest, because a deposed leader's report may arrive late.
+        // Report that notifications were delivered up to a random past event, not always the newest, because a deposed
+        // leader's report may arrive late.
         let cursor = rng.below(state.next_event);
         return (
             "deliver",

@@ -20,7 +20,8 @@ use crate::world::Shared;
 /// The administrator's own machine, which no fault affects.
 pub const HOST: HostId = HostId(0);
 const ANSWER_MAX: Nanos = 40 * SECOND;
-/// How many times a request is tried, each time at a random controller, while no controller has started it.
+/// The maximum number of tries of a request, each at a random controller. A request is tried again only if no
+/// controller has started to execute it.
 const TRIES: u32 = 8;
 /// The time until a connection attempt fails.
 const CONNECT_MAX: Nanos = SECOND;
@@ -84,8 +85,8 @@ pub async fn ask(world: &Shared, call: ApiCall) -> AdminReply {
 
 fn acknowledged(world: &Shared, call: &ApiCall, operation: u64, index: u64, outcome: &Outcome) {
     world.check_acknowledged(index, outcome);
-    // A pause is a log entry followed by a command to the agent. That entry is not linked to a client operation, so the
-    // linearizability check cannot match the two, and is skipped.
+    // Skip the linearizability check for a request to pause or resume a VM. Such a request commits a log entry and then
+    // sends a command to the agent. The entry is not linked to the client's operation, so the check could not find it.
     if !matches!(call, ApiCall::SetPaused { .. }) {
         let mut oracle = world.oracle.borrow_mut();
         let checked = oracle.order.acknowledged(operation, index);
@@ -101,8 +102,8 @@ fn shown(world: &Shared, call: &ApiCall, operation: u64, index: u64, vm: Option<
     oracle.in_order(checked);
 }
 
-/// Creates the cluster, its nodes and its VMs. With `wait`, it waits for the nodes before it creates any VM. It then
-/// also waits after each VM, until that VM has no task or is pending.
+/// Creates the cluster, its nodes and its VMs. With `wait`, it waits until all nodes are online before it creates any
+/// VM. It then also waits after each VM, until that VM has no task or the cluster has recorded why it cannot run yet.
 pub async fn found(world: &Shared, wait: bool) {
     let id = ClusterId::from_uuid(world.shared_rng.borrow_mut().uuid());
     let first =

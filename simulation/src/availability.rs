@@ -1,4 +1,5 @@
-//! Suspensions of failover and load balancing: the administrator's requests, and their part of the oracle.
+//! The administrator's requests to balance the load and to suspend failover, and the oracle's check that no failover
+//! begins during a suspension.
 
 use bellwether_core::command::Change;
 use bellwether_core::fencing::ha::HaChange;
@@ -85,9 +86,9 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         task.is_some_and(|task| matches!(task.step, Step::Prepare(_)))
     };
-    // A migration over the network seals a guest without a state file. If this command ends such a migration in
-    // failure, the guest no longer runs, so its runner may be revoked despite the suspension. The takeover must still
-    // wait for the suspension to end.
+    // A migration over the network seals a guest without a state file. If the command that is being checked makes such
+    // a migration fail, the guest no longer runs. Its runner may then be revoked although failover is suspended, but
+    // the takeover must still wait for the suspension to end.
     let was_sealed = |old: &Vm| {
         let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
         matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))

@@ -106,8 +106,8 @@ fn verify(state: &State, repository: String) -> Option<(&'static str, BackupChan
     Some(("verify", change))
 }
 
-/// Generates the next change in deleting the VM's backups: first the start of the deletion, then the correction of the
-/// VM's last backup.
+/// Generates the next of the two changes that delete the VM's backups. The first begins the deletion, and the second
+/// clears the record of the VM's last backup.
 fn prune(state: &State, vm: &Vm, repository: String) -> Option<(&'static str, BackupChange)> {
     let &Repository { revision, checked_revision, .. } = state.repository(&repository).ok()?.1;
     let backups = [BACKUP.to_owned()].into();

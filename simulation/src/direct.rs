@@ -12,7 +12,8 @@ pub const CASES: &[&str] = &["received", "not received"];
 /// A migrating guest changes nodes within this time after the request.
 const MIGRATION_MS: u64 = 2_500;
 
-/// Makes migrations use the network by default, in half of the seeds that have the latest cluster version.
+/// Makes migrations use the network by default, in half of the scenarios that fence by ownership or eviction. Those
+/// scenarios begin with the latest release.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, GROUP);
     if cluster.ownership_nodes == 0 || rng.below(2) == 0 {

@@ -22,7 +22,7 @@ pub fn takes_part(seed: u64) -> bool {
     seed % 8 == 5
 }
 
-/// Sends requests until `until_ms`, on a cluster whose hosts all have the current release.
+/// Sends random disk move requests until `until_ms`. First puts all hosts on the current release.
 pub async fn run(world: Shared, until_ms: u64) {
     let hosts = 1..=world.cluster.nodes.max(world.cluster.controllers);
     world.installed.borrow_mut().extend(hosts.map(|host| (host, version::LATEST)));

@@ -17,7 +17,8 @@ pub fn inject(world: &Shared, fault: &Fault) {
     cause(world, fault);
 }
 
-/// Applies a fault without logging it. This is for operations that cause the same effect on purpose.
+/// Applies a fault without logging it. Planned operations, such as a rolling maintenance, use this to get the effect of
+/// a fault.
 pub fn cause(world: &Shared, fault: &Fault) {
     match fault.clone() {
         Fault::Power { node, for_ms } => {

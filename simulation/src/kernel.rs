@@ -79,7 +79,7 @@ pub struct Host {
     pub wall_ahead_ms: i64,
     /// Time that CLOCK_MONOTONIC_RAW has not counted, because the host was suspended.
     pub suspended_ns: u64,
-    /// The start of the current suspension.
+    /// When the host was suspended, or `None` if it is not suspended now.
     pub suspended_since: Option<Nanos>,
 }
 
@@ -228,7 +228,7 @@ impl Kernel {
             process.deferred.remove(&no);
         }
         drop(core);
-        // The task's destructors may schedule events.
+        // Drop the task only after `core` is released, because the task's destructors may schedule events.
         drop(task);
     }
 

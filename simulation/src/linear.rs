@@ -1,8 +1,8 @@
 //! Checks that the API is linearizable, by comparing the replies to callers with the order of the log.
 //!
-//! An operation must take effect at one point between its call and its return. For a write that point is its log
-//! entry; for a read it is the last entry applied to the state that was read. An entry is *visible* once any caller
-//! has been told of it. These rules are checked at every event:
+//! An operation must take effect at one instant between its call and its return: its *linearization point*. For a write
+//! that is its log entry; for a read it is the last entry applied to the state that was read. An entry is *visible*
+//! once any caller has been told of it. At every event, one rule is checked for each kind of outcome:
 //!
 //! ```text
 //!   acknowledged   its entry is at the reported index, exists once, and follows every entry that was
@@ -14,9 +14,9 @@
 //!                  entry that was visible before the call
 //! ```
 //!
-//! Every point follows what was visible before the call and is known when the call returns, so the log is a single
-//! order that agrees with real time: the API is linearizable (Herlihy and Wing 1990). A request that the network
-//! duplicates belongs to no operation.
+//! Every linearization point follows the entries that were visible before the call, and is known when the call returns.
+//! So the log is a single order that agrees with real time: the API is linearizable (Herlihy and Wing 1990). A request
+//! that the network duplicates belongs to no operation.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,8 @@ impl Linearizability {
         }
     }
 
-    /// Records that the caller received the outcome of this entry.
+    /// Records that the caller of an operation was told the outcome of the log entry at `index`. Checks that this entry
+    /// was committed for that operation, and in the right order.
     pub fn acknowledged(&mut self, operation: u64, index: u64) -> Checked {
         self.last_visible = self.last_visible.max(index);
         let Some(operation) = self.operations.get(&operation) else { return Ok(()) };
@@ -98,7 +99,7 @@ impl Linearizability {
         }
     }
 
-    /// Records that the caller was told that nothing was done.
+    /// Records that the API told its caller that `operation` had no effect. Fails if a log entry has carried it out.
     pub fn undone(&mut self, operation: u64) -> Checked {
         let Some(operation) = self.operations.get_mut(&operation) else { return Ok(()) };
         operation.undone = true;

@@ -1,4 +1,4 @@
-//! Turns committed entries into lines of the decision log and counts in the coverage table.
+//! Writes committed Raft entries to the decision log as text, and counts them in the coverage table.
 
 use bellwether_core::command::Change;
 use bellwether_core::state::Level;

@@ -111,7 +111,8 @@ impl Net {
         self.state.borrow_mut().cut.insert((from, to));
     }
 
-    /// Restores the link, and delivers some of the messages that were held up.
+    /// Restores the link in one direction. About half of the messages that were sent while it was cut were held up
+    /// rather than lost, and these are now delivered.
     pub fn heal(&self, from: HostId, to: HostId) {
         let mut state = self.state.borrow_mut();
         state.cut.remove(&(from, to));
@@ -168,7 +169,7 @@ impl Net {
         true
     }
 
-    /// Breaks a connection that has permanently lost a message, after the keep-alive timeout.
+    /// After the keep-alive timeout, breaks a connection that has permanently lost a message.
     fn break_off(&self, promise: Promise<Result<Response, CallError>>) {
         self.kernel.after(KEEP_ALIVE, move |_| promise.keep(Err(CallError::Lost)));
     }
@@ -240,7 +241,7 @@ impl Net {
             return;
         }
         let listener = self.state.borrow().listening.get(&to).cloned();
-        // If no process listens, the host refuses the connection: dropping the responder reports that.
+        // If no process listens, `responder` is dropped without a reply. That simulates a refused connection.
         if let Some((process, handler)) = listener
             && self.kernel.lives(process)
         {

@@ -1,7 +1,8 @@
-//! The invariants that are checked at every event. Each violation begins with the number of its invariant.
+//! The invariants that are checked at every event. The message of each violation begins with the number of its
+//! invariant.
 //!
-//! The oracle sees everything at once: the log as the first controller applied it, every VMM, every write that the
-//! storage accepted, and every guarantee that an agent gave. It trusts no component's own account.
+//! The oracle sees everything at once: each log entry when it is first applied by any controller, every VMM, every
+//! write that the storage accepted, and every guarantee that an agent gave. It trusts no component's own account.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -236,7 +237,8 @@ impl Oracle {
         }
     }
 
-    /// Records a linearizability violation.
+    /// Records a violation if the result of a linearizability check is an error. Errors are ignored once a recovery has
+    /// lost part of the log.
     pub fn in_order(&mut self, checked: Checked) {
         if let (Err(what), false) = (checked, self.is_recovered) {
             self.fail(format!("2: {what}"));
@@ -402,8 +404,8 @@ impl Oracle {
         });
         let began = self.began.get(&vm).copied().unwrap_or(Epoch(0));
         // A VMM that boots a guest may hang on the storage until the server revokes its locks, and a newer epoch may
-        // start meanwhile. The old guest then still starts. That is allowed, because its writes fail; `instruction`
-        // makes the same exception.
+        // start meanwhile. The old guest then still starts. That is allowed, because its writes fail. The check in
+        // `Self::instruction` allows such a guest to execute, too.
         let is_expelled =
             !fact.leased && self.storage.server(|server| server.was_expelled(process));
         if epoch < began && file.is_none() && is_expelled {
@@ -600,8 +602,8 @@ impl Oracle {
         });
     }
 
-    /// Checks that the leader of `term` answered an agent's message only if no later term had begun when the agent sent
-    /// it, at time `sent`.
+    /// Called when the leader of `term` answers a message that an agent sent at time `sent`. Fails if a later term had
+    /// already begun at that time.
     pub fn counted(&mut self, node: NodeId, term: u64, sent: Nanos) {
         let newer = self.leaders.range(term + 1..).find(|(_, since)| **since < sent);
         if let Some((newer, _)) = newer {

@@ -32,8 +32,9 @@ pub fn needs_latest(cluster: &Cluster, events: &[Timed]) -> bool {
         || events.iter().any(is_new)
 }
 
-/// Adds affinity rules, drains and node resumptions, if the seed has the latest cluster version. Most resumptions are
-/// followed by a crash, timed to hit the VMs' return migrations.
+/// Adds affinity rules, drains and `node resume` requests, but only if the cluster fences by ownership or eviction, and
+/// so runs the latest release. Most of the `node resume` requests are followed by a crash, timed to hit the VMs' return
+/// migrations.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     if cluster.ownership_nodes == 0 {
         return;

@@ -30,7 +30,7 @@ impl Scenario {
             let at_ms = rng.within(calm_ms - 2_000, heal_at_ms);
             events.push(Timed { at_ms, event: Event::Request(request(&mut rng, &cluster)) });
         }
-        // Add frequent reads, mostly right after changes.
+        // Add many requests that read a VM's state, mostly right after a fault or another request.
         for _ in 0..rng.within(8, 24) {
             let near = rng.pick(&events).map_or(calm_ms, |timed| timed.at_ms);
             let at_ms = (near + rng.below(3_000)).min(heal_at_ms);
@@ -172,8 +172,8 @@ fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: 
             _ => Fault::KillAgent { node, for_ms },
         };
         events.push(Timed { at_ms: lost_ms, event: Event::Fault(loss) });
-        // Lose the other nodes' replies at about the time when the destination is marked unknown, and the source has to
-        // resume the VM.
+        // When the destination is marked unknown, the source has to resume the VM. Lose the other nodes' replies at
+        // about that time.
         let begin_ms = lost_ms + rng.within(1_300, 1_700);
         for node in (1..=cluster.nodes).filter(|other| *other != node) {
             let fault = Fault::LoseAnswers { node, for_ms: 1_000 };
@@ -210,7 +210,7 @@ fn slow_quorum(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u6
     let mut rng = Rng::of(seed, "slow quorum");
     for _ in 0..rng.below(2) {
         let at_ms = rng.within(times.0, times.1 - 12_000);
-        // Pause the other controllers for longer than the timeout of a proposal.
+        // Pause every controller except `quick`, for longer than the timeout of a proposal.
         let (quick, for_ms) = (rng.within(1, cluster.controllers), rng.within(10_200, 14_000));
         for id in (1..=cluster.controllers).filter(|id| *id != quick) {
             let for_ms = for_ms + rng.below(300);

@@ -25,7 +25,7 @@ const LOSS_AT_MS: u64 = 45_000;
 const END_MS: u64 = LOSS_AT_MS + 120_000;
 pub(crate) const MISSING: &str = "its disk does not exist on this node";
 
-/// The part of the world that only readiness runs have.
+/// The extra state that a world has when the simulation tests readiness.
 #[derive(Default)]
 pub(crate) struct Readiness {
     /// The missing disks. Each pair is a node, and a VM whose disks that node cannot open.
@@ -57,7 +57,8 @@ pub fn healthy(seed: u64) -> HostLossRun {
     run_host_loss(seed, cluster, Vec::new(), BTreeSet::new())
 }
 
-/// Runs the loss of a host in the seed's cluster, with less capacity, more rules, missing disks and other faults.
+/// Simulates the loss of a host in the random cluster for `seed`, which is given less capacity, more rules, missing
+/// disks and other faults.
 pub fn impaired(seed: u64) -> HostLossRun {
     let mut rng = Rng::of(seed, "impairments");
     let mut cluster = Scenario::random(seed).cluster;
@@ -175,7 +176,7 @@ fn probe(world: &World, Probe { vm, node }: Probe) -> ProbeResult {
     }
 }
 
-/// Controller N runs on the host `nN`.
+/// Reports for each controller whether its process is running. Controller N runs on the host `nN`.
 fn voters(world: &World) -> Voters {
     let is_up = |name: &str| {
         let running = world.controllers.borrow();

@@ -123,7 +123,7 @@ pub(crate) fn begin(world: &Shared, scenario: &Scenario) {
     spawn_admin(world, async move { admin::found(&founder, wait).await });
 }
 
-/// Waits for the scenario's time zero, and schedules its events.
+/// Waits for the moment from which the scenario's event times count (see `Opening`), and schedules the events.
 fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Result<(), String> {
     if scenario.opening == Opening::WhenReady {
         while !world.founded.get() {
@@ -142,8 +142,8 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
     }
     crate::upgrade::plan(world);
     plan(world);
-    // Send background requests only if the cluster has the latest version and no recovery will truncate the log. Their
-    // checks need the whole log.
+    // Send random background requests (disk moves, provisioning, backups and others) only if the cluster has the latest
+    // version and no recovery will truncate the log. The checks of those requests need the whole log.
     let is_busy = scenario.cluster.installs.is_empty() && !world.recovery.borrow().is_planned;
     if scenario.settle_ms_max.is_some() {
         if crate::disk_move::takes_part(scenario.seed) && is_busy {

@@ -14,7 +14,7 @@ use crate::raft::DiskFault;
 use crate::storage::StorageKind;
 use crate::upgrade::Install;
 
-/// One run: the same scenario gives the same run, bit for bit.
+/// The description of one simulator run. The same scenario always gives the same run, bit for bit.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Scenario {
     /// Seeds all random choices of the cluster and the world.
@@ -24,7 +24,7 @@ pub struct Scenario {
     pub opening: Opening,
     /// All faults end at this time. The cluster must then converge.
     pub heal_at_ms: u64,
-    /// The timeout for convergence. With `None`, the run ends at `heal_at_ms`.
+    /// How long the cluster may take to settle after all faults have ended. With `None`, the run ends at `heal_at_ms`.
     pub settle_ms_max: Option<u64>,
 }
 
@@ -34,13 +34,14 @@ pub const HANDOVER_AFTER_MS: u64 = 30_000;
 /// The moment that counts as a scenario's time zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Opening {
-    /// When the first process starts, so events may happen before the cluster exists.
+    /// Time zero is the start of the first process, so a scenario's events may happen before the cluster exists.
     AtOnce,
     /// When the cluster is up and its VMs run. Earlier events are not logged.
     WhenReady,
 }
 
-/// The cluster at the beginning. Controllers 1 to `controllers` share hosts with nodes 1 to `nodes`.
+/// The cluster at the start of a scenario. Controllers and nodes are numbered from 1, and a controller shares its host
+/// with the node of the same number.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Cluster {
     pub nodes: u64,
@@ -49,8 +50,8 @@ pub struct Cluster {
     /// Nodes 1 to this number fence by ownership, if the storage is NFS. The other nodes count as having failed the
     /// ownership probe.
     pub ownership_nodes: u64,
-    /// Whether the storage is CephFS. If so, the nodes up to `ownership_nodes` are fenced by eviction instead. They
-    /// make the same pause promise.
+    /// Whether the storage is CephFS. If so, the nodes up to `ownership_nodes` are fenced by eviction instead of by
+    /// ownership. They make a pause promise in both cases.
     pub is_ceph: bool,
     pub vms: Vec<VmSetup>,
     pub size: NodeSize,
@@ -58,7 +59,7 @@ pub struct Cluster {
     pub other_sizes: BTreeMap<u64, NodeSize>,
     pub settings: ClusterPatch,
     pub policy: PolicyPatch,
-    /// Whether all hosts begin with the latest release instead of the first.
+    /// Whether all hosts begin with the latest release of Bellwether. By default they begin with its first release.
     pub is_latest: bool,
     /// Whether agents try to switch to their preferred ("home") controller.
     pub tries_home: bool,
@@ -118,7 +119,8 @@ pub enum FenceDeviceBehaviour {
 }
 
 impl Cluster {
-    /// A cluster of `nodes` nodes on one kernel, with up to three controllers and these running VMs.
+    /// A cluster of `nodes` nodes, with up to three controllers and these running VMs. The nodes share their storage
+    /// through one kernel ([`StorageKind::OneKernel`]), without a file server.
     pub fn of(nodes: u64, vms: &[&str]) -> Self {
         Self {
             nodes,

@@ -19,7 +19,8 @@ pub fn run_caught(scenario: &Scenario) -> Run {
     caught("panic", || run(scenario))
 }
 
-/// Runs the extra run that some seeds have: two sites, long-running work, or a CA rotation. Also returns its name.
+/// Runs the seed's second scenario: two sites, long-running work, or a CA rotation. Returns that scenario's name and
+/// its result, or `None` if the seed has no second scenario.
 pub fn run_second_caught(seed: u64) -> Option<(&'static str, Run)> {
     if sites::takes_part(seed) {
         return Some(("two sites", caught("sites: panic", || sites::run(seed))));

@@ -35,7 +35,7 @@ pub const CASES: &[&str] = &[
 ];
 
 const GUEST_TIMEOUT_MS: u64 = 8_000;
-/// How long a host waits for its VMs.
+/// How long a host that is shutting down waits for its VMs to migrate or stop, before it powers off.
 const LEAVE_TIMEOUT_MS: u64 = 60_000;
 const POLL_INTERVAL_MS: u64 = 500;
 /// The first steps of a cluster's shutdown or start happen within this time of the request. Crashes are injected during
@@ -87,7 +87,8 @@ async fn await_departure(world: &Shared, node: NodeId, boot_id: BootId) {
     }
 }
 
-/// Adds a shutdown, and a crash during that shutdown, to half of the seeds that have the latest cluster version.
+/// Adds a shutdown, and a crash during that shutdown, to half of the scenarios that fence by ownership or eviction.
+/// Those scenarios begin with the latest release.
 pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
     let mut rng = Rng::of(seed, GROUP);
     if cluster.ownership_nodes == 0 || rng.below(2) == 0 {

@@ -31,7 +31,7 @@ use crate::sync::Promise;
 /// The kind of a cluster's storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StorageKind {
-    /// All nodes are on one kernel, as in the demonstration.
+    /// All nodes run on one kernel, as in `bell demo`.
     OneKernel,
     /// An NFSv4 server with this lease.
     Network { lease_ms: u64 },
@@ -55,7 +55,7 @@ pub struct DiskRecord {
     pub by: ProcId,
 }
 
-/// A state file. The guest's memory is represented by its counter.
+/// A state file. A simulated guest's whole memory is one number, `counter`: that of its last acknowledged disk record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StateFile {
     pub vm: VmId,
@@ -72,8 +72,8 @@ struct Lock {
     host: HostId,
     boot: BootId,
     stamp: u64,
-    /// Whether the lock's holder uses fencing by ownership. Such a lock covers only one byte, which stands for the
-    /// file's owner. Other locks cover the whole file.
+    /// Whether the lock's holder uses fencing by ownership. Such a lock covers only the byte whose offset is the uid of
+    /// the file's owner. Other locks cover the whole file.
     is_by_owner: bool,
 }
 
@@ -109,7 +109,8 @@ pub struct Server {
     /// The latest boot seen from each host. A new boot releases the old one's locks.
     boots: BTreeMap<HostId, BootId>,
     expelled: BTreeSet<ProcId>,
-    /// The writes that the oracle has not yet checked. The number is the disk's highest record before that write.
+    /// The writes that the oracle has not yet checked. Each entry has the disk's path, the record written, and the
+    /// number of the disk's last record before that write (0 for an empty disk).
     pub applied: Vec<(String, DiskRecord, u64)>,
     pub revoked: u64,
     pub late_refused: u64,
@@ -203,7 +204,8 @@ impl Storage {
         self.state.borrow_mut().server.silent_since.entry(host).or_insert(now);
     }
 
-    /// Lets the host renew its storage lease again and sends its queued operations, unless another fault prevents that.
+    /// Ends the host's silence: it renews its lease at the storage server again, and its queued operations are sent.
+    /// Does nothing while the host is still cut off, frozen or down.
     pub fn speak(&self, host: HostId) {
         if self.is_mute(host) {
             return;
@@ -240,7 +242,8 @@ impl Storage {
         self.silence(host);
         let mut state = self.state.borrow_mut();
         let mut queue = state.queues.remove(&host).unwrap_or_default();
-        // The operation in flight arrives whole, in part, or not at all. The others were never sent.
+        // The host's first queued operation was in flight, so it reaches the server whole, in part, or not at all. The
+        // rest of the queue was never sent.
         let first = queue.pop_front();
         let outcome = state.rng.below(3);
         let server = &mut state.server;
@@ -260,7 +263,8 @@ impl Storage {
 
     // --- operations ---
 
-    /// Queues an operation. A host's operations are applied in order, later or never.
+    /// Queues an operation. The storage applies each host's operations in order, but an operation may be delayed or
+    /// never applied.
     fn submit(&self, host: HostId, job: Job, torn: Option<Job>) {
         let mut state = self.state.borrow_mut();
         state.queues.entry(host).or_default().push_back(Waiting { job, torn });
@@ -405,7 +409,7 @@ impl Storage {
         promise.wait().await
     }
 
-    /// The highest record on a disk.
+    /// The number of the last record that was written to a disk, or 0 if the disk has none.
     pub async fn read_disk(&self, host: HostId, path: String) -> Result<u64, IoError> {
         self.ask(host, move |server| {
             server.check()?;
@@ -414,7 +418,7 @@ impl Storage {
         .await
     }
 
-    /// Replaces the records of a locked disk with those of another.
+    /// Replaces the contents of the disk `to` with those of the disk `from`. The caller must hold the lock on `to`.
     pub async fn copy_disk(
         &self,
         host: HostId,
@@ -431,7 +435,8 @@ impl Storage {
         .await
     }
 
-    /// Writes a record. Occasionally the network delivers a duplicate much later, after a delay of at most `under_way`.
+    /// Writes a record to a guest's disk. Occasionally the network delivers a duplicate of the write much later, after
+    /// a delay of at most `under_way`.
     pub async fn write_disk(
         &self,
         host: HostId,
@@ -577,8 +582,8 @@ impl Server {
             }
             self.expel(held.host);
         }
-        // A process stops counting as revoked only when it locks the claim again. Locking the target file of a disk
-        // move is not enough.
+        // If the server has revoked a process's locks, the process stays marked as expelled until it locks the claim
+        // again. Locking the target file of a disk move is not enough.
         if path.ends_with(".claim") {
             self.expelled.remove(&ours.process);
         }
@@ -615,7 +620,7 @@ impl Server {
         self.unsynced.contains_key(&path.display().to_string())
     }
 
-    /// The highest record on a disk.
+    /// The number of the last record that the guest has written to a disk, or 0 if the disk has no records.
     pub fn top_of(&self, path: &str) -> u64 {
         self.top(path)
     }

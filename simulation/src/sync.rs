@@ -156,8 +156,8 @@ impl Wakers {
         Self { kernel: kernel.clone(), woken: Arc::default() }
     }
 
-    /// Runs `work` with a real waker. A wake-up works only if the waiting and the waking future both run in this
-    /// method.
+    /// Runs `work` with a working `Waker`, instead of the no-op waker that `Kernel` passes. A wake-up is delivered only
+    /// if the future that waits and the future that wakes it both run through this method.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let waker = Waker::from(Arc::new(Wakeup(self.kernel.current(), Arc::clone(&self.woken))));
         let mut work = Box::pin(work);

@@ -73,7 +73,8 @@ impl Timeline {
         self.moments.iter().rev().find(|moment| moment.at_ms <= at_ms)
     }
 
-    /// The moments in a time range, each with its duration inside the range.
+    /// The samples that are in effect during a time range, each with the number of milliseconds that it covers in that
+    /// range.
     pub fn within(&self, from_ms: u64, to_ms: u64) -> impl Iterator<Item = (&Moment, u64)> {
         let ends = self.moments.iter().skip(1).map(|moment| moment.at_ms).chain([u64::MAX]);
         self.moments.iter().zip(ends).filter_map(move |(moment, end)| {

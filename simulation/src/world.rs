@@ -26,7 +26,8 @@ use crate::sync::{Signal, Wakers};
 pub struct Runtime {
     pub term: u64,
     pub floors: BTreeMap<VmId, Durable>,
-    /// The incarnations, by VM and by the epoch of their `Prepare` command. Each directory is named after that epoch.
+    /// The incarnations, by VM and by the epoch of their `Prepare` command. The real agent names each incarnation's
+    /// directory after that epoch.
     pub incarnations: BTreeMap<(VmId, Epoch), Record>,
     pub pages: BTreeMap<(VmId, Epoch), LeaseView>,
     pub exits: BTreeMap<(VmId, Epoch), String>,
@@ -104,7 +105,8 @@ pub struct World {
     pub founded: std::cell::Cell<bool>,
     /// The leader according to the log.
     pub leader: std::cell::Cell<Option<u64>>,
-    /// The highest cluster version that each host supports, if it was ever changed.
+    /// The highest cluster version that each host's software supports. A host without an entry still has its initial
+    /// release.
     pub installed: RefCell<BTreeMap<u64, u32>>,
     pub host_commands: RefCell<crate::maintain::Started>,
     /// The pair of sites that this world belongs to, and its index there.

@@ -37,8 +37,9 @@ fn noise(vm: u64, minute: u64, range: u64) -> u64 {
     ((mixed ^ mixed >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 33) % range
 }
 
-/// VMs are busy in daily shifts of eight hours, and the VMs that begin on one node share a shift. Every day, a
-/// different third of all VMs works the shift of another node.
+/// VMs are busy for one eight-hour shift a day. Each node has its own shift, which the VMs that are first placed on
+/// that node follow. On each day after the first, a different third of all VMs follows one particular node's shift
+/// instead.
 fn shifts(vm: u64, minute: u64) -> u64 {
     let day = minute / DAY_MINUTES;
     let shift = if day > 0 && vm % 3 == day % 3 { day % NODES } else { vm % NODES };

@@ -1,4 +1,5 @@
-//! Tests the runner that injects a crash at each step. `cargo xtask sim --crashes` runs all its scenarios, optimised.
+//! Tests the harness that injects a crash at each step of a task. `cargo xtask sim --crashes` runs all crash scenarios
+//! in an optimised build.
 
 use bellwether_simulation::crashes::{Sweep, cases, sweep};
 use bellwether_simulation::script::Script;

@@ -106,7 +106,8 @@ fn parse_errors_give_the_line_and_a_fix() {
     }
 }
 
-/// A minimised seed can be pasted into a scenario file.
+/// The events of a random scenario print in the syntax of scenario files, so a minimised failure can be pasted into
+/// one.
 #[test]
 fn events_of_a_seed_parse_as_scenario_lines() {
     for seed in 1..=200 {

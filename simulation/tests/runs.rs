@@ -79,8 +79,8 @@ fn a_migration_seals_loads_and_leaves_no_file() {
     assert_eq!(result.coverage.count("place", "runner -> runner"), 1);
 }
 
-/// Every run fails if it has no time to converge. The failure must be reported, and minimised to the events that
-/// matter.
+/// The scenario allows too little time to converge, so its run fails. The failure must be reported, and the scenario
+/// minimised to the events that matter.
 #[test]
 fn failure_is_reported_and_minimised() {
     let mut scenario = Scenario::calm(Cluster::of(3, &["web"]));

@@ -1,4 +1,4 @@
-//! `cargo xtask bench vmm`: our VMM beside QEMU.
+//! `cargo xtask bench vmm`: compares the performance of our VMM with QEMU's.
 
 use std::process::Command;
 
@@ -19,17 +19,17 @@ pub struct Args {
     /// Print the result as one JSON object on standard output
     #[arg(long)]
     json: bool,
-    /// Smoke test: 3 turns of 100 ms on a disk of 64 MiB
+    /// Smoke test: 3 measurements of 100 ms for each VMM, on a disk of 64 MiB
     #[arg(long, conflicts_with_all = ["turns", "turn_ms", "size"])]
     quick: bool,
     /// Measure only these: read-1, read-32, write-1, write-32, read-seq, write-seq, flush, send-packets, send-bytes,
     /// receive-packets, receive-bytes, start, memory; or the groups disk and network
     #[arg(long, value_name = "ROW,..")]
     only: Option<String>,
-    /// Turns of each side for each row [default: 15]
+    /// How many times each measurement is taken with our VMM, and with QEMU [default: 15]
     #[arg(long, value_name = "N")]
     turns: Option<String>,
-    /// The length of a turn of disk requests or of sent frames [default: 200]
+    /// How long one VMM makes disk requests or sends frames before the other VMM takes its turn [default: 200]
     #[arg(long, value_name = "MS")]
     turn_ms: Option<String>,
     /// The disk's size [default: 1024]

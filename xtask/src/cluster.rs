@@ -60,7 +60,7 @@ pub struct BenchMigrate {
     /// Checkpoints, saves and restores of each size [default: 4]
     #[arg(long, value_name = "N")]
     saves: Option<String>,
-    /// Memory that guests use, at most half of each size; for VMs larger than this machine
+    /// Guests use only this many MiB (at most half of each VM's memory), which allows VMs larger than this machine
     #[arg(long, value_name = "MIB")]
     in_use: Option<String>,
     /// The storage to measure [default: a directory in /tmp]
@@ -72,7 +72,7 @@ pub struct BenchMigrate {
     /// Migrations of each contender in the comparison; 0 skips the comparison [default: 5]
     #[arg(long, value_name = "N")]
     turns: Option<String>,
-    /// The most turns that QEMU with its default settings takes; its bandwidth limit makes them long [default: 1]
+    /// The most migrations by QEMU with its default settings, whose bandwidth limit makes each one slow [default: 1]
     #[arg(long, value_name = "N")]
     qemu_default_turns: Option<String>,
     /// Dirty rates of the comparison, in MiB/s [default: 50]
@@ -104,10 +104,10 @@ pub struct TortureMigrate {
     /// Seed for the faults and their timing [default: derived from the current time]
     #[arg(long, value_name = "N")]
     seed: Option<String>,
-    /// Number of clusters that run rounds in parallel; three is best on two CPUs [default: 1]
+    /// Number of clusters that are tested in parallel; three is best on two CPUs [default: 1]
     #[arg(long, value_name = "N")]
     clusters: Option<String>,
-    /// Use the debug build, which the tests have already built; for one cluster
+    /// Use the debug build, which the tests have already built; meant for a run with one cluster
     #[arg(long)]
     debug: bool,
 }
@@ -135,7 +135,7 @@ pub struct BenchBackup {
     /// The disk's size; /tmp needs twelve times as much free space [default: 4096]
     #[arg(long, value_name = "MIB")]
     size: Option<String>,
-    /// The build to measure; `lab` compiles in half the time, and is slower
+    /// The build to measure; `lab` compiles in half the time, but its programs run more slowly
     #[arg(long, default_value = "release", value_parser = ["release", "lab"])]
     profile: String,
 }
@@ -194,7 +194,7 @@ pub struct Soak {
     /// Leave out the operations whose names contain one of these texts
     #[arg(long, value_name = "TEXT,..")]
     pub skip: Option<String>,
-    /// How long a command may fail, or the clusters differ from the model [default: 120]
+    /// How long to retry a failing command, and how long to wait for the clusters to match the model [default: 120]
     #[arg(long, value_name = "SECONDS")]
     pub timeout: Option<String>,
     /// After how many operations everything is deleted, so that whatever remains is a leak [default: 200]

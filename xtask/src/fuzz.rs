@@ -109,7 +109,7 @@ fn fuzz(target: &str, home: &Path, minutes: u32) -> Result<()> {
     fs::write(&corpus, pack::pack(&kept)).with_context(|| format!("write {}", corpus.display()))
 }
 
-/// The shortest inputs that fit into a corpus.
+/// Keeps the shortest inputs, up to a total of `CORPUS_BYTES_MAX`.
 fn shortest(mut inputs: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     inputs.sort_by(|a, b| (a.len(), a).cmp(&(b.len(), b)));
     let mut bytes = 0;

@@ -63,7 +63,7 @@ Needs about 3 GiB of memory, and packages that it installs if they are missing (
 qemu-utils, seabios, mmdebstrap, busybox-static); it removes none. The first time it downloads 150 MB of
 Debian packages; LAB_MIRROR names another mirror. docs/dev/lab.md explains steps and files.";
 
-/// The directory whose contents determine the image.
+/// The directory with the files from which the hosts' boot image is built.
 const RECIPE: &str = "tests/lab/hosts";
 /// The lab commands that boot hosts.
 const BOOTING: [&str; 4] = ["up", "run", "image", TESTS];
@@ -113,7 +113,8 @@ fn status_of(arguments: &[&str]) -> Result<i32> {
     status_with(arguments, None)
 }
 
-/// Runs a lab command on hosts that start with the programs in `released`.
+/// Runs a lab command, and returns its exit status. If `released` is given, the hosts start with the programs of an
+/// earlier release from that directory.
 pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
     let (profile, arguments) = match arguments {
         ["--profile", name, rest @ ..] => {
@@ -173,8 +174,8 @@ fn is_help(word: &str) -> bool {
     matches!(word, "-h" | "--help")
 }
 
-/// Builds `bellwether-lab` if it is missing. In the release profile it always runs cargo, because building the release
-/// packages, unlike the others, does not also build the lab.
+/// Builds `bellwether-lab` if it is missing. In other profiles, building the packages also rebuilds the lab. In the
+/// release profile it does not, so there this always runs cargo.
 fn build_lab(profile: Profile) -> Result<()> {
     if profile.directory().join("bellwether-lab").is_file() && profile != Profile::Release {
         Ok(())

@@ -1,10 +1,10 @@
-//! `cargo xtask linux-guest`: Debian's kernel under our VMM, on a host with a standard KVM.
+//! `cargo xtask linux-guest`: runs Debian's kernel under our VMM, on an emulated host with a standard KVM.
 //!
 //! ```text
 //! tests/linux/image.sh   Debian's kernel, busybox, our VMM   ->  <target>/linux/{vmlinuz,initrd}
 //! tests/linux/disk.sh    Debian on a disk that boots         ->  <target>/linux/debian.raw
-//! QEMU                   that host, AMD-V emulated           ->  <target>/linux/console.log
-//! tests/linux/jobs       what it does, one word each; each job that begins must pass
+//! QEMU                   emulates the host, with AMD-V       ->  <target>/linux/console.log
+//! tests/linux/jobs       the tests (jobs) that the host runs; each job that begins must pass
 //! ```
 
 use std::fs;
@@ -190,8 +190,8 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
         // XSAVE.
         .args(["-accel", "tcg,thread=multi,tb-size=256"])
         .args(["-cpu", "max,+svm,+npt,-xsave,-avx,-avx2"])
-        // One CPU for each vCPU of the largest guest. With fewer, QEMU's AMD-V occasionally writes into the host's own
-        // memory, and the host's kernel panics or its guest triple-faults.
+        // Give the emulated host one CPU for each vCPU of its largest guest. With fewer, QEMU's AMD-V occasionally
+        // writes into the emulated host's own memory, and then that host's kernel panics or its guest triple-faults.
         .args(["-machine", "q35,usb=off,vmport=off", "-m", "1280", "-smp", "4"])
         .args(["-kernel", &file("vmlinuz"), "-initrd", &file("initrd"), "-append", &line]);
     if jobs.contains(&DISK_IMAGE) {

@@ -24,7 +24,7 @@ pub const JOBS: [&str; 13] = [
     "hyperv",
     CLUSTER_JOB,
 ];
-/// The job that needs the programs of a cluster, and a VNC client.
+/// The one entry of `JOBS` that needs all of Bellwether's programs, to run a cluster, and also a VNC client.
 const CLUSTER_JOB: &str = "installer";
 
 const PACKAGES: [(&str, &[&str]); 18] = [
@@ -51,7 +51,8 @@ const PACKAGES: [(&str, &[&str]); 18] = [
     ("xorriso", &["xorriso"]),
 ];
 
-/// Runs the jobs with the programs in `binaries`.
+/// Boots an emulated host, and runs the named `pc-1` test jobs on it. `binaries` is the directory that contains the VMM
+/// under test, and the logs go to the directory `place`.
 pub fn boot_host(place: &Path, binaries: &Path, check: &Path, jobs: &[&str]) -> Result<()> {
     setup::ensure_test_packages()?;
     setup::ensure(&PACKAGES)?;

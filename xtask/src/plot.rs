@@ -8,8 +8,8 @@ use serde_json::Value;
 /// Plot migration downtime against memory size, as SVG on standard output.
 ///
 /// Each file is an output of `cargo xtask bench migrate --json`; if several contain the same case, the last wins.
-/// Each dirty fraction is a line through the medians, with whiskers up to the 99th percentile. Stop and copy is one
-/// line, which shows for each size the dirty fraction with the shortest downtime.
+/// Pre-copy gets one line for each dirty fraction, through the median downtimes, with whiskers up to the 99th
+/// percentile. Stop-and-copy gets a single line, which shows for each size the shortest downtime of any dirty fraction.
 #[derive(clap::Args)]
 pub struct Args {
     /// Outputs of `cargo xtask bench migrate --json`

@@ -14,7 +14,7 @@ const MARK: &str = "#[ignore = \"needs ";
 
 #[derive(PartialEq, Eq, Debug)]
 pub struct Prerequisite {
-    /// The text that follows "needs" in the attribute.
+    /// The text that follows "needs" in a test's `#[ignore = "needs …"]` attribute.
     pub name: &'static str,
     /// A shell command without side effects that succeeds if the prerequisite is met.
     probe: &'static str,

@@ -15,7 +15,7 @@ use crate::command::{Profile, output};
 pub const PROGRAM: &str = "qemu-system-x86_64";
 pub const PACKAGE: &str = "qemu-system-x86";
 
-/// The directory of the launcher, inside the copy.
+/// The directory that holds the `LAUNCHER` script, inside the private copy of QEMU.
 const LAUNCHER_DIR: &str = "launcher";
 /// The script that starts the private copy of QEMU. The copy omits libraries and firmware that were already installed,
 /// so the script searches both the copy and the system.
@@ -33,14 +33,14 @@ fn directory() -> PathBuf {
     Profile::Dev.directory().with_file_name("qemu")
 }
 
-/// Whether a private copy of QEMU exists and runs. After a change to the machine, a copy may lack a library, and then
-/// does not count.
+/// Whether a private copy of QEMU exists and runs. A copy can stop working if a library that it needs is removed from
+/// this host.
 pub fn is_unpacked() -> bool {
     let version = launcher(&directory()).arg("--version").output();
     version.is_ok_and(|version| version.status.success())
 }
 
-/// Makes the copy from the packages that apt would have installed.
+/// Unpacks a private copy of QEMU from the packages that apt would have installed.
 pub fn unpack(changes: &Changes) -> Result<()> {
     let tree = directory();
     eprintln!(

@@ -7,43 +7,44 @@ use crate::command::{cargo, forwarded, run, target_dir};
 /// Measure how the controllers scale with nodes and VMs.
 ///
 /// core: ten in-memory clusters of up to 1,000 nodes and 100,000 VMs, each in its own process. Measures the state's
-/// memory, commands per second, snapshot size and write and read time, recovery time of a restarted controller (a
-/// snapshot and up to 5,000 later commands), an idle planning round, the failover readiness of all VMs, the first
-/// round of draining a tenth of the nodes, and all planning when a tenth of the nodes fails at once. Times are CPU
-/// time on one core.
+/// memory, commands per second, a snapshot's size and the time to write and read it, recovery time of a restarted
+/// controller (a snapshot and up to 5,000 later commands), an idle planning round, the failover readiness of all VMs,
+/// the first round of draining a tenth of the nodes, and all planning when a tenth of the nodes fails at once. Times
+/// are CPU time on one core.
 ///
-/// packing: fills random clusters until no more VMs fit. This must use 95 percent of their capacity; no plan can
-/// exceed 100 percent.
+/// packing: fills random clusters until no more VMs fit. The VMs must then use at least 95 percent of the capacity; no
+/// plan can exceed 100 percent.
 ///
-/// grpc: three real controllers with mutual TLS and their logs in /tmp, and one process of simulated hosts. The
-/// hosts join, register, renew and report as agents do, and answer commands as if their VMMs had executed them;
-/// they load the controllers and do not test agents. For each size it measures joining; creating and starting all
-/// VMs, 32 requests at a time; idle CPU and memory; rebuilding a killed controller's snapshot in a separate
-/// process; that controller's restart until it has caught up; and the failover of all VMs after a tenth of the
-/// hosts lose power. CPU time covers only the controllers; wall time covers everything on this machine.
+/// grpc: three real controllers with mutual TLS and their logs in /tmp, and one process of simulated hosts. The hosts
+/// join, register, renew and report as agents do, and answer commands as if their VMMs had executed them; they load the
+/// controllers and do not test agents. For each size it measures joining; creating and starting all VMs, 32 requests at
+/// a time; idle CPU and memory; rebuilding a killed controller's snapshot in a separate process; that controller's
+/// restart until it has caught up; and the failover of all VMs after a tenth of the hosts lose power. CPU time covers
+/// only the controllers; wall time covers everything on this machine.
 ///
 /// listing: the time of a filtered page of VMs over REST, with 100,000 VMs.
 ///
-/// For each measure a growth exponent is fitted, over VMs with a fixed number of nodes and over nodes with a fixed
-/// number of VMs: 1 is linear.
+/// Two growth exponents are fitted for each measure: one for more VMs on a fixed number of nodes, and one for more
+/// nodes with a fixed number of VMs. An exponent of 1 means linear growth.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Print one JSON object on standard output: growth, cells, packing, and grpc with growth and cells of its own
+    /// Print one JSON object on standard output. Its keys include `cells` (the results for each cluster size), `growth`
+    /// (the exponents), `packing`, and `grpc`, which has its own `cells` and `growth`
     #[arg(long)]
     json: bool,
     /// Smoke test with small clusters; takes a minute or two
     #[arg(long)]
     quick: bool,
-    /// Measure core, packing, grpc or listing alone
+    /// Run only this part of the benchmark: core, packing, grpc or listing
     #[arg(long, value_name = "PART")]
     only: Option<String>,
     /// Sizes of the clusters with real controllers, such as 50x1000
     #[arg(long, value_name = "NODESxVMS,..")]
     grpc: Option<String>,
-    /// Number of VMs for listing [default: 100000]
+    /// Number of VMs in the `listing` part of the benchmark [default: 100000]
     #[arg(long, value_name = "N")]
     listing_vms: Option<String>,
-    /// Keep the cluster of listing running, and print a login for its web console
+    /// Leave the cluster of the `listing` benchmark running, and print a login for its web console
     #[arg(long)]
     keep: bool,
 }

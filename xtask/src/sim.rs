@@ -16,14 +16,13 @@ pub const PROGRAM: &str = "bellwether-simulate";
 
 /// Test openraft on our log store and network layer, under heavy fault injection.
 ///
-/// Controllers in one thread, under a paused clock, on disks in memory that lose what was not flushed.
-/// Each seed is a minute of virtual time; every acknowledged write has to be there, and reads and
-/// writes must be linearizable. openraft draws its election timeouts itself, so a seed repeats the faults, but not
-/// the exact run.
+/// The controllers run in one thread, under a paused clock, on in-memory disks that lose what was not flushed. Each
+/// seed runs for a minute of virtual time. Every acknowledged write must survive, and reads and writes must be
+/// linearizable. openraft draws its election timeouts itself, so a seed repeats the faults, but not the exact run.
 #[derive(Parser)]
 #[command(no_binary_name = true, bin_name = "cargo xtask sim")]
 struct Openraft {
-    /// Run this in place of the simulator
+    /// Run the openraft test instead of the simulator
     #[arg(long, required = true)]
     openraft: bool,
     /// Run for this many minutes
@@ -34,7 +33,7 @@ struct Openraft {
     seed: u64,
 }
 
-/// Runs the long form of a test of the Raft crate.
+/// Runs the Raft crate's chaos test over many seeds, for the requested number of minutes.
 fn openraft(arguments: &[&str]) -> Result<()> {
     let Openraft { minutes, seed, .. } = Openraft::try_parse_from(arguments)?;
     let test = "tests::chaos::acknowledged_writes_survive_random_faults_over_many_seeds";
@@ -60,7 +59,7 @@ pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
     sim(&["--seeds", &seeds.to_string()])
 }
 
-/// Builds the simulator and runs it with these arguments. It has its own help.
+/// Builds the simulator and runs it with these arguments. The simulator handles `--help` itself.
 pub fn sim(arguments: &[&str]) -> Result<()> {
     if arguments.contains(&"--openraft") {
         return openraft(arguments);

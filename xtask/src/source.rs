@@ -3,7 +3,8 @@
 //! It understands comments, strings, and `use` trees with braces, which is enough to parse
 //! `use std::{collections::BTreeMap, time::{Duration, Instant}}`.
 
-/// All paths that begin with `first`, with braces expanded: `std::time::Instant`.
+/// Returns all Rust paths in `source` whose first segment is `first`. Braces are expanded, so `std::{fs, io}` yields
+/// `std::fs` and `std::io`.
 pub fn paths(source: &str, first: &str) -> Vec<String> {
     let code = without_comments_and_strings(source);
     let start = format!("{first}::");
@@ -49,7 +50,7 @@ fn expand_tree<'a>(mut rest: &'a str, prefix: &str, found: &mut Vec<String>) -> 
             return after;
         }
         rest = expand(rest, prefix, found);
-        // Skip to the next comma. Only `as other` can stand between a name and that comma.
+        // Skip to the next comma. Only a rename, such as `as Alias`, can stand between an imported name and that comma.
         let Some(end) = rest.find([',', '}']) else { return "" };
         rest = rest[end..].strip_prefix(',').unwrap_or(&rest[end..]);
     }

@@ -16,12 +16,12 @@ use crate::{cluster, lab, setup, sim, verify, web};
 
 /// Set up, build, and run all tests.
 ///
-/// Runs the tests of all crates and of the test guest, clusters of real processes on /dev/kvm, the web console in
-/// Chromium, the simulator's scenarios, crashes and 2000 seeds, and two minutes of the soak test. Installs missing
-/// packages first. Uses cargo-nextest if it is installed. A test that needs something which this machine lacks, such as loop devices, is
-/// listed as SKIPPED.
+/// Runs the tests of all crates and of the test guest, the cluster tests with real processes on /dev/kvm, the web
+/// console's tests in Chromium, and two minutes of the soak test. Also runs the simulator: on its scenario files, with
+/// a crash at each step, and with 2000 random seeds. Installs missing packages first. Uses cargo-nextest if it is
+/// installed. A test that needs something which this machine lacks, such as loop devices, is listed as SKIPPED.
 ///
-/// Without /dev/kvm, the lab's standard scenarios on emulated hosts take the place of the clusters.
+/// Without /dev/kvm, the lab's standard scenarios on emulated hosts replace the cluster tests.
 #[derive(clap::Args)]
 #[group(multiple = false)]
 pub struct Args {
@@ -47,7 +47,8 @@ pub struct Args {
     /// and PowerShell. Installs them first; see `cargo xtask setup --help`
     #[arg(long)]
     servers: bool,
-    /// Also run the checks of `cargo xtask verify --static`, as CI does. Clippy runs while the clusters wait
+    /// Also run the checks of `cargo xtask verify --static`, as CI does. Clippy runs in the idle time of the cluster
+    /// tests
     #[arg(long)]
     lint: bool,
 }
@@ -90,7 +91,7 @@ pub fn standard(lints: bool) -> Result<()> {
         let (seed, minutes) = (Some("3".into()), Some("2".into()));
         cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })?;
     } else {
-        // The lab needs a second build of the programs, so machines with KVM skip it.
+        // Only machines without KVM run the lab here, because it needs a second build of the programs.
         lab::standard_set()?;
     }
     let which = if has_kvm { "all tests" } else { "the tests that were run" };
@@ -117,8 +118,8 @@ fn prepare(scope: Scope) -> Result<bool> {
         Err(error) => eprintln!("{error:#}\n\n{WITHOUT_KVM}\n"),
     }
     cluster::build_guest()?;
-    // Build the programs, the tests and the examples that tests start in one command. Built separately, their
-    // dependencies would differ in features and be compiled twice.
+    // Use one command to build the programs, the tests, and the examples that tests run. If they were built separately,
+    // their dependencies would differ in features and be compiled twice.
     run(&mut cargo(&["build", "--workspace", "--bins", "--tests", "--examples"]))?;
     eprintln!("build: {} s", started.elapsed().as_secs());
     Ok(kvm.is_ok())

@@ -1,10 +1,10 @@
-//! A disk with the tests that start VMs, for a host of the lab.
+//! Builds a disk from which a lab host runs the tests that start VMs.
 //!
 //! ```text
-//! cargo test --no-run   test programs, stripped   ->  <target>/lab-hosts/tests.ext4
-//!                       what they read            ->    the same, each under its name on this machine
-//!                       programs that they start  ->    the same, with their libraries, under `tools`
-//!                       their names               ->  <target>/lab-hosts/tests.json
+//! cargo test --no-run   test programs, stripped    ->  <target>/lab-hosts/tests.ext4
+//!                       files that the tests read  ->    on that disk, each at the path that it has on this machine
+//!                       tools that the tests run   ->    on that disk, with their libraries, under `tools`
+//!                       the tests' names           ->  <target>/lab-hosts/tests.json
 //! ```
 
 use std::collections::BTreeMap;
@@ -28,7 +28,8 @@ const IN_REAL_TIME: &str = "fencing";
 const PROGRAMS: [&str; 3] = ["bellwether-vmm", "bellwether-agent", "examples/stand_in_vmm"];
 const GUEST: &str = "demo/guest/target/release/bellwether-guest";
 const FIRMWARE: &str = "/usr/share/seabios";
-/// The tools that build images and boot loaders for the tests. The hosts do not have them.
+/// The tools that build images and boot loaders for the tests. The lab's hosts do not have them, so they are copied to
+/// the test disk.
 const TOOLS: [&str; 2] = ["qemu-img", "grub-mkimage"];
 const BOOT_LOADER: &str = "/usr/lib/grub/i386-pc";
 /// Free space for the tests' files. The disk image is sparse.

@@ -10,23 +10,23 @@ use clap::ValueEnum;
 use crate::command::{Profile, cargo, root, run};
 use crate::{cluster, lab, setup, sim};
 
-/// Upgrade clusters of each release, one process at a time.
+/// Upgrade a cluster from each earlier release, one process at a time.
 ///
-/// Builds the release from this repository's history, and forms a three-node cluster of it, with running, saved and
-/// checkpointed VMs. The controllers are upgraded, one is rolled back midway, the agents follow, and VMs migrate from
-/// old VMMs to new ones. No guest may reboot, and the released `bell` gives the commands.
+/// Builds the release from this repository's history, and forms a three-node cluster that runs it, with running, saved
+/// and checkpointed VMs. The controllers are upgraded, and one is rolled back midway. Then the agents are upgraded, and
+/// VMs migrate from old VMMs to new ones. No guest may reboot, and the released `bell` gives the commands.
 ///
-/// From 0.1 it runs tests/lab/upgrade.scenario on the lab's emulated hosts. That needs no /dev/kvm, and takes about
-/// 15 minutes on two cores after the builds.
+/// The upgrade from 0.1 runs tests/lab/upgrade.scenario on the lab's emulated hosts. That needs no /dev/kvm, and takes
+/// about 15 minutes on two cores after the builds.
 ///
-/// From 0.2 it runs tests/cluster/tests/upgrade.rs on this machine, in about two minutes. That also checks backups, and
-/// upgrades one of two paired sites before the other.
+/// The upgrade from 0.2 runs tests/cluster/tests/upgrade.rs on this machine, in about two minutes. That also checks
+/// backups, and upgrades one of two paired sites before the other.
 #[derive(clap::Args)]
 pub struct Args {
     /// The release to begin with [default: each in turn]
     #[arg(long, value_name = "RELEASE")]
     from: Option<Release>,
-    /// A directory with the programs of that release, so that they need not be built
+    /// A directory with the programs of the release given by `--from`, so that they need not be built
     #[arg(long, value_name = "DIR", requires = "from")]
     programs: Option<PathBuf>,
     /// Only form the lab's cluster of release 0.1, and leave it running for `cargo xtask lab`

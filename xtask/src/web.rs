@@ -1,4 +1,4 @@
-//! The web console's checks, and the programs that the tests named `with_servers_*` run against.
+//! Checks and builds the web console. Also installs the servers and tools that the `with_servers_*` tests need.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

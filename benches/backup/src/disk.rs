@@ -58,7 +58,7 @@ pub fn fill_thinly(path: &Path, mib: u64) -> Result<()> {
 /// Flushes a file, or all files below a directory, and drops them from the page cache.
 pub fn evict(path: &Path) -> Result<()> {
     let paths = if path.is_dir() { files_below(path) } else { vec![path.to_owned()] };
-    // A lock file may be gone by now.
+    // Skip files that cannot be opened: a repository's lock file may have been removed since the directory was listed.
     for file in paths.iter().filter_map(|path| File::open(path).ok()) {
         file.sync_all()?;
         fadvise(&file, 0, None, Advice::DontNeed)?;

@@ -15,7 +15,8 @@ const BUSY: &str = "agent=1 tick_ms=5 mem_mib=512 dirty_mib_s=2 verify_mib_s=128
 const IDLE: &str = "tick_ms=1000 mem_mib=1 dirty_mib_s=0 verify_mib_s=0 journal_ms=1000";
 const PLAN_VMS: usize = 20;
 
-/// Measures the longest of three downtimes, by the guest's clock. The guest has 1 GiB, and uses half of it.
+/// Switches a VM over three times, and reports the longest downtime by the guest's clock. The guest has 1 GiB of
+/// memory, and uses half of it.
 pub async fn switchover(report: &mut Report) -> Result<()> {
     let pair = start_pair(1).await?;
     let vm = pair.run(&pair.guest("large", 0)?.memory_mib(1024).cmdline(BUSY)).await?;

@@ -21,17 +21,18 @@ use crate::workload::Workload;
 
 /// Measure the downtime of live migration.
 ///
-/// Migrates VMs back and forth between two nodes of a cluster on this machine. Their memory is filled with data
-/// that has no zero pages, and half of it is rewritten continuously. The dirty rate is a fraction of the storage's
-/// direct I/O write throughput, measured in the same run. Downtime is the largest gap between two ticks of the
-/// guest, by the guest's own clock. The same VMs are migrated with pre-copy and, as the baseline, without it.
+/// Migrates VMs back and forth between two nodes of a cluster on this machine. Their memory is filled with data that
+/// has no zero pages, and half of it is rewritten continuously. The dirty rate is a fraction of the storage's direct
+/// I/O write throughput, measured in the same run. The guest prints its clock at regular intervals, and the downtime is
+/// the largest gap between two of those readings. The same VMs are migrated with pre-copy and, as the baseline, without
+/// it.
 ///
-/// If this machine is itself a VM, it stalls at times. A second figure excludes those stalls. A third covers only
-/// the switchover and what follows it, without the pre-copy rounds.
+/// If this machine is itself a VM, it stalls at times. A second downtime figure excludes those stalls. A third covers
+/// only the migration's final pause and what follows it, without the pre-copy rounds.
 ///
-/// It also compares both migration paths with QEMU's live migration, in turns and with the same guest. There,
-/// downtime is the longest silence of the guest's serial port around the switchover, by the host's clock. This needs
-/// qemu-system-x86_64 in PATH.
+/// The benchmark also compares migration through the storage and over the network with QEMU's live migration, in turns
+/// and with the same guest. In that comparison, downtime is the longest silence of the guest's serial port around the
+/// final pause, by the host's clock. The comparison needs qemu-system-x86_64 in PATH.
 #[derive(Parser)]
 struct Cli {
     /// Print the result as one JSON object on standard output
@@ -47,7 +48,8 @@ struct Cli {
     /// the comparison [default: 256,1024,4096,12288; for the comparison 1024,4096]
     #[arg(long, value_name = "MIB,..", value_delimiter = ',')]
     sizes: Option<Vec<u64>>,
-    /// Guests use only this many MiB (at most half of each size), which allows VMs larger than this machine
+    /// Each guest uses only this many MiB, which allows VMs larger than this machine; at most half of the smallest VM's
+    /// memory
     #[arg(long, value_name = "MIB")]
     in_use: Option<u64>,
     /// Dirty rates, as fractions of the storage's write throughput
@@ -56,10 +58,10 @@ struct Cli {
     /// Migrations for each combination of size and dirty rate
     #[arg(long, value_name = "N", default_value_t = 30)]
     moves: usize,
-    /// Migrations without pre-copy for each combination
+    /// Migrations without pre-copy for each combination of size and dirty rate
     #[arg(long, value_name = "N", default_value_t = 2)]
     baseline_moves: usize,
-    /// Checkpoints, saves and restores for each memory size
+    /// Number of checkpoints, saves and restores for each memory size
     #[arg(long, value_name = "N", default_value_t = 4)]
     saves: usize,
     /// Run only the comparison with QEMU

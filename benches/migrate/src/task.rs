@@ -1,4 +1,4 @@
-//! Waits for the cluster's tasks without disturbing them.
+//! Waits for the cluster's tasks. It polls seldom, so that the polling does not distort the measurements.
 
 use std::time::{Duration, Instant};
 

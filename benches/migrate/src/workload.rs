@@ -21,8 +21,8 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// The guest's kernel command line. The guest prints a tick (a line with its own time) at most every `quiet_ms`, or
-    /// every tick if that is 0.
+    /// The guest's kernel command line. On its timer ticks, the guest prints a line with its own time. `quiet_ms` is
+    /// the minimum interval between those lines; with 0, the guest prints one on every tick.
     pub fn cmdline(&self, quiet_ms: u64) -> String {
         let (rewritten_mib, fill) =
             self.in_use_mib.map_or((self.memory_mib / 2, 100), |mib| (mib, 0));

@@ -33,7 +33,8 @@ const SHARE: u64 = 10;
 /// The most commands in the log after a snapshot.
 const LOG_MAX: u64 = 5_000;
 
-/// Measures one size. Times are the CPU time of a single thread, so that other load on the machine does not count.
+/// Measures an in-memory cluster with these numbers of nodes and VMs. Times are the CPU time of a single thread, so
+/// that other load on the machine does not count.
 pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     let empty = resident_bytes()?;
     let mut cluster = Cluster::of(nodes, 7);

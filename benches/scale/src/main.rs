@@ -38,10 +38,10 @@ struct Cli {
     /// Sizes of the clusters with real controllers, like 50x1000
     #[arg(long, value_name = "NODESxVMS,..", value_delimiter = ',')]
     grpc: Vec<Size>,
-    /// Number of VMs in the cluster whose pages are measured [default: 100000]
+    /// Number of VMs in the cluster on which paginated VM lists are measured [default: 100000]
     #[arg(long, value_name = "N")]
     listing_vms: Option<usize>,
-    /// Keep that cluster running until Enter is pressed, and print a login for its web console
+    /// Keep the cluster of the `listing` part running until Enter is pressed, and print a login for its web console
     #[arg(long)]
     keep: bool,
     #[command(subcommand)]
@@ -60,11 +60,11 @@ enum Part {
 #[derive(Subcommand)]
 #[command(hide = true)]
 enum Piece {
-    /// One cluster in memory.
+    /// Measure one in-memory cluster.
     Core { nodes: u64, vms: u64 },
-    /// One group of real controllers, measured while idle for this many seconds.
+    /// A cluster of real controllers, whose idle load is measured for `rest_s` seconds.
     Grpc { nodes: usize, vms: usize, rest_s: u64 },
-    /// The database of a stopped controller.
+    /// The time to take a Raft snapshot of a stopped controller's database.
     Snapshot { directory: PathBuf, controller: u64 },
 }
 

@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, Rng};
 /// How many clusters the benchmark packs.
 pub const CLUSTERS: u64 = 8;
 const NODES: u64 = 40;
-/// The lowest acceptable share of the cluster's capacity that the planner fills.
+/// The planner must fill at least this share of a cluster's memory or vCPUs. Otherwise the benchmark fails.
 const SHARE_MIN: f64 = 0.95;
 
 /// Packs random clusters in two orders: the leader's placement order (by priority, then larger VMs first), and the
@@ -49,7 +49,7 @@ pub fn sentence(packing: &Value) -> String {
     )
 }
 
-/// A cluster with nodes of different sizes, and VMs that request 1.5 times their total capacity.
+/// A cluster with nodes of different sizes. Together, its VMs request 1.5 times the memory that the nodes have.
 fn crowded(seed: u64) -> State {
     let mut cluster = Cluster::of(NODES, seed);
     let mut rng = Rng::new(seed ^ 0x5EED);

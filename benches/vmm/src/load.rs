@@ -1,4 +1,5 @@
-//! Measures disk and network performance. Both VMs run all the time, and one is under load while the other is idle.
+//! Measures disk and network performance. One VM runs under our VMM and one under QEMU. Both run all the time, and one
+//! is under load while the other is idle.
 
 use std::fs::File;
 use std::io::Write;

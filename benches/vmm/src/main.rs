@@ -37,10 +37,10 @@ struct Args {
     /// receive-packets, receive-bytes, start, memory; or the groups disk and network
     #[arg(long, value_name = "ROW,..", value_delimiter = ',')]
     only: Vec<String>,
-    /// Turns of each side for each row
+    /// How many times each measurement is taken with our VMM, and with QEMU
     #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..))]
     turns: u64,
-    /// The length of a turn of disk requests or of sent frames
+    /// How long each VMM makes disk requests or sends frames before it is the other VMM's turn
     #[arg(long, value_name = "MS", default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     turn_ms: u64,
     /// The disk's size

@@ -16,7 +16,7 @@ pub fn has_vhost_net() -> bool {
     fs::File::options().read(true).write(true).open(Path::new("/dev/vhost-net")).is_ok()
 }
 
-/// Describes the settings for the report.
+/// Describes QEMU's settings, for the benchmark's report.
 pub fn settings() -> String {
     let network =
         if has_vhost_net() { "vhost-net" } else { "no vhost-net, because this host lacks it" };
@@ -40,7 +40,8 @@ pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
     let mut command = command(host, Machine::Q35)?;
     // Thread names distinguish the vCPU's thread from the others.
     command.args(["-name", "bench,debug-threads=on", "-object", "iothread,id=io"]);
-    // Turn locking off: both VMMs use the same file, one at a time, and Bellwether's holds the lock on it.
+    // Turn QEMU's file locking off, because Bellwether's VMM holds the lock on the same disk file. Both VMs keep
+    // running, but only one at a time is under load.
     command.arg("-drive").arg(format!(
         "file={disk},file.locking=off,format=raw,if=none,id=disk,cache=none,aio=io_uring"
     ));

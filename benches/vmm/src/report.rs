@@ -22,7 +22,8 @@ pub struct Row {
     name: String,
     unit: &'static str,
     goal: Goal,
-    /// Bellwether's value in each turn. QEMU's list is empty in rows that apply only to Bellwether.
+    /// Bellwether's result in each repetition of the measurement. `qemu` holds QEMU's results, and is empty in rows
+    /// that apply only to Bellwether.
     ours: Vec<f64>,
     qemu: Vec<f64>,
 }

@@ -59,8 +59,8 @@ impl Renewal {
 }
 
 impl Cluster {
-    /// Renews through a controller that has just replied. A failure does not affect the command: the next command tries
-    /// again, and `bell` warns before the certificate expires.
+    /// Renews the administrator's certificate, if that is due, through a controller that has just replied. A failure
+    /// does not affect the command: the next command tries again, and `bell` warns before the certificate expires.
     pub(super) async fn renew_if_due(&self, endpoint: SocketAddr) {
         if let Some(renewal) = self.renewal.as_ref().filter(|it| it.should_try()) {
             let _ = timeout(RENEWAL_TIMEOUT, Box::pin(self.renew(renewal, endpoint))).await;

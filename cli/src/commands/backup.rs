@@ -57,7 +57,7 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
     let cluster = session.cluster()?;
     let vms = vm::names(&cluster, "back up", args.vms, args.tags).await?;
     let what = format!("back up {}", vms.join(", "));
-    // With `--no-wait`, use the request form of earlier releases, which returns no task ID.
+    // With `--no-wait` alone, leave `keep_running` unset, as earlier releases did. The reply then has no task ID.
     let keep_running = session.global.detach || !session.global.no_wait;
     let request = v1::CreateBackupRequest {
         repository: args.repo.repo.unwrap_or_default(),
@@ -83,8 +83,8 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
         })
         .await?
     };
-    // Report only that the backup has begun. This also applies to `--detach` with an older controller, which treats it
-    // as `--no-wait`.
+    // With `--no-wait`, report only that the backup has begun. Do the same if an older controller has treated
+    // `--detach` as `--no-wait`, and so has returned no backups.
     if !keep_running || (request.detach && result.backups.is_empty()) {
         let text = "the backup has begun; `bell backup status` shows its progress";
         return report(session, &result, || text.to_owned());

@@ -51,8 +51,8 @@ async fn create(
         let call = async |mut c: Machines| {
             if_implemented(c.take_disk_checkpoint(about_disks(session, &known.id, &name)).await)
         };
-        // If the controllers are too old for this RPC, fall through to the older `take_checkpoint` below. They refuse
-        // it for a stopped VM, which gives the exit code that scripts expect.
+        // If the controllers are too old for `take_disk_checkpoint`, fall through to `take_checkpoint` below. They
+        // refuse `take_checkpoint` for a stopped VM, which gives the exit code that scripts expect.
         if let Some(stream) = cluster.change(&what, &subject, call).await? {
             work::follow(session, cluster, &what, &subject, stream).await?;
             let text = format!("checkpoint {name} of the disks of VM {vm} was created");
@@ -65,14 +65,15 @@ async fn create(
     finish(session, cluster, reply).await
 }
 
-/// Chooses a name for a stopped VM's checkpoint. The cluster names only checkpoints that are taken by a VM task, and a
-/// stopped VM's checkpoint is not.
+/// Chooses an unused name of the form `checkpoint-N` for a stopped VM's checkpoint. The cluster would give such a
+/// checkpoint a name with a random suffix instead.
 fn unused_name(vm: &v1::Vm) -> String {
     let mut names = (vm.checkpoints.len() + 1..).map(|number| format!("checkpoint-{number}"));
     names.find(|name| vm.checkpoints.iter().all(|it| it.name != *name)).unwrap_or_default()
 }
 
-/// Reports checkpoint work that had no VM task. The JSON has the same form as for work that had one.
+/// Reports that a disks-only checkpoint was taken, restored or deleted, which needs no VM task. The JSON has the same
+/// form as for checkpoint operations that have such a task.
 async fn report(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -304,7 +304,8 @@ async fn validate(session: &Session<'_>) -> Result<(), Failure> {
     }
 }
 
-/// Prints findings as they arrive. It also collects them, so that the exit code is right even if the output is closed.
+/// Validates the cluster, and prints each result as it arrives. The results are also collected in `findings`, so that
+/// the exit code is right even if the output is closed.
 async fn find(
     session: &Session<'_>,
     cluster: &Cluster,

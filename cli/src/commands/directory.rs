@@ -48,7 +48,7 @@ pub(super) fn read_ca(trust: &ServerTrust) -> Result<String, Failure> {
     let Some(path) = &trust.ca_file else { return Ok(String::new()) };
     let text = bellwether_input::read_text(path)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
-    // Refuse a private key here. The leader would refuse it too, but only after it had reached the audit log.
+    // Refuse a private key here. The leader would refuse it too, but the key would already be in the audit log by then.
     if text.contains("PRIVATE KEY") {
         Err(Failure::usage(format!("{} contains a private key", path.display()))
             .remedy("give a file with only the CA's certificates"))

@@ -46,7 +46,8 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
     let (FetchArgs { source, checksum, .. }, cluster) = (from, session.cluster()?);
     let destination =
         Destination::new(&cluster, Kind::Image, storage.clone(), &source).read_with(format, &with);
-    // Do not check the name for an OVA. It names the new VM, so it may equal the name of an existing image.
+    // For an OVA, do not check that `name` is free. It is then the name of the new VM, so an existing image may have it
+    // too.
     if !["ova", "ovf"].iter().any(|it| has_extension(Path::new(&source.file_name()), it)) {
         destination.check(&name).await?;
     }

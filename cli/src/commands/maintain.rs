@@ -58,8 +58,9 @@ pub async fn run(session: &Session<'_>, args: MaintainArgs) -> Result<(), Failur
     session.output.result(&json, || format!("maintenance is done (task {id})"))
 }
 
-/// Prints the task's log lines after `shown`. Unlike other waits, this one tolerates a long outage, because a cluster
-/// of one or two controllers is unreachable while a host reboots.
+/// Follows a task until it ends, and prints its log lines. `shown` is the last line that was already printed. Unlike
+/// other waits, this one tolerates a long outage, because a cluster of one or two controllers is unreachable while a
+/// host reboots.
 async fn follow(
     session: &Session<'_>,
     cluster: &Cluster,

@@ -50,7 +50,8 @@ fn text(script: &Script, played: &Played) -> String {
     lines.join("\n")
 }
 
-/// The failure if the run does not match the file.
+/// Returns a failure if the run violated an invariant, or did not match the scenario file's expectations or recorded
+/// log.
 fn verdict(script: &Script, played: &Played) -> Option<Failure> {
     if let Some(broken) = &played.broken {
         let message = format!("an invariant was violated, which is a bug in Bellwether: {broken}");

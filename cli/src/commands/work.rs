@@ -23,7 +23,7 @@ const LOGGED_PERCENT: u128 = 25;
 const SAMPLES_MAX: usize = 10;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The remedy for an unknown outcome in disaster recovery.
+/// The advice that is printed when `bell` cannot tell whether a disaster recovery command has succeeded.
 pub const CHECK_RECOVERY: &str = "check with `bell replication status`, `bell site list`, `bell dr tests` or \
                                   `bell dr plan reports` before you retry";
 
@@ -49,7 +49,8 @@ pub fn stream_failure(what: &str, subject: &Subject, status: &tonic::Status) -> 
     }
 }
 
-/// The failure of work that was cancelled; `exit` is from [`Interrupt::wait`].
+/// Builds the failure for cancelled work. `exit` is the result of [`Interrupt::wait`], which tells a timeout from a
+/// signal.
 pub fn cancelled(what: &str, exit: Exit) -> Failure {
     let reason = if exit == Exit::Unknown { "timed out, which cancels it" } else { "cancelled" };
     Failure::new(exit, format!("cannot {what}: {reason}"))

@@ -39,7 +39,7 @@ const INPUT_MAX: usize = 16;
 /// How long one controller may take to find the VM's console.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why the copying ended.
+/// Why the console session ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
     /// The text of `--until` has appeared.

@@ -1,6 +1,7 @@
 //! Searches for a string in a stream that arrives in chunks.
 
-/// A search in progress. Of the earlier chunks it keeps only the last few bytes, in which a match could begin.
+/// A search for a string in a stream. Of the chunks read so far, it keeps only the last few bytes, in which a match
+/// could begin.
 pub struct Search {
     text: Vec<u8>,
     tail: Vec<u8>,
@@ -11,7 +12,7 @@ impl Search {
         Self { text: text.to_vec(), tail: Vec::new() }
     }
 
-    /// Takes the next chunk, and returns whether the text has now appeared.
+    /// Searches the next chunk of the stream. Returns whether a match ends in this chunk.
     pub fn feed(&mut self, piece: &[u8]) -> bool {
         if self.text.is_empty() {
             return true;

@@ -8,7 +8,8 @@ use super::time::duration_us;
 const DOWNTIME_PHASES: [&str; 8] =
     ["stop", "save", "seal", "keep", "commit", "load", "lock", "resume"];
 
-/// The measured phases in order, then all other measurements, without the total downtime.
+/// Formats a task's measurements: first the phases of the downtime in chronological order, then all others. The total
+/// downtime is left out.
 pub(super) fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -> Vec<String> {
     let rank = |name: &str| {
         DOWNTIME_PHASES.iter().position(|part| *part == name).unwrap_or(DOWNTIME_PHASES.len())
@@ -85,7 +86,8 @@ pub fn disk_progress(task: &v1::Task) -> (u64, u64) {
     (part("disk_bytes"), part("disk_total_bytes"))
 }
 
-/// The current activity and progress of running work, or `None` for any other task.
+/// What a task of long work is doing now, with its progress in percent if that is known. `None` if the task reports no
+/// activity.
 pub(super) fn activity(task: &v1::Task) -> Option<String> {
     let (bytes, total_bytes) = disk_progress(task);
     let percent = (u128::from(bytes.min(total_bytes)) * 100).checked_div(total_bytes.into());

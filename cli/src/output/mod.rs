@@ -103,7 +103,8 @@ impl Output {
         self.result(json, || table.render(self.width))
     }
 
-    /// Prints a table that replaces an earlier one: on a cleared screen at a terminal, otherwise below it.
+    /// Prints a new version of a table. On a terminal, it clears the screen first. Otherwise the new version follows
+    /// the earlier one.
     pub fn table_again(&self, json: &Value, table: &Table, empty: &str) -> Result<(), Failure> {
         if self.is_json() {
             return self.table(json, table, empty);
@@ -112,7 +113,8 @@ impl Output {
             self.bytes(CLEAR_SCREEN)?;
             return self.table(json, table, empty);
         }
-        // Print the header even if the table is empty, so that a reading program sees that the last VM has gone.
+        // Print the header even if the table is empty. A program that reads the successive tables then sees when the
+        // last VM has left the list.
         self.line(&format!("{}\n", table.render(None)))
     }
 

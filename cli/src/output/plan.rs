@@ -54,7 +54,7 @@ fn guest(effort: &v1::MigrationEffort) -> String {
     }
 }
 
-/// The bandwidth behind the estimates, and its source.
+/// Describes the bandwidth that the migration estimates are based on, and where that figure comes from.
 fn storage(effort: &v1::MigrationEffort) -> String {
     let mib = effort.bandwidth_bytes_per_s >> 20;
     match &effort.dirtying {

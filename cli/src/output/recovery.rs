@@ -1,4 +1,4 @@
-//! Renders recovery plans, tests, and the reports of switchovers, failovers and tests.
+//! Renders recovery plans and test failovers, and the reports that switchovers, failovers and test failovers leave.
 
 use bellwether_proto::v1;
 

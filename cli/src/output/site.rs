@@ -1,4 +1,4 @@
-//! Renders paired sites. Tables and sheets escape the text that comes from the other site.
+//! Renders paired sites. [`Table`] and [`Sheet`] escape any text that comes from the other site.
 
 use std::collections::BTreeMap;
 

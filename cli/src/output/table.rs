@@ -367,7 +367,7 @@ fn settings(sheet: &mut Sheet, settings: &v1::ClusterSettings) {
             format!("{} MiB/s, divided by drain_parallel for each copy", settings.pre_copy_mib_s),
         );
     }
-    // An older leader reports no policy.
+    // An older leader reports none of the following settings, which shows as an empty `host_shutdown`.
     if !settings.host_shutdown.is_empty() {
         let word = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
         let (balance, threshold) = (word(settings.balance), settings.balance_threshold_percent);

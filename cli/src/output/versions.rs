@@ -7,7 +7,7 @@ use bellwether_proto::v1;
 use super::table::Sheet;
 
 pub(super) fn add(sheet: &mut Sheet, status: &v1::ClusterStatus) {
-    // The first release says nothing about versions.
+    // A controller of the first release reports no versions, so this field is 0 and there is nothing to show.
     if status.cluster_version == 0 {
         return;
     }

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
 const ID_DIGITS: usize = 16;
-/// The length of a time in Unix milliseconds, as JSON output has it.
+/// The number of digits in a timestamp in Unix milliseconds, the form in which JSON output shows times.
 const UNIX_MS_DIGITS: usize = 13;
 
 /// The ID of a backup.

@@ -19,7 +19,8 @@ pub fn seconds_or_off(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A size in bytes, written like that of a disk, or 0.
+/// Parses a size in bytes, written like that of a disk. `0` and `none` are returned as 0, whose meaning depends on the
+/// option.
 pub fn bytes_or_none(text: &str) -> Result<u64, String> {
     if matches!(text, "0" | "none") { Ok(0) } else { super::disk_bytes(text) }
 }

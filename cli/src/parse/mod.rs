@@ -22,7 +22,7 @@ pub use self::hardware::{
 
 /// The length limit for names. It is that of a host name; the cluster's own names have lower limits.
 const NAME_BYTES_MAX: usize = 253;
-/// The largest disk size in MiB that needs no unit: 1 TiB.
+/// The largest disk size that may be written as a plain number of MiB, without a unit: 1 TiB.
 const PLAIN_DISK_MIB_MAX: u64 = 1 << 20;
 
 /// Guest memory in MiB from `256M`, `1.5G`, `1200MiB` or a plain number of MiB; never 0.

@@ -46,7 +46,7 @@ pub struct SpecFile {
     pub anti_affinity: Option<BTreeMap<String, String>>,
     pub affinity: Option<BTreeMap<String, String>>,
     pub start_after: Option<Vec<String>>,
-    /// Like on the command line: `3/10m`.
+    /// The limit on automatic restarts, as on the command line: `3/10m` means 3 in 10 minutes.
     pub restarts: Option<String>,
     pub arbiter: Option<String>,
     pub pre_copy: Option<String>,
@@ -63,9 +63,9 @@ pub struct SpecFile {
     pub description: Option<String>,
     pub heartbeat_restart: Option<String>,
     pub cpu_weight: Option<NumberOrText>,
-    /// Like on the command line: `150%`.
+    /// The limit on the VM's CPU time, in percent of one host CPU. It is written as on the command line: `150%`.
     pub cpu_limit: Option<NumberOrText>,
-    /// Only for `bell apply`.
+    /// The state that the VM should be in. Only `bell apply` uses it.
     pub state: Option<VmState>,
 }
 

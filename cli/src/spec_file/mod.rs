@@ -335,7 +335,7 @@ fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
     })
 }
 
-/// Finds the numbers of nodes that are given by name or number.
+/// Converts each word, which is a node's name or number, into that node's ID.
 pub fn owner_numbers(words: &[String], nodes: &[v1::Node]) -> Result<Vec<u64>, Failure> {
     let number = |word: &String| {
         let found = nodes.iter().find(|node| node.name == *word || node.id.to_string() == *word);

@@ -221,7 +221,7 @@ fn hardware_change_without_waiting_prints_the_task_id() {
 fn nodes_of_a_vm_are_shown_by_their_names() {
     let (lab, _) = Lab::with(Behaviour::Serve);
     let shown = lab.bell("vm show bound");
-    // The cluster has no node 9 any more.
+    // The cluster has no node 9 any more, so its ID is shown instead of a name.
     assert!(shown.stdout.contains(" n1, 9\n"), "{}", shown.stdout);
     let json = lab.bell("vm show bound -o json").json();
     assert_eq!(json["spec"]["possible_owners"], serde_json::json!([1, 9]));
@@ -264,7 +264,7 @@ fn checkpoint_restore_stops_the_vm_only_on_request() {
     assert_eq!(asked, expected);
     assert_eq!(lab.bell("vm checkpoint list web-1 -o json").json()[0]["name"], "before");
     assert_eq!(lab.bell("vm checkpoint restore web-1 before --stop --no-wait").code, 2);
-    // There is no prompt if the answer could not change the outcome.
+    // Without `--stop`, restoring a running VM is refused anyway, so `bell` does not ask for confirmation first.
     let runs = lab.bell("vm checkpoint restore web-1 before");
     assert_eq!(runs.code, 4, "{runs:?}");
     assert!(runs.stderr.contains("is running on node n1\nremedy: add --stop"), "{runs:?}");

@@ -13,7 +13,7 @@ use crate::support::{Behaviour, Lab};
 struct Terminal {
     /// The operator's side of the terminal.
     person: File,
-    /// The command's side, kept open so that its modes can be inspected.
+    /// The command's side of the pseudo-terminal. It is kept open so that the test can inspect the termios settings.
     device: File,
     seen: String,
 }

@@ -76,10 +76,11 @@ pub(crate) const NO_ELIGIBLE_NODE: &str = "no node is eligible";
 pub(crate) const RESERVES_CAPACITY: &str = "the cluster reserves failover capacity";
 /// This phrase occurs only in the explanation of why a node was chosen.
 pub(crate) const VCPUS_FREE: &str = " vCPUs free.";
-/// A list of VMs follows this phrase.
+/// In a stored error, log line or event, a list of VM names follows this phrase.
 pub(crate) const DEPENDENCY_OF: &str = "dependency of ";
 
-/// The text without what it says about the nodes and their load.
+/// Removes the details about nodes and their load from a stored error, log line or event. The users of a pool must not
+/// see them.
 pub fn without_placement(text: &str) -> &str {
     let end_of = |phrase: &str| Some(text.find(phrase)? + phrase.len());
     match [NO_ELIGIBLE_NODE, RESERVES_CAPACITY].into_iter().filter_map(end_of).min() {
@@ -89,7 +90,7 @@ pub fn without_placement(text: &str) -> &str {
     }
 }
 
-/// Whether a list of VMs follows this text.
+/// Given the start of a message, returns whether a list of VM names comes next.
 pub fn precedes_vm_list(text: &str) -> bool {
     text.ends_with(DEPENDENCY_OF)
 }

@@ -88,8 +88,8 @@ struct Discrepancies {
     missing: BTreeSet<VmId>,
     /// VMMs that the state does not expect on the node.
     surplus: BTreeSet<(VmId, Epoch)>,
-    /// VMs whose pause status differs from the state's record: the reason why the VMM has paused the guest, or `None`
-    /// if the VMM has resumed it.
+    /// VMs whose pause status differs from the state's record. The value is the reason why the VMM has paused the
+    /// guest, or `None` if the VMM has resumed the guest.
     held: BTreeMap<VmId, Option<String>>,
     /// VMs whose reported balloon target differs from the configured one.
     asked: BTreeSet<VmId>,
@@ -120,7 +120,8 @@ impl Observed {
         is_new || doubted
     }
 
-    /// Whether a newer report of the same boot is known. A nonce of 0 cannot be compared, and is never stale.
+    /// Whether a newer report from the same boot of the node is known. Reports are ordered by their nonces. A report
+    /// with nonce 0 has no known order, and never counts as stale.
     pub(crate) fn has_newer(&self, node: NodeId, boot_id: BootId, nonce: u64) -> bool {
         let known = self.nodes.get(&node).filter(|known| known.boot_id == boot_id);
         nonce != 0 && known.is_some_and(|known| known.nonce > nonce)
@@ -129,8 +130,8 @@ impl Observed {
     /// Whether the watchdog promise in a renewal must be committed before a lease is granted.
     ///
     /// False if a newer renewal has arrived. True while a different promise is being committed, even if the reported
-    /// promise equals the one in the state. Whichever of the two commits first, the state then ends up with the promise
-    /// that has the higher nonce.
+    /// promise equals the one in the state. Both promises are then committed, and in either order the state ends up
+    /// with the one from the later renewal, which has the higher nonce.
     pub(crate) fn begins_to_commit(&mut self, node: &Node, reported: &NodeWatchdog) -> bool {
         let same_boot = |boot_id| reported.boot_id == boot_id;
         let report = self.nodes.get(&node.id).filter(|report| same_boot(report.boot_id));
@@ -157,7 +158,7 @@ impl Observed {
         *self = Self::default();
     }
 
-    /// VMs that may have ended, as of the last reports.
+    /// The VMs that should be running, but that their node's last report does not show as running.
     pub(crate) fn missing(&self) -> impl Iterator<Item = VmId> {
         self.doubts.values().flat_map(|doubts| doubts.missing.iter().copied())
     }
@@ -170,12 +171,12 @@ impl Observed {
         })
     }
 
-    /// VMs whose balloon target may have to be set again.
+    /// The VMs whose reported balloon target differs from the configured one, so that it may have to be set again.
     pub fn asked_otherwise(&self) -> impl Iterator<Item = VmId> {
         self.doubts.values().flat_map(|doubts| doubts.asked.iter().copied())
     }
 
-    /// VMMs that the state may not expect, as of the last reports.
+    /// Possible strays: the VMMs that the state did not expect when their nodes last reported.
     pub(crate) fn surplus(&self) -> impl Iterator<Item = (NodeId, VmId, Epoch)> {
         let of_node = |(node, doubts): (&NodeId, &Discrepancies)| {
             let node = *node;
@@ -188,7 +189,8 @@ impl Observed {
 impl Discrepancies {
     fn of(node: NodeId, report: &NodeReport, state: &State) -> Self {
         let (mut doubts, mut alive) = (Self::default(), Vec::with_capacity(report.vms.len()));
-        // Every running VM is reported twice a second, so one that matches the state is looked up only in the index.
+        // Every running VM is reported twice a second, so this loop must be fast. A VM whose report matches
+        // `state.index` is not looked up in `state.vms`.
         for seen in &report.vms {
             if state.index.run(node, seen.vm).is_some_and(|run| is_in_order(seen, run)) {
                 alive.push(seen.vm);
@@ -232,8 +234,9 @@ fn is_asked_otherwise(seen: &VmReport, vm: &Vm) -> bool {
     balloon.is_some_and(|balloon| vm.spec.asked_back_mib() << 20 != balloon.target)
 }
 
-/// Returns the change, if any, in the reason for which a VMM has paused its guest. Pauses by an administrator or by the
-/// lease are expected, and do not count.
+/// Compares the reported reason for a guest's pause with the recorded one. If they differ, returns the VM's ID and the
+/// new reason, which is `None` if the pause has ended. Pauses by an administrator or by the lease are expected, and do
+/// not count as pauses.
 fn held(seen: &VmReport, vm: &Vm) -> Option<(VmId, Option<String>)> {
     let expected = [VmmReason::None, VmmReason::Administrator, VmmReason::Lease];
     let now = match seen.state {

@@ -33,9 +33,11 @@ pub const CATALOG: u32 = 2;
 pub const DR: u32 = 2;
 /// From this version on, the cluster has users, pools, an audit log and notifications.
 pub const ACCESS: u32 = 2;
-/// From this version on, a runner can be shut out of the storage, and every leader waits for its guest to stop.
+/// From this version on, a runner can be shut out of the storage, and every leader then waits until that runner's guest
+/// has stopped.
 pub const STORAGE_FENCING: u32 = 2;
-/// From this version on, the cluster has cluster tasks, cancellation, policies, affinity, disk moves and recovery.
+/// From this version on, the cluster has cluster tasks, cancellation, the placement policy, affinity, disk moves and
+/// recovery from a lost quorum.
 pub const MAINTENANCE: u32 = 2;
 /// From this version on, VMs can have the machine type `pc-1`.
 pub const PC: u32 = 2;

@@ -145,7 +145,7 @@ macro_rules! oneof {
     };
 }
 
-/// Conversions of scalar types, which need no field table.
+/// Implements `Convert` for scalar types, from one function for each direction.
 macro_rules! scalars {
     ($($rust:ty => $wire:ty: $to:expr, $from:expr;)*) => {$(
         impl Convert<$wire> for $rust {

@@ -1,4 +1,4 @@
-//! Converts the whole `State`. Its maps are stored as lists, and its index is not stored.
+//! Converts the whole `State` to and from Protocol Buffers. Its maps are stored as lists, and its index is not stored.
 
 use std::collections::BTreeMap;
 

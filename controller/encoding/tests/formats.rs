@@ -1,4 +1,4 @@
-//! The postcard formats that are older than the release: a snapshot and the commands of format 1.
+//! Tests the postcard formats that predate the first release, with a snapshot and commands in format 1.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use bellwether_core::backup::{Repository, Secrets};

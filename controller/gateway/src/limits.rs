@@ -140,7 +140,7 @@ struct Used {
     by_client: HashMap<IpAddr, u32>,
 }
 
-/// A slot in use. Dropping it frees the slot.
+/// One connection or request that counts against the limits of [`Slots`] until this value is dropped.
 pub struct Slot {
     client: IpAddr,
     used: Arc<Mutex<Used>>,

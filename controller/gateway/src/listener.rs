@@ -28,7 +28,8 @@ use crate::{Gateway, holding, session};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed if it has no request for this long. A request's headers must also arrive within this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection without a valid secret is closed at this age, because its client may never read the responses.
+/// A connection that has never carried a valid session or token is closed at this age. Otherwise its client could keep
+/// it open by never reading the responses.
 const UNAUTHENTICATED_AGE_MAX: Duration = Duration::from_secs(90);
 const HEADER_LEN_MAX: u32 = 32 * 1024;
 const STREAMS_PER_CONNECTION_MAX: u32 = 100;
@@ -111,7 +112,7 @@ impl Gateway {
     }
 }
 
-/// Tracks whether a connection has ever carried a valid secret.
+/// Tracks whether a request on this connection has ever carried the secret of a valid session or API token.
 struct Visitor {
     gateway: Arc<Gateway>,
     login: Mutex<Login>,

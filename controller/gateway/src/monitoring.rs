@@ -38,7 +38,8 @@ async fn metrics(gateway: &Gateway, head: &Head) -> Result<Response<Body>, ApiEr
     };
     let own = gateway.local.metrics(session::secret(head), head.address);
     if own.is_err() && gateway.local.has_leader() {
-        // Send the request to the leader too, so that the leader records the refusal in the audit log.
+        // This controller has refused the request. Send it to the leader too, so that the leader records the refusal in
+        // the audit log.
         let _refused =
             timeout(REFUSAL_TIMEOUT, cluster_call(gateway, head).send(Bytes::new())).await;
     }

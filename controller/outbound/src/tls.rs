@@ -7,8 +7,8 @@ use rustls::{CertificateError, ClientConfig, RootCertStore};
 
 use crate::{Error, Result};
 
-/// The host's root certificates. They are read only once, because anyone can make the leader open a connection by
-/// trying to log in.
+/// The host's root certificates. They are read only once, because anyone can make the leader open a TLS connection by
+/// trying to log in, and each attempt would otherwise read them again.
 static HOST_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

@@ -66,7 +66,7 @@ impl PowerProof {
     pub fn agent(&self) -> &Path {
         &self.agent
     }
-    /// How long `off` took.
+    /// How long the fence agent's `off` action took.
     pub fn off(&self) -> Duration {
         self.off
     }
@@ -84,7 +84,7 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Reads the agent's metadata, and validates the settings against it.
+    /// Reads the fence agent's metadata, and validates the settings against it.
     pub fn new(mut config: SwitchConfig) -> Result<(Self, Metadata), PowerError> {
         let agent = config.program();
         let metadata = describe(&agent)?;

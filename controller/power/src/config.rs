@@ -19,7 +19,7 @@ const AGENTS: &str = "/usr/sbin";
 pub struct SwitchConfig {
     /// The name of an agent in /usr/sbin, such as `fence_ipmilan`, or an absolute path.
     pub agent: String,
-    /// How long `off` may take. Agents themselves wait until the host is off.
+    /// How long the `off` action may take. This includes the fence agent's own wait until the host is off.
     #[serde(default = "off_ms")]
     pub off_ms: u64,
     /// How long one `status` may take.
@@ -28,7 +28,7 @@ pub struct SwitchConfig {
     /// How long the status may still be *on* after a successful `off`.
     #[serde(default = "confirm_ms")]
     pub confirm_ms: u64,
-    /// The parameters that are passed to the agent.
+    /// The parameters that are passed to the fence agent.
     #[serde(default)]
     pub parameters: Parameters,
 }
@@ -90,7 +90,7 @@ impl SwitchConfig {
         }
     }
 
-    /// The path of the agent's program. An absolute `agent` is used unchanged.
+    /// The path of the fence agent's program. If the setting `agent` is an absolute path, it is used unchanged.
     pub fn program(&self) -> PathBuf {
         Path::new(AGENTS).join(&self.agent)
     }

@@ -1,6 +1,6 @@
-//! Interprets a fence agent's exit status.
+//! Interprets a fence agent's exit code.
 //!
-//! | status | of `status` | of anything else |
+//! | exit code | meaning for the action `status` | meaning for other actions |
 //! |---|---|---|
 //! | 0 | on | done |
 //! | 1 | failed | failed |
@@ -8,9 +8,9 @@
 //! | 3 to 12 | failed, for the reason in the table of fence-agents | the same |
 //! | none | killed, or timed out | the same |
 //!
-//! Status 2 is ambiguous: an agent with invalid arguments may return it for `status`. It therefore counts as *off*
-//! only after a successful `off` with the same settings, and never if it contradicts the agent's output. The agents
-//! of fence-agents print `Status: OFF` or `Status: ON`.
+//! Exit code 2 is ambiguous: a fence agent with invalid arguments may return it for `status`. It therefore counts as
+//! *off* only after a successful `off` with the same settings, and never if it contradicts the fence agent's output.
+//! The programs in the fence-agents package print `Status: OFF` or `Status: ON`.
 
 /// Whether a host has power.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,7 +69,7 @@ pub fn done(ended: Ended) -> Result<(), Failure> {
     }
 }
 
-/// The outcome of `status`.
+/// Derives the power state from the exit code and the output of a fence agent's `status` action.
 pub fn state(ended: Ended, output: &str) -> Result<PowerState, Failure> {
     let (state, code) = match ended {
         Ended::Code(0) => (PowerState::On, "on"),

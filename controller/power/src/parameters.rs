@@ -1,5 +1,5 @@
-//! The parameters of a fence agent. Values may be secrets, so they never appear in `Debug` output, arguments, the
-//! environment or the agent's quoted output.
+//! The parameters of a fence agent. Values may be secrets, so they never appear in `Debug` output, or in the fence
+//! agent's arguments or environment. Secrets are also redacted from any of its output that we quote.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -87,7 +87,7 @@ pub(crate) fn boolean(value: &str) -> Option<bool> {
     }
 }
 
-/// Whether a parameter holds a secret, going by the names that the agents of fence-agents use.
+/// Whether a parameter holds a secret, judged by the parameter names that ClusterLabs' fence agents use.
 pub fn is_secret(name: &str) -> bool {
     const PARTS: [&str; 7] =
         ["passw", "passphrase", "secret", "token", "apikey", "api_key", "community"];

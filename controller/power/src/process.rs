@@ -1,7 +1,7 @@
 //! Runs a program that may hang, print endlessly, or leave child processes behind.
 //!
-//! The program gets its own process group, which is killed when the program exits or times out. Processes that an
-//! agent started (ipmitool, ssh) must not switch the power afterwards.
+//! The program gets its own process group, which is killed when the program exits or times out. Otherwise a fence
+//! agent's child processes (ipmitool, ssh) could still switch a host's power after the fence agent has ended.
 
 use std::fs::File;
 use std::io::{self, Read, Write};

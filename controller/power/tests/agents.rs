@@ -191,7 +191,7 @@ fn program_that_is_not_a_fence_agent_is_reported() {
     }
 }
 
-/// Tests the package's own Python agent, which uses the library that nearly all agents share.
+/// Tests `fence_dummy` from the package `fence-agents`. It uses the Python library that nearly all fence agents share.
 #[test]
 #[ignore = "needs the package fence-agents"]
 fn the_packaged_fence_dummy_agent_powers_off_and_reports_errors() {
@@ -210,7 +210,7 @@ fn the_packaged_fence_dummy_agent_powers_off_and_reports_errors() {
     switch.off().unwrap();
     assert!(host.is_off());
 
-    // This configuration makes the agent fail.
+    // This configuration makes the fence agent fail.
     config.parameters = Parameters::new([("type", "fail"), ("plug", "1")]);
     let failed = Switch::new(config.clone()).and_then(|(switch, _)| switch.off());
     assert!(failed.is_err(), "{failed:?}");

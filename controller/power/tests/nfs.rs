@@ -153,8 +153,8 @@ fn only_the_locks_of_that_host_are_dropped() {
     assert_eq!([0, 1, 2].map(|number| client(number).join("ctl").exists()), [true, true, false]);
 }
 
-/// An earlier version of the script replaced the host's name with its address in every export, and kept no record of
-/// the change.
+/// An earlier version of `bellwether-nfs-revoke` shut a host out by replacing its name with its address in every
+/// export, and kept no record of the change. The current version must still be able to undo that.
 #[test]
 fn access_is_restored_for_a_host_that_an_earlier_script_version_shut_out() {
     let server =

@@ -39,7 +39,8 @@ pub enum CodecError {
     Decode(#[from] DecodeError),
 }
 
-/// Encodes a record for the location that `seed` identifies. Also returns the encoding that was used.
+/// Encodes a record, and also returns the encoding that was used. `seed` is the seed of the checksum, and ties the
+/// record to its location in the database.
 pub(crate) fn encode_record(
     seed: u64,
     value: &impl Message,
@@ -50,7 +51,8 @@ pub(crate) fn encode_record(
     (encoding, [&[encoding as u8][..], &checksum, &body].concat())
 }
 
-/// Decodes a record from the location that `seed` identifies.
+/// Decodes a record and verifies its checksum. `seed` is the checksum's seed, which identifies where the record is
+/// stored.
 pub(crate) fn decode_record<T: Message>(seed: u64, bytes: &[u8]) -> Result<T, CodecError> {
     let (encoding, rest) = split_encoding(bytes)?;
     let Some((checksum, body)) = rest.split_first_chunk::<8>() else {

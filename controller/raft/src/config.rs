@@ -87,7 +87,8 @@ pub struct Timers {
     pub confirm_timeout: Duration,
     /// The timeout for a change of membership or a transfer of leadership.
     pub admin_timeout: Duration,
-    /// The minimum time between small log transactions, under a steady load from several proposers.
+    /// The minimum time from the start of a log transaction with few entries to the start of the next, so that more
+    /// entries share one commit. It applies only under a steady load from several proposers.
     pub commit_gap: Duration,
 }
 

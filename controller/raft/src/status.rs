@@ -21,7 +21,7 @@ pub enum Role {
     Stopped,
 }
 
-/// One controller's view of the group. It may be stale, and proves nothing.
+/// One controller's view of the Raft group. It may be stale, so it does not prove who is the leader now.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RaftStatus {
     pub node_id: u64,

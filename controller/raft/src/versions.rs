@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// The release that a controller runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
-    /// Empty for the first release, which does not report it.
+    /// The release's version number. Empty for the first release, whose controllers do not report one.
     pub name: String,
     pub max_cluster_version: u32,
 }

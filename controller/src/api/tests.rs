@@ -1,4 +1,5 @@
-//! Checks that the `values` in the `.proto` files match the Rust types that produce and parse them.
+//! Checks the `values` options in the `.proto` files, which list the words that a field may hold, against the Rust
+//! types that produce and parse those words.
 
 use std::collections::BTreeSet;
 

@@ -13,7 +13,8 @@ const PAGE_SIZE_MAX: usize = 1000;
 /// A page ends early once it reaches this size, or once this many entries have been examined.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 const EXAMINED_MAX: usize = 200_000;
-/// Times can go back when the leader changes, so the search continues this far beyond `since_ms`.
+/// The search reads the log backwards, and stops only at an entry that is this much older than `since_ms`. The margin
+/// is needed because timestamps can go back when the leader changes.
 const CLOCK_SKEW_MS: u64 = 24 * 60 * 60 * 1000;
 
 pub struct Page {
@@ -21,10 +22,11 @@ pub struct Page {
     size: usize,
     /// The number of the next entry to list.
     next: u64,
-    /// The sequence number at which reading the log backwards begins. It can be higher than `next`: a request that has
-    /// not been listed yet may have its outcome in a later entry, which must be read first.
+    /// The sequence number at which reading the log backwards begins. It can be higher than that of the next entry to
+    /// list, because a request's outcome is in a later entry than the request, and must be read first.
     pub from: u64,
-    /// Outcomes whose requests have not been read yet, by the request's sequence number.
+    /// The outcome entries whose request entries have not been reached yet, by the request's sequence number. The log
+    /// is read backwards, so an outcome is read before its request.
     outcomes: BTreeMap<u64, Entry>,
     entries: Vec<Entry>,
     bytes: usize,
@@ -133,7 +135,8 @@ fn parse_token(token: &str) -> Option<(u64, u64)> {
 mod tests {
     use super::*;
 
-    /// Lists all pages of a test log. Each entry of `log` is a sequence number, an outcome and `outcome_of`.
+    /// Lists all pages of a test log. Each entry of `log` has a sequence number, an outcome, and the number of the
+    /// earlier entry to which that outcome belongs (0 if none).
     fn list(log: &[(u64, &str, u64)], outcome: &str, page_size: u32) -> Vec<String> {
         let mut filter =
             v1::ListAuditRequest { outcome: outcome.into(), page_size, ..Default::default() };

@@ -23,10 +23,11 @@ const LINGER: Duration = Duration::from_millis(250);
 /// How often to check whether the time window in which refusals are coalesced has ended.
 const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const QUEUE_MAX: usize = 16_384;
-/// The most items in one batch. This many entries and replies fit into one Raft message, even at their maximum size.
+/// The most queued items in one commit. An item can hold an audit entry and the reply stored for an idempotency key.
+/// This many items fit into one Raft message, even at their maximum size.
 const BATCH_MAX: usize = 128;
-/// The most attempts to commit one batch. A retry is needed when an earlier batch timed out but was still committed,
-/// which makes the state refuse this batch.
+/// The most attempts to commit one batch. A batch names the entry that it follows, and is refused if the log ends
+/// elsewhere. That happens when an earlier batch timed out but was still committed.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The entries that wait for their commit.
@@ -34,7 +35,7 @@ const ATTEMPTS_MAX: usize = 3;
 pub struct Recorder {
     queue: Mutex<Queue>,
     urgent: Notify,
-    /// Signals that an entry without a waiter was queued.
+    /// Signals that an entry was queued for whose commit no caller waits.
     queued: Notify,
 }
 
@@ -113,7 +114,8 @@ pub fn is_kept(controller: &Controller) -> bool {
     controller.state().version >= version::ACCESS
 }
 
-/// Commits an audit entry, and returns its sequence number. An error tells the client that its request was not started.
+/// Commits an audit entry, and returns its sequence number. If that fails, the returned status tells the API client
+/// that the audited request was not started.
 pub async fn commit(
     controller: &Controller,
     entry: Entry,

@@ -19,9 +19,11 @@ const ALL_MAX: usize = 600;
 #[derive(Default)]
 pub struct Refusals {
     window_began_ms: u64,
-    /// The refusals recorded in this window. An entry's `count` is the number of repeats since the entry was recorded.
+    /// The refusals recorded in the current window of `WINDOW_MS`. An entry's `count` is the number of repeats since
+    /// the entry was recorded.
     seen: Vec<Entry>,
-    /// The summary entries that count refusals over the limit, by caller kind and caller name.
+    /// The summary entries that count the refusals beyond a window's limits (such as `PER_SOURCE_MAX`), by caller kind
+    /// and caller name.
     surplus: BTreeMap<(String, String), Entry>,
 }
 

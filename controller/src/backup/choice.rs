@@ -16,14 +16,14 @@ use crate::base::controller::Controller;
 /// How a requested name or ID matches the VM of a backup. Later variants are preferred to earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Match {
-    /// The VM had this name and was renamed. No VM has the name now.
+    /// The backup's VM had the requested name, but was renamed. No VM has that name now.
     Renamed,
-    /// The VM had the name, and is deleted or belongs to another cluster.
+    /// The backup's VM had the requested name, and has been deleted or belongs to another cluster.
     Deleted,
     Current,
 }
 
-/// Returns `None` if the name or ID does not refer to this backup's VM.
+/// Returns how `vm`, a VM's name or ID, refers to the VM in this backup, or `None` if it does not refer to that VM.
 pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
     let id = backup.vm_id.parse::<VmId>().ok();
     let holder = state.find_vm(vm).map(|it| it.id);
@@ -70,7 +70,8 @@ pub async fn resolve(
     };
     repository::list(controller, access, note).await?;
     let Some((best, _, id)) = found.iter().max().cloned() else {
-        // An unreadable backup may be this VM's, and a verification must report it.
+        // No readable backup matches, but an unreadable one may belong to the VM that now has this name. Return that
+        // VM's ID instead of an error, so that a verification can report the unreadable backup.
         if let Some(holder) = controller.state().find_vm(vm).filter(|_| has_unreadable) {
             return Ok((holder.id.to_string(), None));
         }
@@ -117,7 +118,7 @@ pub mod tests {
         VmId::from_uuid(uuid::Uuid::from_u128(number))
     }
 
-    /// A cluster with these VMs, in which VM 9 was deleted under the name `last`.
+    /// A cluster with these VMs. It also remembers a deleted VM with the ID 9 and the name "last".
     pub fn cluster(vms: &[(u128, &str)]) -> State {
         let mut state = State::default();
         for &(number, name) in vms {

@@ -57,7 +57,7 @@ pub struct Plan {
     pub settings: v1::BackupJob,
 }
 
-/// The backup of one VM in one attempt.
+/// One VM's part of a backup. Each retry of the backup creates new parts.
 struct Part {
     name: String,
     mover: Mover,
@@ -130,7 +130,8 @@ async fn with_retries(
             sleep(delay).await;
             upload(controller, plan, &group, task).await
         };
-        // Only the upload can be cancelled: the commit of a group must not stop halfway.
+        // Only the upload can be cancelled. When several VMs are backed up together, the commit of their backups must
+        // not stop halfway.
         let uploaded = tokio::select! {
             uploaded = uploading => uploaded,
             who = task.cancellation() => return Err(task.give_up(&who)),
@@ -345,7 +346,8 @@ impl Part {
         Ok(Self { name, mover, copied, is_saved: matches!(vm.place, Place::Sealed { .. }) })
     }
 
-    /// Waits until this mover and all others of the group have reached the stage.
+    /// Waits until this data mover, and all others of the same backup attempt, have reported the given stage of the
+    /// backup.
     async fn reach(
         &mut self,
         controller: &Controller,
@@ -356,7 +358,8 @@ impl Part {
         if self.next_stage(controller, group, index).await? != i32::from(stage) {
             return Err(self.confused());
         }
-        // The other movers may take hours. Meanwhile this mover keeps sending reports, and may be lost.
+        // The other movers may take hours to reach this stage. Meanwhile keep reading from this mover, because it still
+        // sends reports and may be lost.
         tokio::select! {
             _ = group.barrier.wait() => Ok(()),
             early = self.next_stage(controller, group, index) => early.and(Err(self.confused())),
@@ -371,7 +374,8 @@ impl Part {
     ) -> Result<i32, Status> {
         loop {
             let output = self.mover.next().await;
-            // Check this first: if the VM has started, that is the real cause of any mover error.
+            // Check this first. If a stopped VM was started during its backup, that is the real cause of any mover
+            // error.
             self.check_unchanged(controller)?;
             match output? {
                 Output::Waiting(stage) => return Ok(stage),
@@ -405,7 +409,7 @@ impl Part {
     }
 }
 
-/// Keeps the movers of one attempt at the same stage, and adds up their progress.
+/// Keeps the data movers of VMs that are backed up together at the same stage, and adds up their progress.
 struct Group<'a> {
     barrier: Barrier,
     step: String,

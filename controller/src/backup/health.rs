@@ -30,9 +30,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 const RESULT_AGE_MAX: Duration = Duration::from_secs(120);
 const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
 const PROBES_AT_ONCE: usize = 8;
-/// The most backups that one probe looks for. The limit keeps the job within the size of a gRPC message.
+/// The most backups that one health probe looks for in a repository. Their IDs are sent to a data mover, and must fit
+/// in one gRPC message.
 const EXPECTED_MAX: usize = 200_000;
-/// Cluster version 2 cannot record a failed verification, so this marker goes into the list of damaged backups instead.
+/// A marker in a repository's list of damaged backups, which means that a verification could not finish. Cluster
+/// version 2 has no other way to record that failure.
 const ANY_BACKUP: &str = "possibly all";
 
 /// This leader's probe results for one repository.
@@ -50,7 +52,7 @@ struct Findings {
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The findings, by the ID of the repository.
+/// The results of probing each backup repository, by the repository's ID.
 #[derive(Default)]
 pub struct Probes(Mutex<BTreeMap<String, Findings>>);
 
@@ -128,8 +130,8 @@ pub fn of_repository(controller: &Controller, repository: &Repository) -> Health
     controller.part::<Activity>().probes.health(repository)
 }
 
-/// Whether a VM could be restored from its newest backup overall, and from the newest backup of each of its policies.
-/// This function does no I/O.
+/// Whether a VM could be restored. This checks the VM's newest backup, and also its newest backup in the repository of
+/// each policy that covers it. This function does no I/O.
 pub fn of_vm(controller: &Controller, state: &State, vm: &Vm) -> readiness::Status {
     let restorable = controller.part::<Activity>().probes.restorable(state, vm);
     restorable.map_or_else(Into::into, |()| readiness::Status::Ready(String::new()))
@@ -291,8 +293,8 @@ fn restorer<'a>(state: &'a State, vm: &Vm) -> Option<&'a Node> {
     owners.filter(|node| mover::can_run(node)).min_by_key(|node| node.cordoned)
 }
 
-/// Probes the repository from each node that would restore a VM with a list of possible owners. Such a node may lack a
-/// mount that other nodes have.
+/// Probes the repository from the nodes that would restore those VMs that are limited to a list of possible owners.
+/// Such a node may lack a mount that other nodes have.
 async fn probe_on_owners(controller: &Controller, access: &Access) {
     let nodes = {
         let state = controller.state();

@@ -142,8 +142,8 @@ impl Mover {
         Err(failure)
     }
 
-    /// Returns a sender for use while another future waits for output. Each sender keeps the job alive until that
-    /// sender is dropped.
+    /// Returns a sender for the mover's input, for use while another future waits for the mover's output. The job stays
+    /// alive for as long as any such sender exists.
     pub fn sender(&self) -> mpsc::Sender<v1::MoverInput> {
         self.input.clone()
     }

@@ -28,12 +28,13 @@ use crate::scope::handler::AdminApi;
 use crate::tasks::Task;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How many backups and verifications of all policies run at once. A group counts as one.
+/// How many backups and verifications run at once, over all policies. VMs that are backed up together count as one
+/// backup.
 const JOBS_MAX: usize = 4;
 /// How long a policy waits for another backup of the same VM.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(3_600);
-/// The retry delay after correcting the VMs' last good backups has failed, for example because the repository is
-/// unreachable.
+/// The delay before retrying a failed attempt to recompute each VM's last good backup. An attempt fails, for example,
+/// if the repository is unreachable.
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 type Key = (String, PolicyJob);
@@ -78,7 +79,7 @@ fn next_steps(
     steps
 }
 
-/// Commits a step of a run, and returns whether it was applied.
+/// Commits a step in the run of a policy's job (a backup or a verification), and returns whether the step was applied.
 async fn advance(controller: &Controller, policy: &str, job: PolicyJob, step: RunStep) -> bool {
     let change = BackupChange::AdvanceRun { policy: policy.into(), job, step, now: wall_ms() };
     let warn = |it: &Status| tracing::warn!(policy, error = it.message(), "cannot record a run");
@@ -104,7 +105,8 @@ impl Run {
         advance(&self.controller, &self.policy, job, RunStep::End { error }).await;
     }
 
-    /// Creates a task that ends when this controller stops leading. The next leader repeats the run.
+    /// Creates the task for one operation of a policy's run. The task ends when this controller stops leading, and the
+    /// next leader then repeats the policy's run.
     fn task(&self, operation: Operation) -> Arc<Task> {
         let permission = if operation == Operation::Prune {
             Permission::BackupManage
@@ -120,7 +122,7 @@ impl Run {
             operation,
             false,
         );
-        // The run raises its own event when it ends.
+        // Suppress the task's failure event, because the policy's run raises its own event when it ends.
         task.mark_reported();
         task
     }
@@ -160,7 +162,8 @@ impl Run {
         let since = Instant::now();
         loop {
             let slot = self.slots.acquire().await;
-            // While the run was waiting, the policy or a VM may have been deleted, or a VM switched over.
+            // While the run was waiting, the policy or a VM may have been deleted, or a VM may have moved to the other
+            // site.
             plan.vms.retain(|vm| {
                 let state = self.controller.state();
                 state.vms.contains_key(vm) && state.is_owned(*vm)
@@ -223,8 +226,9 @@ fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<Stri
     }
     let zone = schedule::time_zone(&settings.time_zone);
     problems.extend(zone.err().map(|it| format!("it ran in UTC: {}", it.message())));
-    // Skip a VM that the other site owns, because its disks here are only a replica. A VM whose disks are incomplete
-    // gets its own group, so that only its backup fails.
+    // Skip a VM that the other site owns, because its disks here are only a replica. A VM that is being restored or
+    // reverted cannot be backed up. Keep it apart from the VMs that are backed up together, so that only its own backup
+    // fails.
     let here = covered.into_iter().filter(|vm| state.is_owned(vm.id));
     let (together, alone): (Vec<&Vm>, Vec<&Vm>) =
         here.partition(|vm| settings.together && create::check_whole(vm).is_ok());

@@ -67,7 +67,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     let Definition {
         mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
         cpu_limit_percent, nics, forwards, quarantine,
-        // A VM created from a record does not inherit the pool.
+        // A VM that is created from a backup or replica does not inherit the pool.
         pool: _,
     } = Definition::of(state, vm);
     let cdrom = drives::take_cd(&mut spec).map(|cd| {
@@ -115,7 +115,8 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     record
 }
 
-/// Marks a record as quarantined, unless it already is.
+/// Marks a VM's backup record as quarantined, and puts the quarantine rules first in each NIC's firewall. Does nothing
+/// if the record is already marked.
 pub fn add_quarantine(record: &mut v1::BackedUpVm, quarantine: &Quarantine) {
     if std::mem::replace(&mut record.quarantined, true) {
         return;

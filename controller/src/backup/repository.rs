@@ -181,8 +181,9 @@ async fn follow_prune(
 }
 
 fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
-    // Read the pinned backups before the state. A restore unpins its backup only after the commit that marks the VM as
-    // restoring, so one of the two reads sees that the backup is in use.
+    // A pinned backup is being read, and must not be deleted. Read the pins before the replicated state. A restore
+    // unpins its backup only after the commit that marks the VM as restoring, so one of the two reads sees that the
+    // backup is in use.
     let mut pinned = controller.part::<Activity>().pinned(repository);
     let state = controller.state();
     let marks = state.restoring().filter(|(_, mark)| mark.repository == repository);
@@ -239,8 +240,8 @@ impl Corrections {
         Self { by_vm, holders }
     }
 
-    /// Makes this undamaged backup the last good backup of each VM that it belongs to, unless a newer one was already
-    /// found.
+    /// Makes this undamaged backup the last good backup of the VM that it was taken of, and of each VM that already
+    /// refers to it (`holders`). Skips a VM for which a newer backup was already found.
     fn note(&mut self, backup: &v1::Backup) {
         let holders = self.holders.get(&backup.id).into_iter().flatten().copied();
         for vm in holders.chain(backup.vm_id.parse::<VmId>().ok()) {

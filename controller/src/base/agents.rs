@@ -81,8 +81,8 @@ pub async fn identify_disks(
     Ok(agent.identify_disks(within(SHORT, request)).await?.into_inner().identities)
 }
 
-/// Tells a node to accept the disk file that is now at `path`, so that the VM saved in `file` may resume with that
-/// disk.
+/// Has a node record that the VM saved in the state file `file` may resume on the disk file that is now at `path`, even
+/// if that is not the file with which the VM was saved.
 pub async fn accept_saved_disk(
     controller: &Controller,
     node: &Node,

@@ -27,7 +27,7 @@ pub fn boot_ms() -> u64 {
 }
 
 impl Clock {
-    /// Reads the wall clock once.
+    /// Starts the clock at the current wall-clock time. From then on it advances with the monotonic clock.
     pub fn start() -> Self {
         Self { base_ms: wall_ms(), started: Instant::now() }
     }
@@ -37,7 +37,7 @@ impl Clock {
         self.base_ms + u64::try_from(self.started.elapsed().as_millis()).unwrap_or(0)
     }
 
-    /// Microseconds on the same clock. Only differences are meaningful.
+    /// Microseconds since this clock was created. Only differences are meaningful.
     pub fn now_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(0)
     }

@@ -34,7 +34,7 @@ pub enum Use {
     Bulk,
 }
 
-/// The channels of one controller. Clones share them.
+/// One controller's gRPC channels to agents and to other controllers. Clones of this value share the channels.
 #[derive(Clone)]
 pub struct Links {
     tls: Tls,

@@ -13,12 +13,13 @@ use tokio::time::{sleep, timeout};
 
 use super::controller::Controller;
 
-/// The pause per node or task. It is far longer than the time needed to examine one of them.
+/// How much each node or task adds to the pause between two scans of the state. It is far longer than the time needed
+/// to examine one node or task.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(50);
 /// A pause shorter than this is skipped, because the timers cannot resolve it.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
-/// The longest pause. It is half the interval between the planning rounds of an idle leader, so that the pauses do not
-/// delay the detection of a silent node.
+/// The longest pause that this module puts between two rounds of a loop. It is half the interval between the planning
+/// rounds of an idle leader, so that the pauses do not delay the detection of a silent node.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// The least time from the start of one planning round to the start of the next.

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::sync::OnceLock;
 
-/// A list that only grows, so that reading needs no lock.
+/// A linked list with one value of each type. It only grows, so reading needs no lock.
 #[derive(Default)]
 pub struct Parts(OnceLock<Box<(Box<dyn Any + Send + Sync>, Parts)>>);
 

@@ -11,8 +11,9 @@ use tonic::metadata::AsciiMetadataValue;
 /// The reply of a streaming RPC.
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send + 'static>>;
 
-/// Each RPC is served by the inherent `async fn` of the same name, which takes the request message and returns
-/// the reply or a status. With `by` after the request type, it also gets the caller's name, and with `caller` the
+/// Implements a gRPC service. Each RPC is served by the inherent `async fn` of the same name, which takes the request
+/// message and returns the reply or a status. If the RPC is declared as `fn rpc(Request, by)`, that function also gets
+/// the caller's name. If it is declared as `fn rpc(Request, caller)`, the function gets the
 /// [`Caller`](crate::base::caller::Caller).
 macro_rules! serve {
     (
@@ -38,8 +39,8 @@ macro_rules! serve {
 
 pub(crate) use serve;
 
-/// Refuses a request with these problems. Several problems get a generic remedy, because otherwise the second problem
-/// would be read as the remedy for the first.
+/// Refuses a request with these problems, joined by semicolons. Unless an error has an explicit remedy, clients show
+/// the text after its first semicolon as the remedy. So an error with several problems gets a generic one.
 pub fn invalid(problems: &[String]) -> Status {
     let mut status = Status::invalid_argument(problems.join("; "));
     if problems.len() > 1 {

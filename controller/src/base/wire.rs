@@ -51,7 +51,8 @@ fn framed(message: &[u8]) -> Bytes {
     Bytes::from([&[0_u8][..], &length[..], message].concat())
 }
 
-/// The last complete message in these bytes. A handler's data frames never split a message.
+/// The last gRPC message in `bytes`; `None` if it is incomplete. A handler never splits a message across the data
+/// frames of its reply.
 pub fn last_message(mut bytes: Bytes) -> Option<Bytes> {
     loop {
         let end = length(&bytes).map(|it| PREFIX_LEN + it).filter(|end| *end <= bytes.len())?;

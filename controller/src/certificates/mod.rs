@@ -124,7 +124,7 @@ fn judge(
     Some(Expiring { name, text: format!("{problem}: {remedy}"), problem })
 }
 
-/// Logs the expiring certificates on the leader, once a day.
+/// Logs a warning once a day for each certificate that is about to expire or has expired. Runs on the leader.
 pub async fn watch(controller: Arc<Controller>) {
     let mut days = tokio::time::interval(DAY);
     loop {

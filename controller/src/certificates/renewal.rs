@@ -82,7 +82,8 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// The time until the next member is due, unless the state changes. Zero during a rotation.
+    /// The time until the next check of a member's certificate is due, unless the state changes. Zero during a CA
+    /// rotation.
     fn idle_time(&self) -> Duration {
         let next = self.next.values().min().filter(|_| self.stage.is_none());
         next.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
@@ -105,11 +106,13 @@ impl Schedule {
             let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
             self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
         };
-        // A phase can last a long time, so members that have confirmed it are still checked.
+        // A phase of a CA rotation can last a long time, so members that have already confirmed the phase still get
+        // their regular certificate checks.
         members.into_iter().filter(is_due).collect()
     }
 
-    /// Records the results, and returns the members that are up to date.
+    /// Schedules each member's next certificate check according to the result of this one. Returns the members that are
+    /// up to date.
     fn record(&mut self, results: Vec<(MemberId, anyhow::Result<()>)>) -> Vec<MemberId> {
         let is_rotating = self.stage.is_some_and(|(_, phase)| phase != RotationPhase::Ready);
         let mut done = Vec::new();
@@ -157,8 +160,9 @@ async fn check(
     };
     require_own(member, controller.member.cluster_id, &in_use.certificate)?;
     let Some(request) = replacement(controller, member.0, in_use)? else { return Ok(()) };
-    // Confirm the leadership first, because a deposed leader could undo a later phase of the rotation. To cover the
-    // time after this check, the member accepts the request only if its identity is still the one that was read above.
+    // Confirm the leadership first, because a deposed leader could undo a later phase of the rotation. This leader may
+    // still be deposed after the check, so the member accepts the request only if its identity is still the one that
+    // was read above.
     confirm(controller).await?;
     anyhow::ensure!(stage(&controller.state()) == asked_in, "the rotation has moved on");
     let is_new = request.replaces.as_ref().is_some_and(|it| it.certificate != request.certificate);

@@ -62,7 +62,7 @@ impl WebConfig {
         names.try_for_each(|name| WebCertificate::check_name(&name)).map_err(|it| it.to_string())
     }
 
-    /// The host of `url`, if that is valid.
+    /// The host in `url`. `None` unless `url` is set and has the form `https://HOST` or `https://HOST:PORT`.
     pub fn url_host(&self) -> Option<String> {
         let url = self.url.as_ref()?;
         let authority = url.parse::<Uri>().ok()?.into_parts().authority?;
@@ -71,7 +71,8 @@ impl WebConfig {
         is_plain.then(|| authority.host().trim_matches(['[', ']']).to_owned())
     }
 
-    /// The address at which a member with this address can be reached on the web port.
+    /// The IP address of a member's web port: the `listen` address if that is a specific one, and otherwise the
+    /// member's own address, `member`.
     pub fn reachable_address(&self, member: IpAddr) -> IpAddr {
         self.listen.filter(|listen| !listen.is_unspecified()).unwrap_or(member)
     }

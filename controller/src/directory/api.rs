@@ -90,8 +90,9 @@ impl DirectoriesApi {
     }
 }
 
-/// Chooses a stable OpenID Connect claim for user names where the default claim is unsafe. A directory that already
-/// uses the default claim keeps it, because existing grants refer to the resulting user names.
+/// Chooses a stable OpenID Connect claim for user names, if the provider is known to reassign the default claim,
+/// `preferred_username`, to other users. A directory that already uses the default claim keeps it, because existing
+/// grants refer to the resulting user names.
 fn choose_user_claim(new: &mut Directory, old: Option<&Directory>) {
     let has_default =
         |it: &Directory| matches!(&it.source, Source::Oidc(it) if it.user_claim.is_empty());

@@ -16,8 +16,8 @@ use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 
-/// The timeout of an `Evict` call. The agent may first watch that the lost node's heartbeat and claims stay unchanged,
-/// and that time (`quiet_ms`) is added. The agent's own timeouts are shorter than this.
+/// The timeout of an `Evict` call. If the agent must first check for `quiet_ms` that the lost node's heartbeat and
+/// claims stay unchanged, the call gets that much more time. The agent's own timeouts are shorter than this.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs the leader's Ceph evictions. Dropping it cancels the evictions that are still being watched.
@@ -28,7 +28,8 @@ pub struct Evictor {
 }
 
 impl Evictor {
-    /// Starts the work that is due, without waiting for it.
+    /// Starts the evictions that are due, and commits any Ceph clients that nodes have newly reported. Does not wait
+    /// for either.
     pub fn poll(&mut self, controller: &Arc<Controller>) {
         while self.running.try_join_next().is_some() {}
         let (state, now) = (controller.state(), controller.clock.now_ms());

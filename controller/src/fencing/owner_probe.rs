@@ -25,7 +25,8 @@ use crate::base::pace::Changes;
 use crate::storage::probe::within;
 
 const PERIOD: Duration = Duration::from_millis(250);
-/// The longest wait for a state change. A retry or a changed mount can make a probe due without any commit.
+/// The longest wait for a state change. The wait is limited, because a probe can also become due without any commit:
+/// when its retry interval ends, or when a mount changes.
 const IDLE_MAX: Duration = Duration::from_secs(3);
 /// The interval between two probes of one node and storage. A new leader may have failovers to do first, so it also
 /// waits this long before repeating a probe that already has a result.
@@ -38,7 +39,8 @@ pub struct Subject {
     pub holder: Node,
     pub storage_name: String,
     storage: Storage,
-    /// The nodes that can change the probe file's owner. Empty if no other node can take part.
+    /// The nodes besides `holder` that can be asked to change the owner of the probe's test file. Empty if no other
+    /// node can take part.
     others: Vec<Node>,
 }
 
@@ -51,7 +53,7 @@ struct LastProbe {
     has_result: bool,
 }
 
-/// Probes each mount that is due. Runs while this controller leads.
+/// Runs the ownership probe on each node's mount of a storage whenever one is due. Runs while this controller leads.
 pub async fn run_probes(controller: Arc<Controller>) {
     let since = controller.clock.now_ms();
     let mut tried = BTreeMap::new();

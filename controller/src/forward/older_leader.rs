@@ -1,8 +1,8 @@
-//! Refuses to forward a request that the leader may misunderstand, because it may run an earlier release.
+//! Refuses to forward a request that a leader with an earlier release may misunderstand.
 //!
 //! Such a leader refuses an unknown RPC, but silently drops an unknown field. A new field of a released request must be
-//! checked here if dropping it does harm. Fields such as `start` and `detach` are not: the reply shows that they had no
-//! effect, and clients rely on that to work with both releases.
+//! checked here if dropping it does harm. Fields such as `start` and `detach` are not checked: the reply shows that
+//! they had no effect, and clients rely on that to work with both releases.
 
 use bellwether_core::version;
 use bellwether_pki::ConnectInfo;
@@ -21,7 +21,7 @@ const UPLOAD: &str = "/bellwether.v1.Storages/Upload";
 struct Feature {
     what: &'static str,
     version: u32,
-    /// What the caller can do until the cluster has that version.
+    /// Advice for the error message: what the caller can do instead, until the cluster version reaches `version`.
     instead: &'static str,
 }
 
@@ -61,7 +61,8 @@ const RESUMPTION: Feature = Feature {
     instead: "send the whole file",
 };
 
-/// Checks a request that is about to be forwarded. If it passes, its body still yields all messages.
+/// Refuses to forward a request that a leader of an earlier release may misunderstand. The check may read the body's
+/// first message, but puts it back, so a request that passes is still complete.
 pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<(), Status> {
     if cluster_version >= version::LATEST {
         return Ok(());
@@ -87,8 +88,9 @@ fn of_new_network(message: &[u8]) -> Option<Feature> {
     (!request.firewall.is_empty()).then_some(FIREWALL)
 }
 
-/// Returns the newer feature that an upload needs, if any. The format `auto` needs none, because it is the default over
-/// REST. Until the cluster's upgrade is complete, every leader stores such a file unconverted.
+/// Returns the newer feature that an upload needs, if any. The format `auto` is the default over REST, so it must not
+/// be refused. It needs no feature: until the cluster's upgrade is complete, old and new leaders alike store the file
+/// unconverted.
 fn of_upload(message: &[u8]) -> Option<Feature> {
     let header = v1::UploadFrame::decode(message).ok()?.header?;
     if matches!(header.format.as_str(), "" | "raw" | "auto") && header.checksum.is_empty() {

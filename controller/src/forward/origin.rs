@@ -1,8 +1,9 @@
 //! A request's caller and address, and the headers in which a follower passes them to the leader.
 //!
-//! Only a controller of the cluster may send these headers, and a follower replaces any that a client has sent. A
-//! controller of the first release knows only [`ON_BEHALF_OF`], and refuses [`WEB_CLIENT`] as its value. A web request
-//! therefore never acts with the identity of the controller that forwards it.
+//! Only a controller of the cluster may send these headers, and a follower replaces any that a client has sent. For a
+//! web request, the follower sets [`ON_BEHALF_OF`] to [`WEB_CLIENT`]. A leader of the first release knows only that
+//! header, and refuses that value. So even with such a leader, a web request never acts with the identity of the
+//! controller that forwards it.
 
 use std::net::IpAddr;
 
@@ -20,11 +21,12 @@ use x509_parser::time::ASN1Time;
 use crate::base::caller::{Certificate, Credential};
 use crate::base::controller::Controller;
 
-/// The URI of the client's certificate, or [`WEB_CLIENT`].
+/// The header that identifies the client of a forwarded request. Its value is the URI in the client's certificate, or
+/// [`WEB_CLIENT`].
 const ON_BEHALF_OF: &str = "bellwether-on-behalf-of";
 /// Marks a client that has no certificate. Its session or token, if any, stays in the `authorization` header.
 const WEB_CLIENT: &str = "web-client";
-/// The serial number of an administrator certificate, and the start and the end of its validity.
+/// The header that carries an administrator certificate's serial number, and the start and end of its validity.
 const CERTIFICATE: &str = "bellwether-certificate";
 const CLIENT_ADDRESS: &str = "bellwether-client-address";
 
@@ -72,7 +74,8 @@ pub fn establish(controller: &Controller, request: &mut Request<Body>) -> Result
     Ok(on_behalf_of.is_some())
 }
 
-/// Writes the origin into the headers, for the leader.
+/// Writes the client's identity, address and certificate details into the request's headers, for the leader to read
+/// after forwarding.
 pub fn vouch(request: &mut Request<Body>) -> Result<(), Status> {
     let extensions = request.extensions();
     let identity = extensions.get::<ConnectInfo>().and_then(|info| info.identity.as_ref());

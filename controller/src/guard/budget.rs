@@ -61,7 +61,8 @@ impl Budgets {
     }
 }
 
-/// Refuses a change whose caller has used up a budget.
+/// Refuses a change if the caller has exceeded the rate limit for failed changes, or the one for changes to their own
+/// account.
 pub fn admit(call: &Call) -> Result<(), Status> {
     let Call { controller, operation, caller, .. } = call;
     let has_session = !matches!(caller.kind, CallerKind::Token | CallerKind::Certificate);

@@ -19,8 +19,9 @@ use crate::base::controller::Controller;
 use crate::base::wire;
 use crate::{audit, scope};
 
-/// Size limits for decoding a message in full. `DECODED_BYTES_MAX` applies when the `started` audit entry is written.
-/// `REFUSED_BYTES_MAX` applies to a refusal and to any other purpose.
+/// The largest requests that are decoded in full. `DECODED_BYTES_MAX` applies when decoding for the audit entry that
+/// records the start of a call. `REFUSED_BYTES_MAX` applies when decoding to record a refusal, or for any other
+/// purpose.
 pub const DECODED_BYTES_MAX: usize = 512 << 10;
 pub const REFUSED_BYTES_MAX: usize = 32 << 10;
 
@@ -84,7 +85,7 @@ impl Call {
         .await
     }
 
-    /// Runs a read or a stream. Both are cancelled when the client disconnects.
+    /// Runs a read-only RPC or a streaming RPC. Either is cancelled when the client disconnects.
     async fn relay(self, mut request: Request<Body>, claim: Option<Claim>) -> Reply {
         let mut started = None;
         if self.operation.audited || !self.operation.read_only {

@@ -69,7 +69,8 @@ pub async fn check(
     let Some(condition) = condition else { return Ok(Some(held)) };
     match current(call, get, &request).await {
         Ok(reply) if get.matches(&reply, &condition) => Ok(Some(held)),
-        // For a PUT, a missing resource fails the condition, because the PUT would create it.
+        // Pass errors on, except "not found" for a PUT. A PUT would create the missing resource, so that case counts as
+        // a failed `If-Match` condition.
         Err(status) if status.code() != Code::NotFound || call.operation.http_method != "PUT" => {
             Err(status)
         }

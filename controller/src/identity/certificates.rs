@@ -99,7 +99,8 @@ impl IdentityApi {
         Ok(list(&self.controller.state().auth, own.as_deref()))
     }
 
-    /// Makes sure that the caller's certificate is known, and returns its serial number.
+    /// Records the first use of the caller's certificate if necessary, and returns its serial number. Returns `None` if
+    /// the caller did not authenticate with a certificate.
     pub(super) async fn note_current(&self, caller: &Caller) -> Result<Option<String>, Status> {
         let Credential::Certificate(certificate) = &caller.credential else { return Ok(None) };
         let change = first_use(&self.controller.state(), certificate);

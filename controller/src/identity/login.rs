@@ -76,7 +76,8 @@ impl IdentityApi {
         };
         match &reply {
             Ok(reply) if !reply.code_required => attempt.succeed(),
-            // An already used code, or a user without a role, still counts as a failed attempt.
+            // The password was right, but the one-time code was used before or the user has no role. That counts as a
+            // failed attempt too.
             Err(status) if status.code() == Code::PermissionDenied => {}
             _ => attempt.refund(),
         }

@@ -35,8 +35,8 @@ use crate::base::rpc::serve;
 pub use self::authenticate::authenticate;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-/// Unauthenticated callers can send these requests. The longest one carries the authorization code from an OpenID
-/// Connect provider.
+/// The size limit of requests to the `Sessions` service, which unauthenticated callers can use. The longest request
+/// carries the authorization code from an OpenID Connect provider.
 const SESSION_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// This controller's in-memory login state.

@@ -14,7 +14,7 @@ use super::secret::random;
 use crate::base::rpc::rate_limited;
 
 const PASSWORD_CHARS: RangeInclusive<usize> = 10..=256;
-/// The parameters that OWASP recommends.
+/// The Argon2id parameters that OWASP recommends.
 const MEMORY_KIB: u32 = 19 << 10;
 const PASSES: u32 = 2;
 const SALT_BYTES: usize = 16;

@@ -56,8 +56,8 @@ pub struct Attempt<'a> {
 }
 
 impl Throttle {
-    /// Takes the tokens for a login attempt, or fails with the time after which to retry. Without a user, only the
-    /// address's bucket is used.
+    /// Charges a login attempt to its token buckets, or fails with the time after which to retry. Without a user, only
+    /// the bucket of the client's address is charged.
     pub fn begin(
         &self,
         user: Option<&str>,
@@ -110,8 +110,8 @@ impl Buckets {
 }
 
 impl Attempt<'_> {
-    /// Refunds an attempt that was not a wrong guess. Earlier failures still count, so knowing the password gives no
-    /// extra guesses at the one-time code.
+    /// Returns the attempt's tokens to the buckets, because the attempt was not a wrong guess. The tokens of earlier
+    /// failures are not returned, so entering the right password gives no extra guesses at the one-time code.
     pub fn refund(self) {
         let mut buckets = self.throttle.lock();
         for key in &self.keys {

@@ -100,7 +100,8 @@ async fn announce(controller: &Controller) {
     join_all(calls).await;
 }
 
-/// On the leader, writes the announced addresses into the state and into Raft's membership.
+/// On the leader, writes the address that each controller has announced into the replicated state and into Raft's
+/// membership.
 async fn record(controller: &Controller) -> anyhow::Result<()> {
     let status = controller.raft.status();
     if !status.is_leader() {

@@ -18,13 +18,14 @@ type Confirmation = Shared<BoxFuture<'static, Confirmed>>;
 
 #[derive(Default)]
 pub struct Confirmations {
-    /// The newest confirmation, and the time at which it begins.
+    /// The most recently scheduled confirmation of the leadership, and the time at which it starts to ask the quorum.
     newest: Mutex<Option<(Instant, Confirmation)>>,
 }
 
 impl Confirmations {
-    /// Shares the pending confirmation if it has not begun yet. Otherwise schedules `confirm` to run at least `gap`
-    /// after the previous confirmation.
+    /// Returns a shared future that confirms the leadership with a quorum. If a confirmation is scheduled and has not
+    /// begun yet, that one is returned. Otherwise `confirm` is scheduled to begin at least `gap` after the previous one
+    /// began.
     pub fn join(
         &self,
         gap: Duration,

@@ -114,9 +114,10 @@ impl Join for JoinApi {
             self.check_version(&message)?;
         }
         let ports = ports(message.ports)?;
-        // A host token admits both the agent and the controller of one host. An agent of an earlier release sends no
-        // host secret, and so uses the token up. That loses nothing, because such a host is too old to be a controller
-        // in a cluster that has host tokens.
+        // A host token admits both the agent and the controller of one host. The agent sends a *host secret*, which
+        // keeps the token valid for a controller that sends the same one. An agent of an earlier release sends none,
+        // and so uses the token up. That loses nothing, because such a host is too old to be a controller in a cluster
+        // that has host tokens.
         let change = match host.filter(|_| role == MemberRole::Agent && is_for_host) {
             Some(host_secret_hash) => {
                 Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }

@@ -74,7 +74,8 @@ impl NodesApi {
         pace::between_confirmations(&self.controller.state(), self.controller.timing.lease_ms)
     }
 
-    /// Processes an agent's message by running the steps of its [`Contact`] until there is a reply.
+    /// Processes an agent's message. [`Contact`] decides each next step, such as a leadership check or a commit, and
+    /// this function carries out those steps until there is a reply.
     async fn take(&self, mut contact: Contact, gap: Duration) -> Result<Answer, Status> {
         loop {
             let now = self.controller.clock.now_ms();

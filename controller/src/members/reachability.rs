@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 use crate::base::controller::Controller;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a controller must be unreachable before the event is raised. It is longer than a restart takes.
+/// How long a controller must be unreachable before an event reports that. It is longer than a controller's restart
+/// takes.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
 pub async fn watch(controller: Arc<Controller>) {

@@ -10,7 +10,8 @@ use bellwether_types::MemberRole;
 use crate::base::controller::Controller;
 use crate::base::leadership::controller_node;
 
-/// The delay between two rounds while a controller is down.
+/// The pause after each attempt to change Raft's membership. While a new controller is down, this is the delay between
+/// retries.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long adding one controller may delay adding the others.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,8 +45,9 @@ pub async fn reconcile_voters(controller: Arc<Controller>) {
     }
 }
 
-/// The next membership change. Removals come first, because an addition needs a quorum. Additions go round-robin from
-/// `last`, so that a controller that never comes up does not block the others.
+/// The next membership change. Removals come first, because an addition needs a quorum, and a removed controller counts
+/// as a voter until Raft drops it. Additions go round-robin, starting after the ID `last`, so that a controller that
+/// never comes up does not block the others.
 fn pending_change(controller: &Controller, last: u64) -> Option<PendingChange> {
     let status = controller.raft.status();
     let state = controller.state();

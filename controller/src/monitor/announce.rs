@@ -18,15 +18,16 @@ use crate::vms::readiness;
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The sleep after each scan of the VMs lasts at least the scan's duration multiplied by this factor.
 const SLEEP_FACTOR: u32 = 50;
-/// How long a VM's protection must stay not ready before the event is raised. The delay is longer than the interruption
-/// that a migration or a controller restart causes.
+/// How long a VM's failover, backup or replication must remain `NotReady` before an event reports that. The delay is
+/// longer than the interruption that a migration or a controller restart causes.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
-/// The VMs that are not ready and have no event yet: whether the failure is certain, and when it began.
+/// The VMs whose protection is not ready or is unknown, and for which no event has been raised yet. The value is true
+/// for "not ready" and false for "unknown", with the time at which that status was first seen.
 type Failing = BTreeMap<VmId, (bool, Instant)>;
 
-/// How long a VM's status may be unknown before that is reported. It is longer than a new leader takes to test every
-/// VM.
+/// How long the status of a VM's protection may be unknown before an event reports that. It is longer than a new leader
+/// takes to test the readiness of every VM.
 fn unknown_max(state: &State) -> Duration {
     Duration::from_secs(100) + Duration::from_millis(Survey::retest_ms(state))
 }
@@ -53,7 +54,8 @@ pub async fn watch_protections(controller: &Arc<Controller>) {
     }
 }
 
-/// Compares each VM's status with the one that its last event reported.
+/// Compares each VM's status for one kind of protection with the status that the VM's last event reported. Returns the
+/// failing VMs that have no event yet, and the change that announces the differences, if one is due.
 fn compare(
     controller: &Arc<Controller>,
     protection: Protection,

@@ -110,7 +110,7 @@ impl AdminApi {
 /// VMs for a handover, and no node would resume them.
 fn check_agents(state: &State, vm: Option<VmId>) -> Result<(), Status> {
     let is_too_old = |node: &&Node| {
-        // Below this version no capabilities are recorded, and the command is refused anyway.
+        // Below this cluster version no capabilities are recorded, and a suspension is refused anyway.
         state.version >= version::MAINTENANCE
             && node.is_online()
             && !node.capabilities.contains(HANDOVER_HOLD)

@@ -130,7 +130,8 @@ impl History {
         }
         let earlier = self.nodes.remove(&node);
         let (last, mut chart) = earlier.map(|it| (Some(it.last), it.chart)).unwrap_or_default();
-        // Both counters reset when the host reboots.
+        // The host's monotonic time and its CPU time both reset when it reboots, so skip the sample if either went
+        // back.
         if let Some(last) = last.filter(|it| it.at_us < host.at_us)
             && let Some(busy_us) = host.cpu_busy_us.checked_sub(last.cpu_busy_us)
         {
@@ -143,7 +144,8 @@ impl History {
         used
     }
 
-    /// Drops a VM's or node's entry when it is deleted, and shortens the charts when the cluster has grown.
+    /// Drops the history of deleted VMs and nodes. All charts share one budget of samples, so this also shortens them
+    /// if the cluster has grown.
     pub fn prune(&mut self, deleted_vms: &[VmId], deleted_nodes: &[NodeId]) {
         for id in deleted_vms {
             self.vms.remove(id);
@@ -160,7 +162,8 @@ impl History {
 }
 
 impl VmUsage {
-    /// Adds what was used since the last reading.
+    /// Adds the VM's usage since the last reading to its totals, and returns a sample for that interval. Returns `None`
+    /// if the reading is skipped.
     fn advance(&mut self, new: Reading) -> Option<Sample> {
         let (old, elapsed_us) = if self.last.process == new.process {
             (self.last.counters, new.host_us.saturating_sub(self.last.host_us))

@@ -49,7 +49,8 @@ pub use metrics::controller_metrics;
 /// member.
 const CERTIFICATES_DELAY: Duration = Duration::from_secs(60);
 const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// The free space of a storage is read every 10 s. An older reading means that no node can read it.
+/// The age at which a reading of a storage's free space is discarded. Readings are taken every 10 s, so a reading this
+/// old means that no node can read the storage.
 const SPACE_AGE_MS_MAX: u64 = 60_000;
 
 /// The monitoring data that this controller has collected as the leader. No lock is held across an await, or together

@@ -25,7 +25,7 @@ const MS_PER_NODE: u64 = 20;
 pub const MISSED_POLLS_MAX: u64 = 3;
 const CALLS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Deleted VMs and nodes are pruned once in this many rounds.
+/// The history of deleted VMs and nodes is dropped once in this many polling rounds.
 const ROUNDS_PER_PRUNE: u64 = 12;
 /// How many VMs are looked up in the state at a time, which limits how long the state is held.
 const LOOKUPS_AT_ONCE: usize = 1_000;

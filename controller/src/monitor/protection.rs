@@ -27,7 +27,8 @@ const NAMED_MAX: usize = 1_000;
 /// How long a request waits for the readiness tests that it has asked for.
 const TESTS_MAX: Duration = Duration::from_secs(15);
 
-/// Evaluates the protections of any number of VMs, without waiting.
+/// Evaluates the failover, backup and replication status of any number of VMs. It uses the results that are already
+/// known, and waits for no test.
 pub struct Protections<'a> {
     controller: &'a Arc<Controller>,
     hosts: BTreeMap<NodeId, Host>,

@@ -17,11 +17,12 @@ pub enum Freshness {
     Current,
     /// Any configuration computed during this leadership.
     Cached,
-    /// A configuration that is up to date for this VM on this node. The next periodic round sends any other changes.
+    /// A network configuration that is up to date for this VM on this node. It may lack other changes, which the
+    /// leader's next periodic update sends to the nodes.
     For(VmId, NodeId),
 }
 
-/// A configuration, and what it was computed from.
+/// The cluster's network configuration, and the parts of the state from which it was computed.
 #[derive(Default)]
 pub struct Computed {
     /// The Raft term and log index of the state from which the configuration was computed.
@@ -52,7 +53,8 @@ impl VmPart {
 }
 
 impl Computed {
-    /// Recomputes the configuration from the state at the term and index `at`, unless it is fresh enough.
+    /// Recomputes the nodes' network configuration from `state`, unless the cached one satisfies `freshness`. `at` is
+    /// the Raft term and log index of `state`.
     pub fn refresh(&mut self, state: &State, at: (u64, u64), freshness: Freshness) {
         let will_do = match freshness {
             Freshness::Current => false,

@@ -24,8 +24,8 @@ use crate::base::links::Use;
 use crate::base::pace::Changes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval at which a node checks its networks, in lease periods (30 s by default). A check runs about ten
-/// programs.
+/// How many lease periods pass between two checks of a node's networks. With the default lease, that is 30 s. Checks
+/// are this rare because each runs about ten programs.
 const REPAIR_LEASES: u32 = 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A VXLAN network identifier has 24 bits, and 0 is avoided.
@@ -97,7 +97,7 @@ pub async fn reconcile_networks(controller: Arc<Controller>) {
                 }
             }
         });
-        // If no networks are in use, another round is needed only after a state change or a failed call.
+        // If no networks are in use, this loop needs to run again only after a state change or a failed call to a node.
         let limit = if is_in_use { Duration::ZERO } else { lease(&controller) };
         changes.wait(limit, POLL_INTERVAL).await;
     }

@@ -251,7 +251,8 @@ impl AdminApi {
             return Err(Status::failed_precondition(text));
         }
         self.change_profile(&vm, change).await?;
-        // Check again after the commit, because a switchover may have begun just before it.
+        // Check again whether the VM is moving between sites, because a switchover may have begun just before the
+        // commit.
         let left = self.why_away(vm.id);
         configure_all(&self.controller).await;
         if let Some(why) = left {
@@ -279,8 +280,8 @@ impl AdminApi {
         }
     }
 
-    /// Fails if the committed firewall rules may not be applied on a node that runs an affected VM, or is about to run
-    /// one.
+    /// Fails if the committed firewall rules might not be in force yet on a node that runs an affected VM, or is about
+    /// to run one.
     fn enforced(&self, is_affected: impl Fn(&Vm) -> bool) -> Result<v1::Done, Status> {
         let state = self.controller.state();
         let nodes_of = |vm: &Vm| {
@@ -337,7 +338,8 @@ fn view(scope: &Scope, state: &State, overlay: &Overlay) -> v1::Network {
     }
 }
 
-/// Whether the request is for an overlay. Fails if it has a field of another kind of network.
+/// Whether the request is for an overlay (a `nat` or `isolated` network) rather than a `bridge` network. Fails if the
+/// request has a field that belongs to another kind of network.
 fn is_overlay(request: &v1::CreateNetworkRequest) -> Result<bool, Status> {
     // Ignore a bridge name that the cluster generated, because a client may send back an overlay exactly as it has read
     // it.
@@ -363,8 +365,8 @@ fn bridged(request: &v1::CreateNetworkRequest) -> Result<Network, Status> {
     Ok(Network { bridge: nic.bridge, vlan, ..Default::default() })
 }
 
-/// The given subnet if the hosts do not use it, or the first free /24 of 10.88.0.0/16, 172.28.0.0/16 and
-/// 192.168.0.0/16.
+/// Returns the subnet in `given`, or fails if a host has a route that overlaps it. If `given` is empty, returns the
+/// first free /24 of 10.88.0.0/16, 172.28.0.0/16 and 192.168.0.0/16.
 fn choose_subnet(state: &State, given: &str, routes: &[Cidr]) -> Result<Cidr, Status> {
     let route_into =
         |subnet: Cidr| routes.iter().find(|route| route.prefix() >= 8 && route.overlaps(subnet));

@@ -22,7 +22,8 @@ use crate::base::commit::{commit, confirm, refusal};
 use crate::base::controller::Controller;
 use crate::base::rpc::{BoxStream, serve};
 
-/// Without any change a backup is still written this often, because the data directory may have changed.
+/// A configuration backup is written this often even if the replicated state has not changed, because the files in the
+/// data directory may have.
 pub const INTERVAL_MS_MAX: u64 = 24 * 3_600_000;
 const INTERVAL_MIN: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -125,7 +126,7 @@ async fn note_failure(controller: &Controller, error: String) {
     }
 }
 
-/// Asks a node to write a backup to the default storage.
+/// Creates a backup of the cluster's configuration, and asks a node to write it to the default storage.
 async fn store(controller: &Controller) -> Result<v1::ConfigurationBackupPart, Status> {
     let data = make(controller).await?;
     let (storage, created_at_ms) = (storage(&controller.state()), controller.clock.now_ms());

@@ -33,7 +33,7 @@ pub struct Contents {
     pub term: u64,
     #[prost(uint64, tag = "3")]
     pub index: u64,
-    /// See `bellwether_raft::pack_state`.
+    /// The replicated state, as `bellwether_raft::pack_state` encodes it.
     #[prost(bytes = "vec", tag = "4")]
     pub state: Vec<u8>,
     /// Keys and settings, by their paths below the data directory.

@@ -45,7 +45,7 @@ pub fn status(state: &State) -> v1::ClusterRecoveryStatus {
     }
 }
 
-/// The finding of `bell cluster validate` on the backups: a success message, or a warning.
+/// Checks the configuration backups for `bell cluster validate`. Returns a success message, or a warning as the error.
 pub fn check_backups(state: &State, now_ms: u64) -> Result<String, String> {
     let recovery = &state.recovery;
     let age_ms = now_ms.saturating_sub(recovery.backup_at);

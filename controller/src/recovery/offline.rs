@@ -143,8 +143,9 @@ impl Plan {
         self.lost().filter(answers).map(|it| it.name.as_str()).collect()
     }
 
-    /// Checks the shared storage for a later recovery, if this host can read the storage, and raises the plan's Raft
-    /// term to that recovery's term. Fails if a controller of that recovery is still reachable.
+    /// Checks whether the shared storage records a recovery with a higher Raft term than this recovery plan has. If so,
+    /// raises the plan's term to match, or fails if a controller of the recorded recovery is still reachable. Does
+    /// nothing if this host cannot read the storage.
     fn after_other_recoveries(mut self) -> anyhow::Result<Self> {
         let storage = self.state.cluster.as_ref().map_or(&self.member.storage, |it| &it.storage);
         let bytes = std::fs::read(storage.join("claims/recovery.json")).unwrap_or_default();

@@ -99,9 +99,9 @@ pub fn check_for_notice(controller: &Controller, request: &Request<()>) {
     }
 }
 
-/// Tells the lost controllers about the recovery when they come back. They would never call a controller that was
-/// restored from a backup, because they do not know it. Without this notice, they would consider all nodes dead and
-/// fence them.
+/// Tells the lost controllers about the recovery when they come back. This controller must call them: if it was
+/// restored from a backup, they do not know it and would never call it. Without this notice, they would consider all
+/// nodes dead and fence them.
 pub async fn notify_lost(controller: Arc<Controller>) {
     loop {
         let (term, pause, lost): (_, _, Vec<_>) = {

@@ -1,4 +1,4 @@
-//! The I/O of the tasks of VMs, whose steps are in `bellwether-controller-steps`.
+//! Performs the I/O for VM tasks (sagas). The logic of their steps is in `bellwether-controller-steps`.
 
 pub mod answers;
 pub mod commands;

@@ -1,8 +1,8 @@
-//! Removes from replies and errors what a caller is not to know: a VM's secrets, nodes, host paths, and other
-//! pools' VMs.
+//! Removes from replies and errors what a caller is not to know: a VM's secrets, nodes, host paths, and other pools'
+//! VMs.
 //!
-//! Reasons, logs and events are stored as finished sentences, so the names to hide have to be found in their text. The
-//! text never decides what is hidden: the caller's rights and the state do. [`bellwether_core::legacy`] has the fixed
+//! The caller's rights and the state alone decide which names are hidden. Reasons, logs and events are stored as
+//! finished sentences, so those names then have to be found in the text. [`bellwether_core::legacy`] has the fixed
 //! phrases that locate a name within a sentence.
 
 use std::cell::OnceCell;
@@ -99,7 +99,7 @@ impl Scope {
     }
 }
 
-/// Censors any number of texts for one caller.
+/// Removes from texts what one caller may not see, such as the names of nodes. It can be reused for many texts.
 pub struct Censor<'a> {
     scope: &'a Scope,
     state: &'a State,
@@ -129,8 +129,8 @@ impl Censor<'_> {
         v1::Event { text, node, ..event }
     }
 
-    /// Censors one text. `subject` is the name that the text's own VM had when the text was written; another VM may
-    /// have that name by now.
+    /// Hides the nodes, host paths and VMs in `text` that the caller may not see. If the text is about a VM, `subject`
+    /// is that VM's name when the text was written. That name is kept, although another VM may have it by now.
     pub fn text(&self, text: &str, subject: &str) -> String {
         if self.scope.sees("") {
             return text.to_owned();

@@ -13,10 +13,10 @@ use super::Scope;
 use crate::base::caller::Caller;
 use crate::base::controller::Controller;
 
-/// How an RPC is restricted for a delegated caller, who has its permission only on some pools.
+/// How an RPC is restricted for a delegated caller: one who has the RPC's permission only on some pools.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Target {
-    /// Field 1 of the request names a VM.
+    /// The request's Protocol Buffers field number 1 names a VM.
     Vm,
     Task,
     /// The handler applies the restriction itself. It filters its reply, or checks the pool of the object that it
@@ -47,7 +47,8 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
     })
 }
 
-/// Checks the first message of a call whose caller has the operation's permission, possibly only on a pool.
+/// Checks that the caller's rights cover what the first message of a call asks for. The caller is known to have the
+/// operation's permission, but possibly only on a pool.
 pub fn check(
     controller: &Arc<Controller>,
     caller: &Caller,
@@ -86,7 +87,7 @@ impl Scope {
             }
             "RunRecoveryPlan" => {
                 match read::<v1::RunRecoveryPlanRequest>(request)?.mode.as_str() {
-                    // The handler refuses a missing mode.
+                    // An empty mode can pass here, because the handler refuses it.
                     "test" | "" => Ok(()),
                     _ => self.require(Permission::DrRun, "", "a run that is not a test"),
                 }

@@ -71,7 +71,8 @@ impl AdminApi {
         Self { controller, scope: Scope::unlimited(), by, is_automatic: false }
     }
 
-    /// The API for work that no user has requested. Cancelling that work needs `permission`.
+    /// Creates an API handler with all rights, for work that no user has requested, such as a scheduled backup. A user
+    /// needs `permission` to cancel that work.
     pub fn on_behalf_of(controller: &Arc<Controller>, by: String, permission: Permission) -> Self {
         let scope = Scope::with_rights(Rights::all(), permission);
         Self { controller: Arc::clone(controller), scope, by, is_automatic: true }

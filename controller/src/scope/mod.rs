@@ -1,8 +1,8 @@
 //! What a caller sees and may use, where that depends on the contents of a request.
 //!
 //! ```text
-//!   guard --> check: the VM or task that the request names, and its plain fields
-//!         --> handler, with a Scope: finds the VM, checks the VM as the request would change it, commits by its ID
+//!   guard --> check: the VM or task that the request names, and options that need a further permission
+//!         --> handler, with a Scope: finds the VM, checks the changed VM that would result, commits by the VM's ID
 //!                                    filters lists, and censors replies and errors
 //! ```
 //!
@@ -177,8 +177,8 @@ impl Scope {
         self.sees("") || own.filter_map(|name| state.pools.all.get(name)).any(is_granted)
     }
 
-    /// Whether the request may use a resource, such as an image or a storage, in this pool. A caller who has the
-    /// permission only on pools may use the resource only if `is_granted` returns true for this pool.
+    /// Whether a request for a VM or disk of `pool` may use a resource, such as an image or a storage. A caller who has
+    /// the permission only on pools may use the resource only if `is_granted` returns true for that pool.
     fn may_use(&self, state: &State, pool: &str, is_granted: impl Fn(&Pool) -> bool) -> bool {
         !self.is_delegated() || state.pools.all.get(pool).is_some_and(is_granted)
     }

@@ -21,7 +21,8 @@ pub(super) fn replace<'a>(text: &str, replacement: impl Fn(&str) -> &'a str) -> 
     shown + &text[done..]
 }
 
-/// Returns the path at the start of `rest`, if its leading slash begins a path.
+/// Returns the file path at the start of `rest`, which begins with a slash. `before` is the preceding text. Returns
+/// `None` if the slash is part of something else, such as a URL or a subnet.
 fn path_at<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     let last = before.chars().next_back().unwrap_or(' ');
     if QUOTES.contains(&last) {

@@ -20,8 +20,8 @@ use super::Scope;
 const CPU_WEIGHT_DEFAULT: u32 = 100;
 
 impl Scope {
-    /// Checks a new VM, or a VM as a request would change it. `after` has no pending changes, and no disks that are
-    /// still to be created.
+    /// Checks that the caller may give a VM the files, networks and rules of `after`. `before` is the VM before the
+    /// request, or `None` for a new VM. `after` has no pending changes, and no disks that are still to be created.
     pub fn check_vm(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
         // Treat pending changes as applied, so that a user cannot keep something that an administrator has removed.
         let before =
@@ -258,8 +258,8 @@ impl Scope {
         }
     }
 
-    /// Lets a caller with rights only on pools grow only the managed disks of the VM's pool, because other files do not
-    /// count against the pool's quota.
+    /// Checks that the caller may grow this disk. A caller whose rights are limited to pools may grow only the managed
+    /// disks of the VM's pool, because other files do not count against the pool's quota.
     pub fn check_resize(&self, state: &State, vm: &Vm, path: &Path) -> Result<(), Status> {
         let is_own = state.volume_at(path).is_some_and(|volume| volume.pool == vm.profile.pool);
         if is_own || !self.is_delegated() {

@@ -1,4 +1,4 @@
-//! The rules for an operator of the pool `dev`, beside a VM of the pool `dev-eu`.
+//! Tests what an operator of the pool `dev` may do, in a cluster that also has a VM in the pool `dev-eu`.
 
 use bellwether_core::access::auth::BuiltInRole;
 use bellwether_core::command::Change;

@@ -1,6 +1,9 @@
 //! Checks, with the help of a second node, that each newly registered node mounts the shared storage correctly. `bell
 //! cluster validate` runs the same probe on request.
 //!
+//! The check starts over whenever a node registers with a new boot ID. One node is probed at a time, the one whose last
+//! probe is the oldest first. The probe has three possible results:
+//!
 //! ```text
 //! a boot registers --> probed from each online node in turn, first from those that have passed
 //!                        same storage as any of them: an event; done for this boot
@@ -42,7 +45,7 @@ impl StorageChecks {
         Self { controller, tried, running: None, probes: JoinSet::new() }
     }
 
-    /// Starts a probe if one is due and none is running. Does not block.
+    /// Starts probing a node's mount of the shared storage, if a probe is due and none is running. Does not block.
     pub fn poll(&mut self) {
         while self.probes.try_join_next().is_some() {}
         if self.running.as_ref().is_some_and(|probe| !probe.is_finished()) {
@@ -62,7 +65,8 @@ impl StorageChecks {
     }
 }
 
-/// Picks a node that has not passed the probe since it booted. Also returns the nodes to probe it from.
+/// Picks a node whose mount of the shared storage has not passed the probe since the node booted. Also returns the
+/// other nodes to probe it from.
 fn due<'a>(
     state: &'a State,
     tried: &BTreeMap<(NodeId, BootId), u64>,

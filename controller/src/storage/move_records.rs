@@ -30,8 +30,8 @@ pub async fn begin(
     )))
 }
 
-/// Marks the recorded move of a stopped VM's disk as complete. If this fails, the VM's next start marks it. Until the
-/// VM starts, the old and the new file are identical.
+/// Marks the move of a stopped VM's disk as complete in the record on the shared storage. A failure is only logged: the
+/// VM's next start marks the record, and until then the old and the new file are identical.
 pub async fn confirm(controller: &Controller, vm: VmId, disk: &Relocation) {
     if let Err(status) = record(controller, vm, disk, true).await {
         tracing::warn!(vm_id = %vm, reason = status.message(), "cannot record a disk move yet");

@@ -28,14 +28,14 @@ pub enum Fault {
     Unfinished(String),
 }
 
-/// A probe that succeeded.
+/// The result of a successful probe, which tests that two nodes see the same storage and each other's locks.
 pub struct ProbeReport {
     pub text: String,
-    /// The offset of the reader's wall clock from this controller's.
+    /// The offset from this controller's wall clock to that of the node that read the probe's file.
     pub wall_offset_ms: i128,
 }
 
-/// The reader's observation, and the offset of its clock from this controller's.
+/// What the reading node saw of the probe file, and the offset of that node's clock from this controller's.
 struct Seen {
     observation: v1::TrialSight,
     wall_offset_ms: i128,

@@ -135,7 +135,7 @@ impl AdminApi {
         new.settle(created).await
     }
 
-    /// Describes a volume whose file is written, as it will appear once it is committed as complete.
+    /// Describes a volume whose file has been written, as the volume will appear once it is committed as complete.
     pub fn as_finished(&self, new: &NewVolumes, path: &str) -> Result<v1::Volume, Status> {
         let state = self.controller.state();
         let deleted = || {
@@ -151,7 +151,8 @@ impl AdminApi {
         ))
     }
 
-    /// Checks a disk that is to be created, and returns its image.
+    /// Checks a disk that is to be created. Returns the image from which it will be copied, or `None` for an empty
+    /// disk.
     pub fn check_new_disk(&self, disk: &v1::NewDisk) -> Result<Option<v1::Volume>, Status> {
         check_size(disk.bytes).map_err(refusal)?;
         if disk.image.is_empty() {
@@ -295,7 +296,8 @@ impl AdminApi {
         Ok(())
     }
 
-    /// A node that can work on a disk, whether it is managed or not.
+    /// Finds a node that can work on the managed or unmanaged disk at `path`. Also returns a reference to the disk's
+    /// file.
     pub async fn worker_for(
         &self,
         path: &str,

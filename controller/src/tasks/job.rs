@@ -14,7 +14,7 @@ use super::{Reply, Report, Task};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 
-/// How to carry out the encoded request of an operation.
+/// One kind of long work, and the function that decodes a request of that kind and carries it out.
 pub struct Job {
     pub operation: Operation,
     pub run: Run,
@@ -107,7 +107,7 @@ impl AdminApi {
         Ok(Box::pin(messages.map_ok(R::from_message)))
     }
 
-    /// Spawns a job as its own task, so that a slow client cannot block it.
+    /// Spawns a job as its own Tokio task, so that a client that reads its progress slowly cannot block the job.
     pub fn spawn_job(&self, job: &'static Job, request: Vec<u8>, task: &Arc<Task>) {
         let (api, own) = (self.clone(), Arc::clone(task));
         // The spawned task ends when the leadership ends, at the latest.

@@ -253,7 +253,8 @@ async fn next_of(
     }
 }
 
-/// Describes a task with its progress within the current step. The result is not censored yet.
+/// Describes a task with its progress within the current step. Details that the user may not see have not been removed
+/// from the result yet.
 pub fn describe(controller: &Controller, state: &State, task: AnyTask<'_>) -> v1::Task {
     let mut described = view::any_task(state, task);
     if !task.has_ended() {

@@ -1,4 +1,5 @@
-//! Takes over orphaned work: it resumes work that has a stored request, and fails the rest.
+//! Takes over orphaned work: unfinished long work that this leader is not running, such as an earlier leader's. The
+//! work is resumed if its request is stored in the replicated state, and fails otherwise.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::scope::handler::AdminApi;
 
 const NODES_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// Resumes or fails orphaned work. Runs while this controller leads.
+/// Resumes or fails each long-running task that nothing is carrying out, such as one that an earlier leader began. Runs
+/// while this controller leads.
 pub async fn adopt_orphans(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
     if controller.state().running_work().any(|work| work.request.is_some()) {
         let _resumed_all_the_same = timeout(NODES_WAIT_MAX, await_nodes(&controller)).await;

@@ -79,7 +79,7 @@ impl Step {
 }
 
 impl Task {
-    /// Creates work for the caller of `api`. It is not registered anywhere until it runs.
+    /// Creates a task on behalf of the caller of `api`. The cluster does not know of the task until it runs.
     pub fn new(api: &AdminApi, operation: Operation, keeps_running: bool) -> Arc<Self> {
         let work = Work {
             key: Uuid::now_v7().to_string(),
@@ -148,7 +148,8 @@ impl Task {
         VmId::from_uuid(Uuid::from_u128(self.key.as_u128() ^ (seed & RANDOM_BITS)))
     }
 
-    /// Eight random hexadecimal digits, which are the same on every leader.
+    /// Eight random hexadecimal digits for a name that this task creates. They come from the task's replicated key, so
+    /// they are the same on every leader.
     pub fn suffix(&self) -> String {
         format!("{:08x}", self.key.as_u128() as u32)
     }
@@ -158,8 +159,8 @@ impl Task {
         T::decode(self.value(name)?.as_slice()).ok()
     }
 
-    /// Records `value` under this name and returns it. If a value is already recorded, that one is returned instead.
-    /// Before the task has begun, the value is committed together with the task's start.
+    /// Records `value` under this name and returns it. If a value is already recorded, that one is returned instead. If
+    /// the task has not begun yet, the value is committed later, together with the task's start.
     pub async fn once<T: Message + Default>(&self, name: &str, value: T) -> Result<T, Status> {
         match self.recall(name) {
             Some(first) => Ok(first),
@@ -172,7 +173,7 @@ impl Task {
         self.take(step.0, Some(change)).await
     }
 
-    /// Records a step that has no command.
+    /// Records the step as done, without committing any other change.
     pub async fn note(&self, step: Step) -> Result<(), Status> {
         self.take(step.0, None).await.map(drop)
     }

@@ -56,7 +56,8 @@ impl AdminApi {
         Ok(v1::ImportPlan { spec: Some(spec), notes, warnings })
     }
 
-    /// Checks what does not depend on the appliance, and chooses the pool and the storage.
+    /// Does the checks of an import that do not need the appliance itself: those of the permissions, the name and the
+    /// options. Also chooses the pool and the storage.
     pub(super) fn check_appliance_options(
         &self,
         name: &str,

@@ -104,8 +104,8 @@ impl AdminApi {
         }
     }
 
-    /// Returns the export job without its target file, the storages that the job uses, and the warnings. Also fills in
-    /// `storage`.
+    /// Returns the export job (whose target file is not set yet), the storages that the job uses, and the warnings. If
+    /// `storage` is empty, sets it to the storage of the VM's first disk, or else to the default storage.
     fn plan_export(
         &self,
         vm: &Vm,

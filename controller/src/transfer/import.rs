@@ -167,7 +167,7 @@ impl Import<'_> {
         upload: Option<&v1::UploadHeader>,
     ) -> Result<v1::WorkProgress, Status> {
         let v1::ImportRequest { name, storage, .. } = &self.request;
-        // Record the result's volume before the file arrives, to reserve its name.
+        // If the import produces a volume, record that volume before the file arrives, to reserve its name.
         let target = match product {
             Product::Volume(kind) => {
                 Some(new.add("the result", self.volume(kind, name), None).await?)

@@ -18,7 +18,7 @@ fn can_import(node: &Node) -> bool {
     node.capabilities.contains(IMPORTS)
 }
 
-/// False while the cluster is being upgraded from a release that converts nothing.
+/// Whether the cluster can convert disk images. False while it is being upgraded from a release that cannot.
 pub fn can_convert(state: &State) -> bool {
     state.version >= version::TASKS && state.nodes.values().any(can_import) && can_resume(state)
 }
@@ -35,8 +35,8 @@ impl AdminApi {
     }
 }
 
-/// Runs a job on a node that sees these storages, and returns the appliance that the job reports, if any. If the job
-/// reads a VM's disks, the node is one of that VM's possible owners.
+/// Runs a job on a node that sees these storages. If the job reads a VM's disks, the node is one of that VM's possible
+/// owners. Returns the VM that an OVA describes (the appliance), if the job reports one.
 pub async fn run(
     task: &Task,
     (storages, vm): (&[&str], Option<&VmSpec>),

@@ -34,15 +34,15 @@ const RESUME_WAIT_MAX: Duration = Duration::from_secs(3_600);
 const KEY_BYTES_MAX: usize = 256;
 const ROLE: &str = "the upload";
 
-/// The data of one request.
+/// The data that one upload request sends, from `offset` on. A client that resumes an upload makes another attempt.
 struct Attempt {
     frames: Streaming<v1::UploadFrame>,
     offset: u64,
-    /// Receives the error if this attempt fails while the task continues.
+    /// Carries the error back to the client's request if that request fails but the upload's task continues.
     interrupted: oneshot::Sender<Status>,
 }
 
-/// The channel through which upload requests pass their attempts to the task.
+/// The channel through which each upload request passes its data (an `Attempt`) to the upload's task.
 struct Attempts(mpsc::Sender<Attempt>, Mutex<mpsc::Receiver<Attempt>>);
 
 impl Default for Attempts {
@@ -108,7 +108,8 @@ impl AdminApi {
         match self.find_upload(kind, name)? {
             Some((task, first))
                 if !resume_key.is_empty()
-                    // The VM is created with the rights of the user who began the task.
+                    // If the upload creates a VM, only the user who began the task may continue it, because the VM is
+                    // created with that user's rights.
                     && (first.vm.is_none() || task.by == self.by)
                     && (&first.resume_key, first.bytes) == (resume_key, header.bytes) =>
             {
@@ -277,8 +278,8 @@ impl AdminApi {
                     Failure::ClientGone
                 }
             };
-            // Wait for the client to return only if there is data to keep. Otherwise fail, which frees the name at
-            // once.
+            // Wait for the client to return only if there is data to keep. Otherwise fail the task, so that the name
+            // that the upload has reserved is free again at once.
             let can_wait = can_wait && (task.is_resumed || newer.is_some() || has_data(task));
             let status = match failure {
                 Failure::ClientGone if can_wait => {
@@ -357,7 +358,8 @@ async fn relay(
                     .map_or(offset, |it| it.offset.saturating_add(it.data.len() as u64)),
                 bytes,
             );
-            // If the node has ended the call, its answer says why.
+            // Sending fails if the node has ended the call. Return `Ok` then, because `write` below reports the node's
+            // error.
             if to_node.send(frame).await.is_err() || is_last {
                 return Ok(());
             }

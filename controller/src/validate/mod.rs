@@ -35,7 +35,7 @@ use crate::tasks::Loops;
 const CLOCK_OFFSET_MS_MAX: u64 = 1000;
 
 impl AdminApi {
-    /// Streams the findings as they are produced.
+    /// Validates the cluster, and streams the result of each check as soon as it is known.
     pub async fn validate_cluster(
         &self,
         _: v1::ValidateClusterRequest,

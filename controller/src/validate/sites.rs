@@ -1,4 +1,5 @@
-//! Validates a stretched cluster: whether the controllers survive the loss of each site, and missing labels.
+//! Validates a stretched cluster: whether the controllers survive the loss of each site, and whether any host lacks a
+//! site or rack label.
 
 use std::collections::BTreeSet;
 

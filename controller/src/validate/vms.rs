@@ -13,7 +13,8 @@ use crate::monitor::protection;
 use crate::vms::lifecycle::possible_node;
 use crate::vms::sharing::{describe, identify};
 
-/// The most findings for individual violations of placement rules, or for individual failing protections.
+/// The most warnings that are listed for violations of placement rules, and likewise for failing protections. Any
+/// further ones are only counted.
 const VIOLATIONS_MAX: usize = 100;
 
 impl Validation {

@@ -36,8 +36,8 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 pub const CLONE: Job = job!(Clone, AdminApi::clone_and_start);
 
 const CHECKPOINT_STEP: &str = "checkpoint";
-/// The longest interval between clean-ups. They must also run without a state change, because a clone can end without a
-/// commit, and a deletion can fail.
+/// The longest interval between clean-ups of the checkpoints that clones have left behind. Clean-ups must also run
+/// without a state change, because a clone can end without a commit, and a deletion can fail.
 const CLEANUP_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Where the contents of the source's disks are read.
@@ -123,8 +123,8 @@ impl AdminApi {
         cloned.map(|()| done)
     }
 
-    /// Checks that the caller may create the clone. A clone keeps the read-only files and the rules of its source. Its
-    /// NICs are checked like new ones.
+    /// Checks that the caller may create the clone. The clone's NICs are checked like new ones. Its read-only files and
+    /// rules are not checked, because it keeps those of its source.
     fn check_clone_allowed(
         &self,
         source: &Vm,
@@ -271,7 +271,8 @@ impl AdminApi {
                 };
                 clone.spec.disks[index].path = path.into();
             }
-            // The source may have been quarantined during the copy.
+            // The source may have been quarantined during the copy. Look it up again, so that the clone inherits the
+            // quarantine.
             let quarantine =
                 self.find_vm(&source.id.to_string()).ok().and_then(|it| it.profile.quarantine);
             clone.profile.quarantine = quarantine.or(clone.profile.quarantine.take());

@@ -66,7 +66,7 @@ pub fn files(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles
     Ok(files)
 }
 
-/// The files that differ between a VM and its clone. The instance ID is the VM's ID.
+/// The files of a cloud-init seed that differ between a VM and its clone. The instance ID is the VM's ID.
 pub fn identity(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles, Status> {
     let hostname = if config.hostname.is_empty() { &vm.spec.name } else { &config.hostname };
     // cloud-init adds the SSH keys in `meta-data` to those in the user data, so the user data cannot replace them.

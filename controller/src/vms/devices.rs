@@ -80,8 +80,8 @@ impl AdminApi {
         }
         self.check_disk_unshared(&vm, Path::new(&path)).await?;
         let accepted = match (&vm.place, vm.task) {
-            // A saved VM can accept a file even while a task is waiting to restore it. That task's next attempt finds
-            // the accepted file.
+            // A saved VM can accept a replaced disk file even while a task is waiting to restore the VM. That task's
+            // next attempt uses the accepted file.
             (Place::Sealed { file, .. }, _) => {
                 let no_node =
                     || Status::failed_precondition("no node that may run the VM is online");
@@ -90,7 +90,8 @@ impl AdminApi {
             }
             (_, Some(task)) => return Err(refusal(self.controller.state().busy(name, task))),
             (Place::Runner(_), None) => agents::reopen_disk(&self.controller, &vm, path).await,
-            // Nothing needs to be accepted, because a booting guest uses whichever file is at the path.
+            // A VM that is neither running nor saved need not accept the replaced file, because a booting guest uses
+            // whichever file is at the path.
             (Place::Stopped | Place::Revoked(_), None) => Ok(()),
         };
         accepted.map_err(|status| {
@@ -103,7 +104,8 @@ impl AdminApi {
         self.vm(&vm.id.to_string())
     }
 
-    /// Applies the change to the VM's VMM. Does nothing if the VM is not running.
+    /// Tells the VM's VMM to set each NIC's link as the specification says, and to resize `disk` if it is given. Does
+    /// nothing if the VM is not running.
     async fn adjust(&self, vm: &Vm, disk: Option<v1::DiskSize>) -> Result<(), Status> {
         if !matches!(vm.place, Place::Runner(_)) {
             return Ok(());

@@ -22,7 +22,7 @@ use crate::base::links::Use;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Keeps a call below gRPC's limit of 4 MiB, even if each VM has as many values as it may.
+/// Keeps a call below gRPC's limit of 4 MiB, even if each VM has the maximum number of key-value pairs for its guest.
 const VMS_PER_CALL: usize = 32;
 
 pub async fn reconcile_guests(controller: Arc<Controller>) {
@@ -36,7 +36,8 @@ pub async fn reconcile_guests(controller: Arc<Controller>) {
     }
 }
 
-/// Sends one VM its settings without waiting for the next round. If this fails, the next round sends them.
+/// Sends one VM its guest settings and CPU share at once, without waiting for the periodic update. If this fails, the
+/// next periodic update sends them.
 pub async fn sync_now(controller: &Controller, id: VmId) {
     let node = controller.state().vms.get(&id).and_then(|vm| Some(vm.place.runner()?.node));
     if let Some(node) = node {
@@ -98,7 +99,8 @@ fn settings(state: &State, vm: &Vm, now: u64) -> Option<Asked> {
     Some((vm.id, vm.place.runner()?.epoch, settings, cpu_share(vm)))
 }
 
-/// Stores the answers, and returns the commands that record changes in heartbeats and thaws.
+/// Stores the guests' reports from `answers`. Returns the commands to commit for each guest whose heartbeat was lost or
+/// has returned, or whose thaw has become overdue or no longer is.
 fn note(
     controller: &Controller,
     asked: &[Asked],

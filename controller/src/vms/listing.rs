@@ -86,7 +86,8 @@ impl AdminApi {
     /// whose names sort after `token`.
     fn page(&self, mut filter: Filter, token: &str, size: usize) -> v1::FindVmsReply {
         let reports = filter.state.map(|_| Reports::of(&self.controller)).unwrap_or_default();
-        // Keep one more than a page, to know whether another page follows. The greatest name is at the top of the heap.
+        // Keep one VM more than fits on a page, to know whether another page follows. The name that sorts last is at
+        // the top of the heap.
         let (mut first, mut total) = (BinaryHeap::<(String, VmId)>::new(), 0);
         self.scan(|state, chunk| {
             let known = filter.search.may_be_address.then(|| self.controller.inventory.lock());
@@ -148,7 +149,8 @@ struct Search {
     /// Whether the search text could be part of an IP address. Addresses are searched only in that case, because
     /// gathering them is slow.
     may_be_address: bool,
-    /// A buffer for the texts of one VM, reused to avoid an allocation per VM.
+    /// A buffer for the searchable text of one VM, such as its name, description and tags. It is reused to avoid an
+    /// allocation per VM.
     texts: String,
 }
 

@@ -1,4 +1,4 @@
-//! Tags and guest settings of VMs, and showing VMs.
+//! Edits the tags and guest settings of VMs, and builds the API's description of a VM.
 
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::vm::hardware::drives::is_cd;

@@ -73,8 +73,8 @@ pub struct Extras {
     nvram: Option<usize>,
 }
 
-/// Writes `files` to a new cloud-init seed, and copies any other files from the seed at the path `copy_from`. That path
-/// may be empty for no seed, or may be the target's own path.
+/// Writes `files` to a new cloud-init seed, and copies any other files from the seed at the path `copy_from`. If that
+/// path is empty, nothing is copied. It may also be the path of the seed that is being written.
 pub async fn fill_seed(
     new: &mut NewVolumes,
     Target { file, worker }: Target,

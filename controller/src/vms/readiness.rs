@@ -25,19 +25,20 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The sleep after planning lasts the planning time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 50;
 const SLEEP_PER_PROBE: Duration = Duration::from_millis(10);
-/// Shorter sleeps are accumulated, because timers are not that precise.
+/// The shortest sleep. Shorter delays are added up until they reach it, because timers are not that precise.
 const SLEEP_MIN: Duration = Duration::from_millis(20);
 const PROBES_AT_ONCE: usize = 4;
 /// How many times in a row the loss of one node is planned again after new test results. Any remaining work is done the
 /// next time that the node is checked.
 const PLANS_MAX: usize = 4;
-/// A request repeats all tests only in a cluster of at most this many VMs.
+/// In a cluster with more VMs than this, an API request cannot make the leader run all readiness tests again.
 const ON_REQUEST_VMS_MAX: usize = 500;
 /// A readiness test that takes this long is assumed to be stuck on a hung storage, where it blocks one of the agent's
 /// threads.
 const HUNG_AFTER: Duration = Duration::from_secs(9);
-/// How many hung tests a node may have before its tests are paused. Each further hung test causes a pause that is a
-/// minute longer than the previous pause. Agents of release 0.2 would otherwise run out of threads.
+/// How many readiness tests may hang on a node before the leader pauses that node's tests. Each further hung test
+/// causes a pause that is a minute longer than the previous pause. Without these pauses, agents of release 0.2 would
+/// run out of threads.
 const HUNG_TESTS_FREE: u32 = 16;
 const PAUSE_PER_HUNG_TEST: Duration = Duration::from_secs(60);
 const HUNG_FORGOTTEN_AFTER: Duration = Duration::from_secs(3_600);
@@ -83,8 +84,8 @@ pub async fn run_tests(controller: &Controller) {
     }
 }
 
-/// Runs all readiness tests again, for at most `limit`, and returns the time at which they began. If the cluster is too
-/// large for that, it runs none and returns 0.
+/// Runs all readiness tests again, for at most `limit`, and returns the time at which they began. If the cluster has
+/// more than `ON_REQUEST_VMS_MAX` VMs, it runs no test and returns 0.
 pub async fn test_now(controller: &Controller, limit: Duration) -> u64 {
     if controller.state().vms.len() > ON_REQUEST_VMS_MAX {
         return 0;

@@ -78,7 +78,7 @@ impl AdminApi {
                 plug,
             }),
             (None, Some(request)) => Change::ReconfigureNow { request, name, patch, hardware },
-            // Controllers of the previous release also know this command.
+            // Use `SetVm` where it is enough, because controllers of the previous release also know that command.
             _ if name.is_none() && hardware.is_empty() => Change::SetVm { vm: id, patch },
             _ => Change::Reconfigure { vm: id, name, patch, hardware },
         };

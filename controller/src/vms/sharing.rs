@@ -22,8 +22,9 @@ use crate::scope::handler::AdminApi;
 const PATHS_MAX: usize = 4096;
 /// Keeps a request of long paths below gRPC's limit of 4 MiB.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// The timeout of the shared-disk check before a start. It is short, because the node that is asked may not be the one
-/// that will run the VM. The disks are checked again when a saved VM is restored.
+/// The timeout for checking, before a start, that no saved VM uses the same disks. It is short, so that a slow node
+/// does not delay a VM that may start on another one. A timeout skips the check, but the disks are checked again when a
+/// saved VM is restored.
 const START_CHECK_MAX: Duration = Duration::from_secs(3);
 
 /// The specifications that have been requested and not committed yet. A request is checked against the
@@ -42,7 +43,8 @@ impl Requests {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a request, and returns the earlier ones for other VMs.
+    /// Records a request in progress that gives VM `id` the specification `spec`. Returns a guard that removes the
+    /// record when dropped, and the earlier requests in progress for other VMs.
     fn add(&self, id: VmId, spec: &VmSpec) -> (Requested<'_>, Vec<Arc<(VmId, VmSpec)>>) {
         let entry = Arc::new((id, spec.clone()));
         let mut all = self.lock();
@@ -78,7 +80,8 @@ impl AdminApi {
         self.refuse_conflict(id, spec, new, others).await.map(|()| requested)
     }
 
-    /// Checks one disk that a VM has already, whose path may name another file by now.
+    /// Checks that one of a VM's existing disks is not shared, unless every use is read-only. An earlier check is not
+    /// enough, because the disk's path may name another file by now.
     pub async fn check_disk_unshared(&self, vm: &Vm, path: &Path) -> Result<(), Status> {
         let (new, others) = DiskUse::of(vm.id, &vm.spec).partition(|used| used.path == path);
         self.refuse_conflict(vm.id, &vm.spec, new, others).await

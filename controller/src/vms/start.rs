@@ -33,9 +33,9 @@ pub async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), St
 }
 
 impl AdminApi {
-    /// Creates a VM by running `create`, unless an earlier leader has already created it. `create` must commit the step
-    /// from [`created`]. If `start` is set, the VM is then started in a separate task, because a start can wait for
-    /// capacity for days.
+    /// Creates a VM by running `create`, unless an earlier leader has already created it. `create` must commit the task
+    /// step that [`created`] returns. If `start` is set, the VM is then started in a separate task, because a start can
+    /// wait for capacity for days.
     pub async fn create_and_start(
         &self,
         task: &Task,
@@ -63,7 +63,8 @@ impl AdminApi {
             let state = self.controller.state();
             let mut later = state.tasks.range(work.id()..).map(|(_, task)| task);
             let begun = later.find(|it| (it.vm, it.kind) == (vm.id, kind)).map(|it| it.id);
-            // If no such task was created after this work began, the step joined a task that the VM already had.
+            // If no task of this kind was created for the VM after this work began, the step reused a task that the VM
+            // already had.
             return Ok(begun.or(vm.task).map_or(0, |id| id.0));
         }
         let change = self.task_change(kind, &vm, None, work.by.clone()).await?;

@@ -23,8 +23,8 @@ impl Local for LocalAnswers {
         if !status.is_leader() {
             return status.leader.is_some();
         }
-        // A partitioned leader still considers itself the leader. Use the followers' last replies, because asking a
-        // quorum would let unauthenticated callers cause Raft traffic.
+        // A partitioned leader still considers itself the leader, so check that a majority has replied recently. Do not
+        // ask a quorum now, because that would let unauthenticated callers cause Raft traffic.
         let follows = |id: &&u64| {
             **id == status.node_id
                 || status.last_seen_ago.get(*id).is_some_and(|ago| *ago < SILENCE_MAX)

@@ -109,8 +109,8 @@ impl<'a, L: Leader> Commands<'a, L> {
                 StepEvent::Held
             }
             Locks::Busy { holder, lives } => {
-                // Record whether the old runner is still alive or may still be shut out by ownership. That decides
-                // whether its host may be powered off.
+                // Record whether the old runner is still alive or may still be shut out by ownership. In either case,
+                // this takeover is no reason to power off its host.
                 if let Ok(Vm { place: Place::Revoked(old), .. }) = self.agents.vm() {
                     let is_spared = lives || self.is_shutting_out_deferred(old)?;
                     self.leader.note(|observed| observed.holders.meet(vm, old, is_spared));
@@ -120,9 +120,9 @@ impl<'a, L: Leader> Commands<'a, L> {
         })
     }
 
-    /// Waits until the old runner's pause promise has run out, so that its guest has stopped. It is harmless if the VM
-    /// is given back to the old runner meanwhile: that happens in a later step of the task, which invalidates this
-    /// step's result. A new leader repeats the whole wait.
+    /// Waits until the old runner's pause promise has run out, so that its guest has stopped. The VM may safely be
+    /// given back to the old runner during the wait: that moves the task to a later step, so the result of the step
+    /// that waits here is ignored. A new leader repeats the whole wait.
     async fn await_pause(&self, old: &Runner, promise: PausePromise) {
         let leader = self.leader;
         let now = leader.now_ms();
@@ -153,8 +153,8 @@ impl<'a, L: Leader> Commands<'a, L> {
         self.agents.revert_disks(attempt, checkpoint, progress).await
     }
 
-    /// Tells the source to release the VM, and at the same time tells the attempt to start the guest. That is safe
-    /// because the attempt waits for the source's locks.
+    /// Tells the source to release the VM, and at the same time tells the destination (`attempt`) to start the guest.
+    /// That is safe because the destination waits until the source has released its locks.
     pub async fn activate(
         &self,
         attempt: Attempt,

@@ -17,8 +17,8 @@ use crate::{Agents, Leader, Progress, Result, Sealed};
 
 /// The pause before a command with an unknown outcome is sent again.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// For this long after the pre-copy step began, any progress report restarts the reply timeout. Afterwards, only
-/// reports that show progress do.
+/// For this long after the pre-copy step began, any progress report restarts the reply timeout. Afterwards, the timeout
+/// restarts only if the reported figures have changed.
 const PRE_COPY_MS_MAX: u64 = 900_000;
 /// How often a waiting executor checks the clock, and how often one with a command in flight checks that the result is
 /// still needed.
@@ -153,7 +153,7 @@ impl<'a, L: Leader> Executor<'a, L> {
         let waited_ms = self.waiting.waited_ms(task.step_no, leader.now_ms());
         let latest = progress.latest();
         if progress.has_advanced() || (latest.is_some() && waited_ms < PRE_COPY_MS_MAX) {
-            // The pre-copy counts as alive, so restart the reply timeout.
+            // A progress report shows that the pre-copy is still running, so restart the reply timeout.
             self.reply_timer = StepTimer::default();
         }
         // Placement needs to know about a guest that dirties its memory too fast to be migrated.
@@ -188,7 +188,8 @@ impl<'a, L: Leader> Executor<'a, L> {
         self.claimed = Some(join(advance(leader, task, claim), loading).await.1);
     }
 
-    /// Takes the result of loading the state file, if the task is at a `Resume` step that this leader committed.
+    /// Takes the stored result of the destination's load of the state file, which ran while the seal was being
+    /// committed. Returns `None` unless the task is at a `Resume` step that this leader committed.
     fn take_claim(&mut self, task: &Task) -> Option<Result<StepEvent>> {
         self.claimed.take().filter(|_| task.step.is_claim_of(self.leader.term()))
     }

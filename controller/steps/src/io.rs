@@ -49,7 +49,7 @@ pub trait Leader {
     async fn release_stray(&self, stray: Stray) -> Result<(), String>;
     async fn remove_stray_state(&self, stray: Stray) -> Result<(), String>;
 
-    /// Changes to commit in a round besides those of `reconcile::plan`.
+    /// Further changes for a planning round to commit, in addition to those from `reconcile::plan`.
     fn also_planned(&self) -> Vec<Change> {
         Vec::new()
     }
@@ -64,7 +64,8 @@ pub trait Leader {
 
 /// Commands to agents on behalf of one task; see `agent.proto`.
 pub trait Agents {
-    /// The part of a pre-copy that keeps sending until the seal.
+    /// The rest of a pre-copy's progress stream: the messages that the source sends between becoming ready to pause and
+    /// the seal.
     type Tail;
 
     /// The task's VM as it was when the step began.
@@ -73,7 +74,7 @@ pub trait Agents {
     /// Returns whether the agent shut an earlier runner out.
     async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool>;
     async fn take_over(&self, attempt: Attempt) -> Result<Locks>;
-    /// Follows the pre-copy until the guest may be stopped.
+    /// Runs the pre-copy and reports its progress, until the guest may be paused for the seal.
     async fn pre_copy(
         &self,
         source: &Runner,
@@ -125,7 +126,8 @@ pub enum Locks {
     /// The attempt holds the locks. The fields are what the previous runner left in the claim: a state file that it
     /// handed over, and its pause promise.
     Held { handover: Option<StateFileRef>, predecessor: Option<PausePromise> },
-    /// Another holder has the locks. `lives` is true if that holder has written to the claim file in the meantime.
+    /// Another holder has the locks. `lives` is true if that holder wrote to the claim file while the takeover waited,
+    /// which shows that it is alive.
     Busy { holder: String, lives: bool },
 }
 

@@ -27,7 +27,8 @@ pub trait Hosts: Leader {
     async fn validate(&self, node: NodeId) -> Result<(), String>;
 }
 
-/// See `HostCommands.RunCommand` in `maintain.proto`.
+/// A request to run one command on a host during a rolling maintenance; see `HostCommands.RunCommand` in
+/// `maintain.proto`.
 #[derive(Clone, Copy)]
 pub struct HostCommand<'a> {
     pub maintenance: &'a Maintenance,
@@ -57,11 +58,12 @@ pub enum CommandState {
 enum Progress {
     Ended(HostEvent),
     Waiting(String),
-    /// The command runs, and has a timeout of its own.
+    /// The host command is still running. It has its own timeout, so the step's timer is reset.
     Running,
 }
 
-/// Returns when no maintenance is under way, or the leadership has ended.
+/// Carries out the steps of the current rolling maintenance. Runs until that maintenance is no longer under way, or the
+/// leadership has ended.
 pub async fn maintain(leader: &impl Hosts) {
     let (mut timer, mut task) = (StepTimer::default(), None);
     let mut logged = (String::new(), 0);

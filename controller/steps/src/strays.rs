@@ -9,7 +9,8 @@ use crate::Leader;
 
 /// The pause before a release is tried again.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often the removal of a stray's state files is tried, because a node can come back before its storage does.
+/// The maximum number of attempts to remove a stray's state files. Retries are needed because a node can come back
+/// before its storage does.
 const REMOVAL_ATTEMPTS: u32 = 20;
 const REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(15);
 

@@ -164,9 +164,9 @@ impl<'a> Collector<'a> {
         Ok(damaged.is_empty())
     }
 
-    /// Returns the packs in `condemned` (marked for deletion) that no running writer can be using, and the IDs of the
-    /// obsolete records in `pending/`. If other packs must wait, it records in `pending/` which writers must end before
-    /// those packs may be deleted.
+    /// Returns the packs in `condemned` (marked for deletion) that no running backup can be using, and the IDs of the
+    /// obsolete records in `pending/`. For packs that cannot be deleted yet, a record in `pending/` lists the running
+    /// backups (*writers*) that must end first. This function writes that record if it is missing.
     fn release(&self, condemned: &Packs) -> Result<(Packs, Vec<u128>)> {
         let (repository, store) = (self.repository, &*self.repository.store);
         let writers = WRITERS.list(store)?;
@@ -176,8 +176,8 @@ impl<'a> Collector<'a> {
             match repository.get_sealed(&PENDING.object(id))?.and_then(|it| Pending::parse(&it)) {
                 Found::Intact(record) => {
                     unrecorded.retain(|pack| !record.packs.contains(pack));
-                    // List the writers again, because the record may name a writer that registered after `writers` was
-                    // listed.
+                    // List the writers again, because this `Pending` record may name a writer that registered after the
+                    // first listing (`writers`).
                     if record.writers.is_disjoint(&writers)
                         && record.writers.is_disjoint(&WRITERS.list(store)?)
                     {
@@ -201,8 +201,8 @@ impl<'a> Collector<'a> {
         Ok((released, obsolete))
     }
 
-    /// Deletes the `released` packs, which no running writer can be using. Keeps those with the only copy of a needed
-    /// blob. Returns the deleted ones.
+    /// Deletes the packs in `released`, which are marked for deletion and which no running writer can be using. A pack
+    /// is kept if it has the only copy of a needed blob. Returns the deleted packs.
     fn delete(&mut self, index: &Arc<Index>, released: &Packs) -> Result<Packs> {
         let store = &*self.repository.store;
         if index.packs_from(Source::Nowhere).iter().any(|(pack, _)| released.contains(pack)) {

@@ -1,4 +1,5 @@
-//! Reads blobs. Adjacent blobs share one request, and another copy is used if a pack is missing or damaged.
+//! Reads blobs, the stored copies of chunks and of file map nodes. Adjacent blobs are read with one request. If a pack
+//! is missing or damaged, another copy of its blobs is used.
 
 use std::sync::{Arc, Mutex};
 

@@ -21,7 +21,7 @@ pub struct Index {
     pub packs: Vec<Pack>,
     /// The packs that are marked for deletion, including those that are already deleted.
     pub condemned: BTreeSet<PackId>,
-    /// The index objects that were listed.
+    /// The IDs of the index objects that the repository contained when this index was loaded.
     pub objects: BTreeSet<u128>,
     pub damaged_objects: usize,
     /// Whether the index objects describe some pack twice, or describe packs that are gone.
@@ -38,7 +38,7 @@ pub struct Pack {
     pub is_usable: bool,
 }
 
-/// Where a pack's table was found.
+/// Where the table of a pack's blobs was found.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     Index,
@@ -56,8 +56,8 @@ struct Entry {
 impl Index {
     pub fn load(repository: &Repository) -> Result<Self> {
         let store = &*repository.store;
-        // List the deletion marks before the packs, because a collector deletes a pack before it deletes the pack's
-        // mark.
+        // A collector deletes a pack first, and then the pack's deletion mark. So list the marks before the packs, or a
+        // pack that has just been deleted could be listed without its mark.
         let condemned = CONDEMNED.list(store)?;
         let mut packs = Vec::new();
         for object in store.list(PACKS.name)? {
@@ -115,7 +115,7 @@ impl Index {
         self.entries.extend(table.blobs().map(entry));
     }
 
-    /// The IDs and sizes of the packs whose tables came from `source`.
+    /// The IDs and sizes of the packs whose table of contents was found in `source`.
     pub fn packs_from(&self, source: Source) -> Vec<(PackId, u64)> {
         self.packs.iter().filter(|it| it.source == source).map(|it| (it.id, it.bytes)).collect()
     }
@@ -134,7 +134,7 @@ impl Index {
         self.entries_of(id).map(|entry| self.blob(entry))
     }
 
-    /// The first copy that a new backup may rely on.
+    /// The first copy of a blob that is in a usable pack, so that a new backup may rely on it.
     pub fn usable(&self, id: BlobId) -> Option<Blob> {
         let entry = self.entries_of(id).find(|entry| self.packs[entry.pack as usize].is_usable)?;
         Some(self.blob(entry))

@@ -1,4 +1,4 @@
-//! The config record, the keys that it protects, and the encryption of objects.
+//! A repository's config record, which holds its encrypted master key, and the encryption of the repository's objects.
 
 use std::num::NonZeroU32;
 
@@ -41,7 +41,8 @@ pub fn check_key(key: &[u8]) -> Result<()> {
     }
 }
 
-/// A config record whose checksum is valid. If decrypting it fails, the key is wrong.
+/// A repository's config record, whose checksum is valid. The record is thus undamaged, so if decrypting it fails, the
+/// key is wrong.
 pub struct Config {
     pub record: Vec<u8>,
     pub id: u128,

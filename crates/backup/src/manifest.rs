@@ -36,7 +36,7 @@ pub struct Manifest {
     pub files: Vec<BackupFile>,
     #[prost(uint64, tag = "10")]
     pub read_bytes: u64,
-    /// Set by [`crate::Writer::commit`].
+    /// The bytes that this backup added to the repository. Set by [`crate::Writer::commit`].
     #[prost(uint64, tag = "11")]
     pub stored_bytes: u64,
     #[prost(uint64, tag = "12")]
@@ -68,7 +68,7 @@ pub struct BackupFile {
     /// Set by [`crate::Writer::commit`].
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// The location of the root node of the file's map. Set by [`crate::Writer::commit`].
+    /// The location of the root node of the hash tree that lists the file's chunks. Set by [`crate::Writer::commit`].
     #[prost(bytes = "vec", tag = "3")]
     pub root: Vec<u8>,
     // The remaining fields are opaque to the repository.
@@ -168,8 +168,8 @@ impl Repository {
 }
 
 pub(crate) fn backup_ids(store: &dyn Store) -> Result<BTreeSet<BackupId>> {
-    // List the manifests before the abort marks, because the manifest of an aborted backup may be written after its
-    // abort mark.
+    // List the manifests before the abort marks. An aborted backup may still write its manifest after its abort mark,
+    // so the opposite order could miss the mark but see the manifest, and count that backup.
     let published = BACKUPS.list(store)?;
     Ok(&published - &ABORTED.list(store)?)
 }

@@ -13,7 +13,7 @@ use crate::threads::{REQUESTS, for_each, into_inner, lock};
 use crate::{BackupFile, CHUNK, Error, Result};
 
 pub const FANOUT: u64 = 256;
-/// A placeholder for the chunks below a node that cannot be read.
+/// A placeholder for the ID of a chunk that is unknown, because a tree node above the chunk cannot be read.
 pub const UNKNOWN: BlobId = BlobId::MAX;
 
 const NODES_PER_FETCH: usize = 64;
@@ -41,8 +41,8 @@ fn root_level(bytes: u64) -> u32 {
     bytes.div_ceil(CHUNK).saturating_sub(1).max(1).ilog(FANOUT)
 }
 
-/// Calls `each` with each node's position in `nodes` and its children. Returns the positions of the nodes that cannot
-/// be read.
+/// Reads these nodes of a file's hash tree. Calls `each` with a node's index in `nodes` and that node's children.
+/// Returns the indices of the nodes that cannot be read.
 pub fn read_nodes(
     fetcher: &Fetcher,
     nodes: &[Blob],

@@ -13,9 +13,10 @@ use crate::{Damage, Manifest, Result};
 pub struct Needs {
     nodes: HashSet<BlobId>,
     chunks: HashSet<BlobId>,
-    /// The blob copies that file maps refer to but the index does not list, because their pack's table is missing.
+    /// The stored blobs that the backups refer to but the index does not list, because their pack's table of contents
+    /// is missing.
     unindexed: BTreeSet<Blob>,
-    /// Map nodes that cannot be read, so the blobs that they refer to are unknown.
+    /// The nodes of file maps that cannot be read. The blobs that these nodes refer to are therefore unknown.
     pub lost_nodes: HashSet<BlobId>,
 }
 
@@ -105,7 +106,7 @@ pub fn affected(
 struct Search<'a> {
     fetcher: &'a Fetcher,
     lost: &'a HashSet<BlobId>,
-    /// For each map node, whether it or anything below it is lost.
+    /// For each visited node of a file's map (its hash tree), whether the node or anything below it is lost.
     verdicts: HashMap<BlobId, bool>,
 }
 

@@ -14,7 +14,7 @@ pub const TRAILER_BYTES: usize = TAG_BYTES + 4;
 pub const ROWS_MAX: usize = 16_384;
 
 const TABLE_CONTEXT: &[u8] = b"table";
-/// How much of a pack's end is read first. It is enough for the table of most packs.
+/// How much of a pack's end is read first. For most packs, that includes the whole table that lists the pack's blobs.
 const TAIL_BYTES: u64 = 16 * 1024;
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;

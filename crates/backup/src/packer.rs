@@ -108,7 +108,7 @@ impl Packer {
         Ok(blob)
     }
 
-    /// Makes all blobs durable, and returns the tables of their packs.
+    /// Makes all blobs durable. Returns a table for each finished pack, which lists the blobs in it.
     pub fn flush(&self) -> Result<Vec<Table>> {
         let mut state = lock(&self.state);
         self.upload(&mut state)?;

@@ -10,7 +10,8 @@ use crate::pack::{Blob, BlobId};
 use crate::threads::{for_each, lock, readers};
 use crate::{BackupFile, CHUNK, CHUNK_BYTES, Error, Progress, Repository, Result};
 
-/// The number of cached map nodes. They take 12 MiB, and cover 64 GiB of a file.
+/// How many nodes of a file's map (the hash tree that names its chunks) are cached. They take 12 MiB, and cover 64 GiB
+/// of the file.
 const CACHED_NODES: usize = 1024;
 const CHUNKS_PER_FETCH: usize = 16;
 
@@ -73,8 +74,9 @@ impl Reader {
         Ok(batch.chunks.first().map_or(self.bytes, |chunk| chunk * CHUNK).max(offset))
     }
 
-    /// The fastest way to read everything. Calls `sink(offset, data)` for each chunk that is not all zero, from
-    /// several threads and in roughly ascending order. `progress.bytes()` grows by [`Self::bytes`], zeros included.
+    /// The fastest way to read everything. Calls `sink(offset, data)` for each chunk that is not all zero, from several
+    /// threads and in roughly ascending order. The skipped zeros count as progress too, so in total `progress.bytes()`
+    /// grows by [`Self::bytes`].
     pub fn read_all<E: From<Error> + Send>(
         &self,
         progress: &Progress,

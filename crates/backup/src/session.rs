@@ -32,8 +32,9 @@ pub struct Session {
     pub id: BackupId,
     repository: Repository,
     heartbeat: Option<(Sender<()>, JoinHandle<()>)>,
-    /// Set if publishing failed, but the manifest may still arrive at the repository's storage. The writer then stays
-    /// registered, so that a garbage collector decides whether the backup counts.
+    /// Set if writing the manifest failed, but the manifest may still arrive at the repository's storage. Dropping the
+    /// session then leaves the writer registered. A garbage collector later fences the writer, and settles whether the
+    /// backup is committed or aborted.
     is_in_doubt: bool,
 }
 
@@ -141,7 +142,8 @@ fn unregister(store: &dyn Store, id: BackupId) -> Result<()> {
     HEARTBEATS.delete(store, id)
 }
 
-/// Whether the writer ran on this host and its process is gone, so that there is no need to watch it.
+/// Whether the process that was writing the backup `id` ran on this host and has exited. If so, there is no need to
+/// watch its heartbeat to learn that it is dead.
 fn has_exited(repository: &Repository, id: BackupId) -> Result<bool> {
     let Found::Intact(process) = repository.get_sealed(&WRITERS.object(id))? else {
         return Ok(false);

@@ -22,7 +22,7 @@ pub struct Verified {
     pub notes: Vec<String>,
 }
 
-/// The result of reading copies of blobs.
+/// The result of reading and authenticating stored blobs (chunks, and the nodes of files' maps).
 #[derive(Default)]
 pub struct Scrub {
     pub intact: HashSet<BlobId>,

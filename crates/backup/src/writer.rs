@@ -21,7 +21,7 @@ use crate::{BackupFile, CHUNK, Error, Manifest, Repository, Result};
 
 const QUEUED_CHUNKS: usize = 32;
 
-/// The map of a file of an earlier backup.
+/// A file in an earlier backup, on which the same file in a new backup is based. `map` lists its chunks.
 pub struct Parent {
     map: FileMap,
     bytes: u64,
@@ -47,7 +47,8 @@ pub struct FileId(usize);
 /// Writes one backup. Dropping it abandons the backup, and waits for the uploads that are under way; the next backup
 /// reuses what was uploaded.
 pub struct Writer {
-    // The fields are dropped in this order, so that the registration outlasts the uploads.
+    // The fields are dropped in this order, so that `session` keeps this writer registered in the repository until the
+    // uploads have ended.
     workers: Pool<(FileId, u64, Vec<u8>)>,
     shared: Arc<Shared>,
     session: Session,
@@ -87,7 +88,7 @@ impl Repository {
     /// Begins a backup: registers it and loads the index. `bytes_per_s` limits what is written; 0 for no limit.
     pub fn writer(&self, bytes_per_s: u64) -> Result<Writer> {
         // Register before loading the index. A concurrent garbage collector then either sees this writer, or has
-        // already marked its packs for deletion, so that the index shows the marks.
+        // already marked the packs that it will delete, and the loaded index shows those marks.
         let session = Session::register(self)?;
         let shared = Arc::new(Shared {
             repository: self.clone(),
@@ -110,7 +111,8 @@ impl Repository {
 }
 
 impl Writer {
-    /// Loads the map of an earlier file, and checks that its chunks are in the repository. Damage is not an error.
+    /// Loads the chunk map of a file in an earlier backup, and checks that its chunks are in the repository. Missing or
+    /// damaged chunks are not an error: [`Parent::missing`] lists them.
     pub fn load_parent(&self, file: &BackupFile) -> Result<Parent> {
         let map = FileMap::load(&self.shared.fetcher(), file)?;
         let mut missing: Vec<Range<u64>> = Vec::new();
@@ -170,7 +172,8 @@ impl Writer {
         self.shared.packer.stored_bytes()
     }
 
-    /// Makes all data durable. Fails with `Damaged` if a parent's missing chunk was not replaced.
+    /// Makes all data durable. Fails with `Damaged` if a chunk is missing from the parent backup and was not written
+    /// again.
     pub fn finish(&mut self) -> Result<()> {
         self.require_writing()?;
         let roots = self.workers.drain().and_then(|()| self.shared.finish());

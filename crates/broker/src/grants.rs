@@ -22,7 +22,7 @@ pub struct Grants {
     pub runner: Option<RunnerGrant>,
     /// The VMs whose state files the process may decrypt.
     pub keys_of: Vec<VmId>,
-    /// The VM's disks. They are opened only through the service that also locks them.
+    /// The VM's disks. The process can open them only through the jailer's `LockService`, which also locks them.
     pub disks: Vec<DiskGrant>,
     pub files: Vec<FileGrant>,
     /// The Unix sockets to which the process may connect.

@@ -1,5 +1,5 @@
-//! The host services that a VMM needs besides files: the Unix sockets and the exit record beside its API socket, and
-//! the sector size of a disk.
+//! The host services other than file access that a VMM needs: Unix and TCP sockets, writing its exit record
+//! (`exit.json`), and the sector size of a disk.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -70,7 +70,7 @@ pub(crate) fn socket(request: &Request) -> io::Result<OwnedFd> {
     fds.pop().ok_or_else(|| rustix::io::Errno::MFILE.into())
 }
 
-/// The server half of this module.
+/// The jailer's side of this module: serves a jailed process's requests, as far as its grants allow.
 pub struct HostService;
 
 impl Serve for HostService {

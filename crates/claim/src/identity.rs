@@ -15,8 +15,8 @@ use bellwether_broker::fs::{self, Kind, Open, Stat};
 use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 use rustix::io::Errno;
 
-/// The suffix of the file that lists the disk versions on which a state file may resume. That list lies next to the
-/// state file.
+/// The suffix of a file next to a state file. It lists the disk versions ([`DiskVersion`]) with which the saved guest
+/// may resume although a disk has changed since the save.
 pub const ACCEPTED_SUFFIX: &str = ".accepted";
 
 /// Identifies a file or a block device on this host. Device numbers differ between hosts, so IDs from different hosts
@@ -24,12 +24,13 @@ pub const ACCEPTED_SUFFIX: &str = ".accepted";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalId {
     pub device: u64,
-    /// 0 for a block device, which can have several device nodes.
+    /// The file's inode number. It is 0 for a block device, because one device can have several device nodes, each with
+    /// its own inode.
     pub inode: u64,
 }
 
 impl LocalId {
-    /// Follows symbolic links.
+    /// Identifies the file or block device at `path`, following symbolic links.
     pub fn at(path: &Path) -> io::Result<Self> {
         let found = fs::stat(path)?;
         Ok(match found.kind {
@@ -51,7 +52,8 @@ pub struct DiskVersion {
 }
 
 impl DiskVersion {
-    /// The version of an open file; `None` for a block device, which records no modification time.
+    /// Reads an open file's inode, size and modification time; `None` for a block device, which records no modification
+    /// time.
     pub fn of(file: &File) -> io::Result<Option<Self>> {
         let found = stat_open(file, StatxFlags::SIZE | StatxFlags::MTIME)?;
         Ok(is_regular(&found).then_some(Self {
@@ -62,7 +64,7 @@ impl DiskVersion {
         }))
     }
 
-    /// The version of the file that the path names now.
+    /// The inode, size and modification time of the file that is now at `path`; `None` if that is not a regular file.
     pub fn at(path: &Path) -> io::Result<Option<Self>> {
         let found = fs::fresh_stat(path)?;
         let Stat { inode, bytes, modified_s, modified_ns, .. } = found;
@@ -78,7 +80,8 @@ impl DiskVersion {
         fs::sync_parent(state_file)
     }
 
-    /// Whether [`Self::accept_for`] was called with this version and state file, on any host.
+    /// Whether any host has recorded, with [`Self::accept_for`], that the memory in `state_file` may resume on this
+    /// version of the disk.
     pub fn is_accepted_for(&self, state_file: &Path) -> io::Result<bool> {
         let path = accepted_path(state_file);
         refresh_name(&path);
@@ -98,7 +101,8 @@ impl fmt::Display for DiskVersion {
     }
 }
 
-/// The path of the file that lists the disk versions on which this state file may resume.
+/// The path of the list of disk versions (inode, size and modification time) that were accepted for resuming
+/// `state_file`; see [`DiskVersion::accept_for`].
 pub fn accepted_path(state_file: &Path) -> PathBuf {
     let mut name = state_file.as_os_str().to_owned();
     name.push(ACCEPTED_SUFFIX);

@@ -85,8 +85,8 @@ pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
 
 fn is_locked_by_owner(file: &File) -> io::Result<bool> {
     let owner = owner_of(file)?;
-    // Also check that byte 0 is free. Only a whole-file lock covers that byte, and such a lock means that the holder
-    // does not use fencing by ownership.
+    // A runner that uses fencing by ownership locks only the byte whose offset is the owner's uid. Any other holder
+    // locks the whole file, so a lock on byte 0 reveals such a holder.
     Ok(OWNERS.contains(&owner)
         && ofd::is_locked(file, Mode::Byte(owner))?
         && !ofd::is_locked(file, Mode::Byte(0))?)

@@ -67,7 +67,7 @@ impl fmt::Display for ClaimRecord {
     }
 }
 
-/// The decoded contents of a slot.
+/// The decoded contents of one of the claim file's two slots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Slot {
     pub serial: u64,
@@ -75,12 +75,13 @@ pub struct Slot {
     pub claimed: bool,
     pub record: ClaimRecord,
     pub handover: Option<Handover>,
-    /// The pause promise: how long the guest may keep running before its VMM pauses it.
+    /// The pause promise: how long the guest may keep running once its runner can neither renew its lease nor write the
+    /// claim.
     pub promise: Option<PausePromise>,
 }
 
 impl Slot {
-    /// Checks that the stored record allows `ours` to take the claim.
+    /// Checks that the stored record allows a runner to take the claim. `ours` is that runner's record.
     pub fn admit(&self, ours: &ClaimRecord) -> Result<(), Denied> {
         let stored = &self.record;
         if stored.vm_id != ours.vm_id {
@@ -94,8 +95,8 @@ impl Slot {
         }
     }
 
-    /// Returns the next slot to write, which holds `record`, and the index at which to write it. `index` is the index
-    /// of this slot. The handover and the pause promise are carried over.
+    /// Returns the contents of the next write, which hold `record`, and which of the claim file's two slots to write
+    /// them to. `index` is the slot that `self` is stored in. The handover and the pause promise are carried over.
     pub fn succeed(&self, index: usize, record: ClaimRecord) -> (Self, usize) {
         let serial = self.serial.saturating_add(1);
         (Self { serial, claimed: true, record, ..*self }, 1 - index)
@@ -174,7 +175,8 @@ fn uuid_at(bytes: &[u8], at: usize) -> Option<Uuid> {
     Uuid::from_slice(bytes.get(at..at + 16)?).ok()
 }
 
-/// Returns the current slot and its index, or `None` if neither slot is valid.
+/// A claim file has two slots for its record. Returns the valid slot with the higher serial number, and its index, or
+/// `None` if neither slot is valid.
 pub fn current(file: &[u8]) -> Option<(Slot, usize)> {
     let slot = |index: usize| {
         let start = SLOT_OFFSETS[index] as usize;

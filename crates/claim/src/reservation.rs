@@ -96,8 +96,8 @@ pub(crate) enum Answer {
 pub(crate) trait Device {
     /// Registers `key`, replacing any key that this host had registered.
     fn register(&self, key: ReservationKey) -> io::Result<Answer>;
-    /// Replaces the registered key `old` with `new`, or unregisters if `new` is `None`. A new key keeps the
-    /// reservation.
+    /// Replaces the registered key `old` with `new`, or unregisters if `new` is `None`. If this host holds the
+    /// reservation, it still holds it under the new key.
     fn change_key(&self, old: ReservationKey, new: Option<ReservationKey>) -> io::Result<Answer>;
     /// Also succeeds if this host already holds a reservation of the required type.
     fn reserve(&self, key: ReservationKey) -> io::Result<Answer>;
@@ -122,7 +122,8 @@ pub(crate) fn take(device: &impl Device, key: ReservationKey) -> io::Result<Take
     device.register(key)?;
     let taken = contend(device, Reservation { key, was_free: holder.is_none() })?;
     if !matches!(taken, Taken::Ours(_)) {
-        // A conflict is fine: a host that was preempted meanwhile is already unregistered.
+        // Unregister our key again. A reservation conflict is fine here: it means that this host was preempted
+        // meanwhile, and so is already unregistered.
         device.change_key(key, None)?;
     }
     Ok(taken)
@@ -173,8 +174,8 @@ fn preempt_other_keys(device: &impl Device, ours: ReservationKey) -> io::Result<
     Ok(!others.is_empty())
 }
 
-/// Registers the paths that have come up since the LUN was reserved. Returns false if another runner holds the LUN now.
-/// This host must have no I/O in flight, and may submit none unless the result is true.
+/// Registers our key on the I/O paths to the LUN that have come up since the LUN was reserved. Returns false if another
+/// runner holds the LUN now. This host must have no I/O in flight, and may submit none unless the result is true.
 pub(crate) fn register_again(device: &impl Device, ours: Reservation) -> io::Result<bool> {
     if device.holder()?.is_none() {
         // An operator has cleared the reservation, and every path can write.
@@ -192,7 +193,8 @@ pub(crate) fn raise(
     if ours.key == key {
         return Ok(true);
     }
-    // If an earlier, failed attempt has already changed the key, the first call conflicts and the second succeeds.
+    // An earlier, failed attempt may already have changed the key. Changing it from the old key then conflicts, so try
+    // again from the new key.
     if device.change_key(ours.key, Some(key))? == Answer::Conflict
         && device.change_key(key, Some(key))? == Answer::Conflict
     {

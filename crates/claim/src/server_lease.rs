@@ -19,7 +19,7 @@ use crate::service::{Request, ask};
 /// The shortest lease that Linux's NFS server allows. Assumed when the client does not report one.
 const LEASE_MIN: Duration = Duration::from_secs(10);
 
-/// The current lease of the server behind an NFS mount ([`crate::Claim::nfs_mount`]). Only reads `/proc`, so it
+/// The current NFS lease time of the server behind a mount ([`crate::Claim::nfs_mount`]). Only reads `/proc`, so it
 /// does not block while the server is unreachable.
 pub fn server_lease(mount: u64) -> Duration {
     if is_runner() {

@@ -1,8 +1,8 @@
 //! The jailer's half of claims and disk locks.
 //!
-//! A jailed VMM never has the claim's descriptor. It names only an epoch and a nonce; the jailer takes the VM, the
-//! node and the boot from the grants, and derives the keys of reservations from the claim that it holds. The claim
-//! and each disk lock have a mutex of their own, so a hung disk does not delay the claim's renewals.
+//! A jailed VMM never has the claim's descriptor, and supplies only an epoch and a nonce. The jailer takes the IDs of
+//! the VM, the node and the boot from the grants, and derives the keys of LUN reservations from the claim that it
+//! holds. The claim and each disk lock have a mutex of their own, so a hung disk does not delay the claim's renewals.
 
 mod disks;
 #[cfg(test)]
@@ -53,7 +53,7 @@ pub enum Reply {
     Done,
     Claim(Result<State, ClaimError>),
     Lease(Duration),
-    /// The lock's number, and whether it has reserved a LUN.
+    /// The number that names the disk lock in later requests, and whether taking the lock reserved a LUN.
     Locked(Result<(u64, bool), DiskLockError>),
     Raised(Result<(), DiskLockError>),
     Is(bool),

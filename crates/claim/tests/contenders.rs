@@ -336,7 +336,7 @@ fn handover_is_preserved_until_it_is_consumed() {
     claim.hand_over(handover).unwrap();
     claim.renew().unwrap();
     drop(claim);
-    // Neither an abandoned attempt nor raising the claim erases the handover.
+    // Neither an abandoned attempt nor raising the claim's epoch erases the handover.
     drop(Claim::acquire(&path, record(4, 2)).unwrap());
     let mut claim = Claim::acquire(&path, record(5, 3)).unwrap();
     claim.raise(Epoch(6), 1).unwrap();

@@ -5,8 +5,8 @@ use base64::engine::general_purpose::STANDARD;
 
 const BLOCK_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
 const BLOCK_END: &str = "---- END SSH2 PUBLIC KEY ----";
-/// The `authorized_keys` options of sshd(8), without the prefix `no-`. sshd ignores a key with any other text before
-/// it.
+/// The `authorized_keys` options of sshd(8), without the prefix `no-`. sshd ignores a key that is preceded by anything
+/// other than these options.
 const OPTIONS: [&str; 17] = [
     "agent-forwarding",
     "cert-authority",

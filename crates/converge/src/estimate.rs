@@ -24,7 +24,8 @@ pub struct Measured {
     /// The guest repeatedly dirties this much memory, and no more.
     pub working_set_bytes: u64,
     pub bandwidth_bytes_per_s: u64,
-    /// The limit on the write rate while the guest runs. `None` leaves only the storage's bandwidth.
+    /// The limit on the rate at which the pre-copy writes while the guest runs. With `None`, only the storage's
+    /// bandwidth limits that rate.
     pub rate_bytes_per_s: Option<u64>,
     /// How long data takes to become durable.
     pub sync: Duration,
@@ -37,12 +38,12 @@ pub struct Estimate {
     pub verdict: RoundDecision,
     /// Rounds in which memory is written while the guest runs, the first one included.
     pub rounds: u32,
-    /// The bytes that those rounds write.
+    /// The bytes that are written in all rounds while the guest runs.
     pub bytes: u64,
     pub took: Duration,
     /// The downtime, until the guest's state file is sealed.
     pub downtime: Duration,
-    /// How much the guest is throttled beforehand, in percent.
+    /// How much the guest is throttled at the end of the pre-copy, in percent.
     pub brake: u8,
 }
 

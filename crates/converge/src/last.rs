@@ -8,9 +8,9 @@
 
 use crate::PROGRESS_RATIO;
 
-/// The maximum number of final rounds. It is reached only if the storage is repeatedly busy. The final rounds usually
-/// take a few milliseconds in total for an idle guest, and 100 to 200 ms for a busy one. The guest keeps running
-/// meanwhile.
+/// The maximum number of pre-copy rounds after the save command. The limit is reached only if the storage keeps slowing
+/// down. Together these rounds usually take a few milliseconds for an idle guest, and 100 to 200 ms for a busy one. The
+/// guest keeps running meanwhile.
 pub(crate) const ROUNDS_MAX: u32 = 24;
 /// The limit on consecutive rounds without progress. A round makes progress if it leaves noticeably less dirty memory
 /// than the best round so far.
@@ -50,7 +50,7 @@ impl LastRounds {
 mod tests {
     use super::*;
 
-    /// The number of rounds that run if they leave these amounts of dirty memory, in KiB.
+    /// Counts the pre-copy rounds that run. `remainders` has the amount of dirty memory before each round, in KiB.
     fn rounds(remainders: &[u64]) -> usize {
         let mut last = LastRounds::default();
         remainders

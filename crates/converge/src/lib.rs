@@ -48,8 +48,8 @@ impl Limits {
     /// The default downtime budget of a migration.
     pub const DOWNTIME: Duration = Duration::from_millis(50);
 
-    /// The default limits for a downtime budget. The rounds after round 0 may write several times the memory size. That
-    /// byte limit has a fixed minimum, for small but busy guests.
+    /// The default limits for a given downtime budget. The rounds after round 0 may together write several times the
+    /// memory size, but always at least `append_bytes_min`, which helps small but busy guests.
     pub const fn usual(downtime: Duration) -> Self {
         Self {
             downtime,
@@ -130,7 +130,8 @@ const PROGRESS_RATIO: f64 = 0.9;
 /// Once the predicted downtime fits the budget, the pre-copy stops after a round that leaves more than this fraction of
 /// the previous round's dirty memory.
 const WORTHWHILE_RATIO: f64 = 0.7;
-/// Dirty memory that can be written in this time is small enough; the final rounds shrink it further.
+/// Dirty memory that can be written in this time is small enough for the pre-copy to converge. The final rounds shrink
+/// it further.
 const SMALL_WRITE_TIME: Duration = Duration::from_millis(16);
 /// The normal delay of a destination that keeps up with the source: the time to learn of new data, read it and
 /// acknowledge it.
@@ -148,8 +149,8 @@ const BANDWIDTH_SAMPLE_BYTES_MIN: u64 = 1 << 20;
 /// How many bytes the source may be ahead of the destination in round 0. The destination has read `read` bytes in the
 /// time `elapsed`. The result grows with that mean speed, so that a fast destination always has data to read.
 pub fn window_in_round_zero(read: u64, elapsed: Duration) -> u64 {
-    /// The smallest window. It holds the data of two of the leader's prefetch commands, so the destination can read one
-    /// batch while the source writes the next.
+    /// The lower bound of the result. It covers the data of two of the leader's prefetch commands, so the destination
+    /// can read one batch while the source writes the next.
     const BYTES_MIN: u64 = 64 << 20;
     let lead = 3 * WINDOW;
     BYTES_MIN.max((read as f64 * lead.div_duration_f64(elapsed.max(lead))) as u64)
@@ -238,7 +239,8 @@ impl Convergence {
         }
     }
 
-    /// Whether `remaining` bytes can be written quickly enough to count as small.
+    /// Whether `remaining` bytes of dirty memory can be written within `SMALL_WRITE_TIME`. Such an amount can be left
+    /// to the final rounds.
     pub fn is_small(&self, remaining: u64) -> bool {
         self.writing(remaining) <= SMALL_WRITE_TIME
     }
@@ -327,8 +329,8 @@ mod tests {
 
     #[test]
     fn the_round_zero_window_grows_for_a_fast_destination() {
-        // The destination acknowledges each batch of data after the usual delay, or once it has read the batch,
-        // whichever is later.
+        // The destination acknowledges each batch of data after its normal delay (`WINDOW`), or once it has read the
+        // batch, whichever is later.
         let speed = |destination: u64| {
             let (mut read, mut elapsed) = (0, Duration::ZERO);
             while elapsed < 3000 * MS {
@@ -492,7 +494,7 @@ mod tests {
         // and the second 3.6 MiB.
         assert!(after(100).is_worth_a_round(4 * MIB));
         assert!(!after(600).is_worth_a_round(4 * MIB));
-        // Too little to be worth another sync.
+        // A quarter of a MiB is too little dirty memory to be worth another round and its sync.
         assert!(!after(100).is_worth_a_round(MIB / 4));
     }
 

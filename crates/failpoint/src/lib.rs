@@ -1,7 +1,7 @@
 //! Failpoints: named steps in the code at which a test can hold or kill a process, or make a step fail.
 //!
-//! A failpoint costs nothing in a release build. In a debug build, one that the environment does not name costs one
-//! memory load. The environment is read once, at the first failpoint:
+//! A failpoint costs nothing in a release build. In a debug build, a failpoint that the environment does not name costs
+//! one memory load. The environment is read once, at the first failpoint:
 //!
 //! ```text
 //! BELLWETHER_FAILPOINTS='name=action;name2=action2'
@@ -11,7 +11,8 @@
 //!         …@N           only at the Nth time that the process passes the failpoint (1 is the first)
 //! ```
 //!
-//! The other form is for tests that arm failpoints while the process runs:
+//! A second form of the variable lets a test arm failpoints while the process runs, by creating files. The test
+//! releases a held process by removing the `.hold` file:
 //!
 //! ```text
 //! BELLWETHER_FAILPOINTS='dir:DIR'         at each failpoint, in this order:

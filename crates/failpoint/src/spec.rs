@@ -21,7 +21,8 @@ pub(crate) struct Point {
 }
 
 impl Point {
-    /// The directory of a `hold` action.
+    /// If this failpoint pauses the process (`hold:DIR`), the directory of the files through which the test controls
+    /// the pause.
     #[cfg(debug_assertions)]
     pub(crate) fn directory(&self) -> Option<PathBuf> {
         match &self.action {
@@ -30,7 +31,8 @@ impl Point {
         }
     }
 
-    /// Counts that the failpoint was reached once more. Returns the action, unless `@N` limits it to another occasion.
+    /// Counts a hit of the failpoint, and returns its action. A failpoint with the suffix `@N` returns the action only
+    /// on its Nth hit.
     pub(crate) fn fire(&self) -> Option<&Action> {
         let hit = self.hits.fetch_add(1, Ordering::Relaxed) + 1;
         self.only.is_none_or(|only| only == hit).then_some(&self.action)

@@ -29,7 +29,7 @@ fn child() {
             hold("p.async").await;
             println!("async: {:?}", hold_error("p.error").await);
         }),
-        // Use a single-threaded runtime. A timer can then fire during the hold only if the hold does not block the
+        // Use a single-threaded runtime. The timeout can then fire only if waiting at the failpoint does not block the
         // thread.
         "dropped" => tokio::runtime::Builder::new_current_thread()
             .enable_time()

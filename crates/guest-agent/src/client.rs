@@ -84,8 +84,8 @@ impl GuestAgent {
         }
     }
 
-    /// Executes a freeze or a thaw. The command goes ahead of background requests, but waits as long as they do for the
-    /// synchronisation with the agent.
+    /// Executes a freeze or a thaw, ahead of any background requests. The synchronisation command that precedes it
+    /// still gets the long timeout of a background request.
     pub async fn call_with_hooks(
         &self,
         command: &'static str,
@@ -120,7 +120,8 @@ impl GuestAgent {
         self.in_background(async |_| Ok(())).await
     }
 
-    /// Executes a command in the background. Its arguments are computed when the agent is ready for them.
+    /// Executes a command in the background, where an urgent request may interrupt it. `arguments` is called only just
+    /// before the command is sent to the guest agent.
     pub async fn call(
         &self,
         command: &'static str,

@@ -46,7 +46,7 @@ impl Facts {
         self.kernel = text(&reply["kernel-release"]);
     }
 
-    /// Takes the reply to `guest-info`.
+    /// Records which of the commands that Bellwether uses are disabled, according to the reply to `guest-info`.
     pub(crate) fn set_blocked_commands(&mut self, reply: &Value) {
         let is_blocked = |name: &&str| {
             items(&reply["supported_commands"])
@@ -55,7 +55,7 @@ impl Facts {
         self.blocked_commands = COMMANDS_USED.into_iter().filter(is_blocked).collect();
     }
 
-    /// Takes the reply to `guest-get-host-name`.
+    /// Sets the host name from the reply to `guest-get-host-name`.
     pub(crate) fn set_hostname(&mut self, reply: &Value) {
         self.hostname = text(&reply["host-name"]);
     }

@@ -9,7 +9,8 @@ use serde_json::json;
 use crate::client::GuestAgent;
 use crate::wire::{AgentError, FILE_OPEN};
 
-/// The size of one read or write. It is small enough to fit into the pipe after Base64 encoding.
+/// The size of one read or write. It is small enough to fit, after Base64 encoding, into the host's buffer for the
+/// guest agent's port.
 const CHUNK_BYTES: usize = 32 * 1024;
 
 impl GuestAgent {

@@ -64,9 +64,11 @@ pub struct Frozen<'a> {
 }
 
 impl Frozen<'_> {
-    /// Thaws the guest. An error means that the freeze may have ended early. If the agent does not answer, the guest is
-    /// taken to have stayed frozen, so that is not an error. Windows is the exception: there a freeze ends by itself
-    /// after some seconds, or when the agent exits.
+    /// Thaws the guest. An error means that the freeze may have ended early.
+    ///
+    /// If the guest agent does not answer, the guest is assumed to have stayed frozen, and the call succeeds. On
+    /// Windows that is assumed only after a short freeze, because there a freeze ends by itself after some seconds, or
+    /// when the agent exits.
     pub async fn thaw(self) -> Result<(), AgentError> {
         let since = Instant::now();
         let thawed = self.services.agent.call_with_hooks("guest-fsfreeze-thaw", THAW_MAX).await;

@@ -96,7 +96,7 @@ impl Heartbeat {
         }
     }
 
-    /// The duration of the silence, if it is long enough to terminate the VM.
+    /// How long the guest has run without an answer from its guest agent, if that is long enough to terminate the VM.
     pub fn expired(&self, restart_after: Option<Duration>) -> Option<Duration> {
         let limit = restart_after?.max(RESTART_AFTER_MIN);
         (self.shutting_down.is_none() && self.silence >= limit).then_some(self.silence)

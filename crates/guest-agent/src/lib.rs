@@ -7,7 +7,8 @@
 //!                        +------ heartbeat <---------------------+
 //! ```
 //!
-//! Everything that comes from the guest is untrusted: its size, its time and its characters are limited.
+//! Everything that comes from the guest is untrusted. There are limits on a reply's size, on how long it may take, and
+//! on the characters that it may contain.
 #![forbid(unsafe_code)]
 
 mod client;

@@ -26,7 +26,7 @@ const QUERIES: [(&str, SetFact); 4] = [
     ("guest-info", Facts::set_blocked_commands),
 ];
 
-/// The poller's state for one agent process.
+/// The poller's state for one run of the guest agent. It is replaced when the guest agent restarts.
 struct Session {
     openings: u64,
     begun: Instant,
@@ -52,7 +52,7 @@ impl<'a, V: Vm> Poller<'a, V> {
         Self { services, vm, session: Session::new(0) }
     }
 
-    /// Polls the agent. Never returns.
+    /// Polls the guest agent. Never returns.
     pub async fn run(mut self) {
         loop {
             self.services.pipe.opened().await;
@@ -124,7 +124,8 @@ impl<'a, V: Vm> Poller<'a, V> {
         {
             return Ok(());
         }
-        // An interrupted write leaves neither the old values nor the new ones.
+        // Forget what was sent before, because an interrupted write leaves the guest's file with neither the old
+        // contents nor the new ones.
         self.session.sent = None;
         let written = self.services.agent.write_file(HOST_FILE, text.as_bytes()).await;
         self.session.sent = Some((text, tolerate(written)?.is_some()));

@@ -1,4 +1,5 @@
-//! The state that the API, the poller and the heartbeat share.
+//! The state of the services that rely on a VM's guest agent. It is shared by the VMM's API, the background requests to
+//! the guest agent (the *poller*), and the heartbeat check.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,8 +21,8 @@ use crate::wire::AgentError;
 const STEP: Duration = Duration::from_secs(1);
 /// When a guest resumes from a state file that is older than this, its clock is set.
 const RESTORE_GAP_MAX: Duration = Duration::from_secs(1);
-/// The guest's clock is set after a pause longer than this. Its clock keeps running during a pause, but its time daemon
-/// does not.
+/// The guest's clock is set after a pause longer than this. The clock keeps running during a pause, but the guest's
+/// time daemon cannot correct its drift.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How many times `guest-set-time` is sent to an agent that does not reply to it.
 const CLOCK_ATTEMPTS: u8 = 3;
@@ -36,7 +37,7 @@ pub trait Vm: Sync {
     fn wall_ns(&self) -> u64;
 }
 
-/// The cluster's settings for the services.
+/// The cluster's settings for the services that use the guest agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub values: Values,
@@ -55,8 +56,8 @@ pub struct Report {
 
 #[derive(Default)]
 pub(crate) struct State {
-    /// The text to write to the guest's file of host values. `None` until the settings are known, so that a migration
-    /// does not empty that file.
+    /// The host's key-value pairs, as the text to write to their file in the guest. `None` until this VMM has received
+    /// its settings, so that the new VMM after a migration does not empty that file.
     pub host_file: Option<String>,
     /// The remaining attempts to set the guest's clock; 0 if it need not be set.
     pub clock_attempts: u8,
@@ -139,7 +140,7 @@ impl GuestServices {
     }
 
     /// Polls the guest agent and watches its heartbeat. Returns only after an expired heartbeat has terminated the VM.
-    /// No timer runs while the port is closed.
+    /// While no process in the guest has the guest agent's port open, this sleeps without periodic wake-ups.
     pub async fn run(&self, vm: &impl Vm) {
         tokio::select! {
             () = Poller::new(self, vm).run() => {}

@@ -1,4 +1,4 @@
-//! The format of the two files of the key-value exchange: one `KEY=VALUE` a line.
+//! The format of the two files through which the host and the guest exchange values: one `KEY=VALUE` per line.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use bellwether_types::text::excerpt;
 
 use crate::facts::clean;
 
-/// The file in the guest to which the host's values are written.
+/// The file in the guest to which the host writes its key-value pairs for the guest.
 pub const HOST_FILE: &str = "/run/bellwether-host.kv";
-/// The file in the guest from which the guest's values are read.
+/// The file in the guest from which the host reads the guest's key-value pairs.
 pub const GUEST_FILE: &str = "/run/bellwether-guest.kv";
 /// How much of [`GUEST_FILE`] is read.
 pub(crate) const GUEST_FILE_BYTES_MAX: usize = 16 * 1024;
@@ -47,7 +47,8 @@ pub(crate) fn format(values: &Values) -> Result<String, InvalidValue> {
     values.iter().map(line).collect()
 }
 
-/// Skips lines that are not pairs, and a line that the size limit truncates. The last line for a key wins.
+/// Parses the `KEY=VALUE` lines of the guest's file. Skips all other lines, and a line that the size limit truncates.
+/// If a key is repeated, its last line wins.
 pub(crate) fn parse(file: &[u8]) -> Values {
     let mut lines = file[..file.len().min(GUEST_FILE_BYTES_MAX)].split(|byte| *byte == b'\n');
     if file.len() > GUEST_FILE_BYTES_MAX {

@@ -16,8 +16,8 @@ pub const ANSWER_MAX: Duration = Duration::from_secs(3);
 pub const FILE_OPEN: &str = "guest-file-open";
 /// The longest reply. It is enough for the list of an agent's commands, or for about 150 network interfaces.
 const LINE_BYTES_MAX: usize = 64 * 1024;
-/// The most stale output that one synchronisation skips. This limits the CPU time that a guest can waste by flooding
-/// the port.
+/// The most bytes of earlier output that are skipped while waiting for the reply to `guest-sync-delimited`. This limits
+/// the CPU time that a guest can waste by flooding the port.
 const STALE_BYTES_MAX: usize = 256 * 1024;
 /// Each skipped line counts as at least this many bytes against `STALE_BYTES_MAX`.
 const STALE_LINE_BYTES_MIN: usize = 128;
@@ -44,7 +44,7 @@ pub enum AgentError {
     Interrupted,
 }
 
-/// The connection to one agent. Its futures may be dropped at any point.
+/// The connection to one guest agent. Its async methods are safe to cancel at any point.
 pub struct Wire {
     pipe: Arc<Pipe>,
     /// The command whose reply has not been read, and when it was sent.
@@ -95,7 +95,7 @@ impl Wire {
         Err(AgentError::Nonsense)
     }
 
-    /// Sends a command, after [`Self::sync`], and returns its result.
+    /// Sends a command and returns its result. Call [`Self::sync`] first.
     pub async fn execute(
         &mut self,
         command: &'static str,
@@ -112,7 +112,8 @@ impl Wire {
         .await
     }
 
-    /// Treats `reply` as the reply to the unanswered command, if there is one.
+    /// Marks the pending command, if any, as answered by `reply`. If that command opened a file in the guest, records
+    /// the file's handle.
     fn note(&mut self, reply: &Result<Value, AgentError>) {
         if let (Some((FILE_OPEN, _)), Ok(handle)) = (self.unanswered.take(), reply) {
             self.open_file = handle.as_i64();

@@ -28,7 +28,7 @@ static BLOCK: [u8; 64 << 10] = [0; 64 << 10];
 /// page cache from filling with data that nobody reads.
 const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 
-/// Why an import failed. It leaves no file behind.
+/// Why an import failed. A failed import leaves no file behind.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     #[error("`{}` already exists and is never overwritten; choose another name", path.display())]

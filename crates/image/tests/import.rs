@@ -46,7 +46,7 @@ fn open(path: &Path, format: DiskFormat) -> Source {
 fn an_image_becomes_a_raw_disk_with_holes() {
     let fixture = Fixture::new();
     let (raw, bytes) = disk(fixture.directory.path());
-    // A raw image with holes, too.
+    // Also test a source that is a sparse raw image.
     let sparse = fixture.directory.path().join("sparse.raw");
     qemu_img(&["convert", "-O", "raw", raw.to_str().unwrap(), sparse.to_str().unwrap()]);
     for source in [

@@ -173,8 +173,8 @@ impl Walk<'_> {
         Ok((node, bytes))
     }
 
-    /// Returns QEMU's block options for a VMDK, and the VMDK's parent. If the VMDK's text descriptor lists extent
-    /// files, QEMU gets a new text that names those files as `/proc/self/fd/N`.
+    /// Returns QEMU's block options for a VMDK, and its backing file, if any. If the VMDK's descriptor lists extent
+    /// files, QEMU gets a rewritten descriptor that names those files as `/proc/self/fd/N`.
     fn vmdk(&mut self, image: &Image) -> Result<(Value, Option<Backing>), Error> {
         let descriptor = vmdk::Descriptor::read(image)?;
         let backing = descriptor.backing();

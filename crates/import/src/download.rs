@@ -79,7 +79,8 @@ pub(crate) fn download(
     Err(failed(format!("the server redirected more than {REDIRECTS_MAX} times")))
 }
 
-/// Requests a file. If the response continues `partial`, this also returns the range that it carries.
+/// Requests a file. If the server resumes the interrupted download `partial`, this also returns the range of bytes in
+/// the response.
 fn request(
     agent: &Agent,
     url: &Uri,

@@ -73,8 +73,9 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
     image.unpacked(job)
 }
 
-/// Downloads what `to` lacks. Fails if nothing could reveal a truncated download: no end mark in the protocol, no
-/// checksum, no known file format, and no partition table or file system.
+/// Downloads the file into `to`, resuming a partial download if possible. Fails if nothing could reveal a truncated
+/// download: the protocol did not mark the end of the data, there is no checksum, and the file has no known format,
+/// partition table or file system.
 pub fn fetch_into(
     job: &Job,
     (url, reach): (&Uri, &Reach),

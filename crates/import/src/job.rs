@@ -42,7 +42,7 @@ pub struct Job {
 
 impl Job {
     /// Creates a job that keeps its files in `directory`, which must be private to its owner. `report` is called with
-    /// the step, the bytes done and the total bytes (0 if unknown). It can cancel the job.
+    /// the step, the bytes done and the total bytes (0 if unknown). If `report` returns `Break`, the job is cancelled.
     pub fn new(
         directory: &Path,
         report: impl Fn(&str, u64, u64) -> ControlFlow<()> + Send + 'static,
@@ -97,7 +97,8 @@ impl Job {
         Err(Error::during(step)(io::Error::other("the data is larger than 64 TiB")))
     }
 
-    /// Reports how much has been read from `inner`, counting from `bytes`. Reading fails once the job is cancelled.
+    /// Wraps `inner`, so that reading from it reports the job's progress. `bytes` is the progress before the first
+    /// read. Reading fails once the job is cancelled.
     pub(crate) fn meter<'a>(
         &'a self,
         step: &'a str,
@@ -107,7 +108,7 @@ impl Job {
         Metered { job: self, step, bytes, total_bytes, inner }
     }
 
-    /// Like `meter`, for a whole file.
+    /// Returns a reader of the whole file that reports its progress, as `meter` does.
     pub(crate) fn read<'a>(
         &'a self,
         step: &'a str,

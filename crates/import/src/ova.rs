@@ -132,8 +132,8 @@ impl Appliance {
         self.disks.len()
     }
 
-    /// Returns the contents and the size of the disk at `index`. Disks are ordered by their controllers. The size may
-    /// be larger than the contents.
+    /// Returns the contents and the virtual size of the disk at `index`. Disks are ordered by the disk controller to
+    /// which they are attached. The size exceeds that of the contents if the descriptor declares a larger disk.
     pub fn disk(&self, job: &Job, index: usize) -> Result<(Source, u64), Error> {
         let ovf::Disk { file, format, bytes } = &self.disks[index];
         let Some(file) = file else {

@@ -27,7 +27,7 @@ const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// A run of `qemu-img`, with the files that it inherits.
 pub(crate) struct Qemu<'a> {
     job: &'a Job,
-    /// Each file, with its name for messages.
+    /// The files that `qemu-img` inherits, each with the name to use for it in messages.
     files: Vec<(File, String)>,
 }
 

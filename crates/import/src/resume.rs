@@ -53,7 +53,7 @@ fn prefix(url: &Uri) -> String {
 }
 
 fn strong_validator(headers: &HeaderMap) -> Option<&str> {
-    // A date may be used only if there is no entity tag, not even a weak one.
+    // `Last-Modified` may serve as the validator only if the response has no `ETag`, not even a weak one.
     if headers.contains_key(ETAG) {
         return text(headers, ETAG).filter(|it| is_strong_tag(it));
     }
@@ -88,7 +88,8 @@ impl Partial {
         (bytes > 0).then_some(Self { bytes, validator })
     }
 
-    /// The range that a 206 response carries, if that is the whole rest of the same version.
+    /// The byte range of a 206 (Partial Content) response. Returns `None` unless the response continues the same
+    /// version of the file, from the end of the stored part to the end of the file.
     pub fn rest(&self, headers: &HeaderMap) -> Option<Range<u64>> {
         // Compare the validator, because some servers ignore `If-Range`. A 206 response must repeat the entity tag, but
         // may omit the date.

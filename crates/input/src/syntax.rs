@@ -5,7 +5,7 @@ use std::fmt;
 use bellwether_types::text::{excerpt, shorten};
 use serde::de::DeserializeOwned;
 
-/// The length limit for the first part of a parser's message, which can quote text from the file.
+/// The length limit for the part of a parser's message before ", expected ". That part can quote text from the file.
 const FOUND_CHARS_MAX: usize = 120;
 /// The most characters that are shown of a parser's list of expected values.
 const EXPECTED_CHARS_MAX: usize = 600;

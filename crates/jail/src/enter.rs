@@ -10,7 +10,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::{JailError, Profile, during, landlock, privileges, root, seccomp};
 
-/// The confinement of this process, including the layers that this host cannot provide.
+/// Describes how this process is confined, and which layers of confinement this host cannot provide.
 #[derive(Clone, Debug)]
 pub struct Protection {
     uid: u32,

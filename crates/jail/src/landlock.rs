@@ -32,7 +32,8 @@ const ACCESS_NET_CONNECT_TCP: u64 = 1 << 1;
 const SCOPE_ABSTRACT_UNIX_SOCKET: u64 = 1 << 0;
 const SCOPE_SIGNAL: u64 = 1 << 1;
 const NO_FLAGS: c_long = 0;
-/// A resolver retries over TCP when an answer is too long for UDP.
+/// A process whose TCP connections are limited to one port may also connect to the DNS port, because a resolver retries
+/// over TCP when an answer is too long for UDP.
 const DNS_PORT: u16 = 53;
 
 #[repr(C)]
@@ -80,7 +81,8 @@ pub fn restrict(profile: Profile) -> io::Result<Option<u32>> {
     Ok(Some(abi))
 }
 
-/// The rules for an swtpm outside the jail, which may write no file. `None` if the kernel has no Landlock.
+/// The Landlock rules for an swtpm process that runs outside the jail. They forbid writing to any file. `None` if the
+/// kernel has no Landlock.
 pub fn swtpm_ruleset() -> io::Result<Option<OwnedFd>> {
     let ruleset = abi().map(|abi| create_ruleset(abi, Profile::Swtpm)).transpose()?;
     ruleset.iter().try_for_each(allow_swtpm)?;
@@ -115,7 +117,8 @@ fn abi() -> Option<u32> {
 /// the profile needs, but that no rule can allow selectively. Such a right stays unrestricted.
 fn create_ruleset(abi: u32, profile: Profile) -> io::Result<OwnedFd> {
     let (open_files, open_network) = match profile {
-        // `qemu-img` reopens files that lie outside the jail's root, so no rule for a path can allow them.
+        // `qemu-img` reopens files that lie outside the jail's root. No rule for a path can allow those files, so these
+        // file rights stay unrestricted.
         Profile::Converter => (ACCESS_FS_READ_FILE | ACCESS_FS_WRITE_FILE | ACCESS_FS_TRUNCATE, 0),
         Profile::Downloader => (0, ACCESS_NET_CONNECT_TCP),
         Profile::Vmm | Profile::Mover { .. } | Profile::Swtpm => (0, 0),

@@ -44,9 +44,10 @@ pub enum Profile {
     },
     /// A mover that downloads a file. A server may redirect it to any TCP port.
     Downloader,
-    /// A mover without a network that runs `qemu-img`, which reopens the mover's files through `/proc/self/fd`.
+    /// A mover that runs `qemu-img` and has no network access. `qemu-img` reopens the mover's files through
+    /// `/proc/self/fd`.
     Converter,
-    /// The program `swtpm` with its libraries, and a small directory in memory.
+    /// The TPM emulator. It may use the program `swtpm` with its libraries, and a small directory in memory.
     Swtpm,
 }
 

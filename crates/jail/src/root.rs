@@ -14,7 +14,8 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use crate::{JailError, Profile, during, swtpm};
 
-/// The mount point at which the new root is assembled. Every host has this directory, and nothing in it is needed.
+/// The mount point at which the new root is assembled. Every host has this directory, and the mount hides nothing that
+/// is needed to build the jail.
 const STAGE: &str = "/proc";
 
 const INERT: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);

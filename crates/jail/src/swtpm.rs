@@ -82,7 +82,8 @@ fn start_here() -> io::Result<UnixStream> {
     unsafe { command.pre_exec(confine) };
 
     let (sender, started) = mpsc::sync_channel(1);
-    // The parent-death signal is sent when the spawning thread ends, so that thread waits for the child.
+    // The parent-death signal kills swtpm as soon as the thread that spawned it ends. So spawn swtpm from a dedicated
+    // thread, which lives until swtpm has exited.
     thread::Builder::new().name("swtpm".into()).spawn(move || {
         let child = command.spawn();
         drop(command);

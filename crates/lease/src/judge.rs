@@ -12,11 +12,11 @@ use crate::LeaseView;
 /// The mechanism that decides whether the VM may keep running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arbiter {
-    /// The locks that the VMM holds.
+    /// The VM may run as long as its VMM holds the locks on the storage.
     Storage,
     /// The deadline in the shared page.
     Lease,
-    /// Nothing: the VMM runs standalone.
+    /// No arbiter: the VMM runs standalone, and the VM may always run.
     None,
 }
 
@@ -51,7 +51,7 @@ pub fn judge(arbiter: Arbiter, epoch: u64, page: Option<LeaseView>, now_ns: u64)
 pub enum Grant {
     /// The page gets these contents.
     Write(LeaseView),
-    /// The page is unchanged, because the deadline never moves back within an epoch.
+    /// The page is unchanged, because it already has the same epoch and an equal or later deadline.
     Keep,
     /// The page is for a newer epoch, so the lease renewal is refused.
     OlderEpoch,

@@ -97,7 +97,8 @@ impl LeasePage {
         Self::map(path, true)
     }
 
-    /// Maps an existing page for a VMM that calls [`Self::set_held`].
+    /// Maps an existing page so that a VMM can call [`Self::set_held`]. A jailed VMM maps it read-only, and has its
+    /// jailer do the write.
     pub fn open_for_runner(path: &Path) -> Result<Self, LeaseError> {
         Self::map(path, !is_jailed())
     }

@@ -13,7 +13,7 @@ pub const PAGE_BYTES: usize = 4096;
 const MAGIC: u64 = u64::from_le_bytes(*b"BWLEASE\n");
 const VERSION: u64 = 1;
 
-/// The word index at which each slot begins.
+/// The word index of each of the page's two slots. A slot holds an epoch and its lease deadline.
 const SLOTS: [usize; 2] = [8, 16];
 /// The index of the word in which the VMM reports that it holds its guest paused.
 const HELD: usize = 24;
@@ -101,7 +101,8 @@ impl Drop for MappedPage {
     }
 }
 
-/// The current slot and its index.
+/// Of the page's two slots for a lease, returns the newest one with a valid checksum, and its index. Returns `None` if
+/// neither is valid, or if the page's header is wrong.
 fn newest(word: impl Fn(usize) -> u64) -> Option<(usize, Slot)> {
     if [word(0), word(1)] != [MAGIC, VERSION] {
         return None;

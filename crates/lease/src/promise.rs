@@ -21,7 +21,7 @@ const NS_PER_MS: u64 = 1_000_000;
 /// The longest time between two writes of a claim.
 const RENEWAL_PERIOD_MS_MAX: u32 = 1000;
 
-/// The deadline in the lease page, if the page is for `epoch`; otherwise 0.
+/// The deadline in the lease page, if the page is for `epoch`. Otherwise 0, which means that there has been no lease.
 pub fn lease_deadline_ns(epoch: u64, page: Option<LeaseView>) -> u64 {
     page.filter(|view| view.epoch == epoch).map_or(0, |view| view.deadline_ns)
 }
@@ -53,9 +53,10 @@ pub fn renewal_period_ms(pause_ms: u32, lease_deadline_ns: u64, now_ns: u64) -> 
 pub enum Holder {
     /// Not known yet; read the claim again after [`QuietWatch::interval_ms`].
     Undecided,
-    /// The holder has written to the claim since the first read, so it must not be shut out.
+    /// The holder has written to the claim since the [`QuietWatch`] began, so the holder must not be shut out.
     Writing,
-    /// The holder has written nothing for its `pause_ms`, although the storage answered all that time.
+    /// The holder has not written to the claim for its promised `pause_ms`, although the storage answered all that
+    /// time.
     Quiet,
 }
 
@@ -66,17 +67,18 @@ pub struct QuietWatch {
     serial: u64,
     /// The start of the period in which the storage has answered every read promptly.
     since_ns: u64,
-    /// When the last read ended.
+    /// When the last read of the claim ended.
     read_ns: u64,
 }
 
 impl QuietWatch {
-    /// Starts with a read that ended at `now_ns` and showed `serial` and a promise of `pause_ms`.
+    /// Starts the watch from a first read of the claim. That read ended at `now_ns`, and found the serial number
+    /// `serial` and a pause promise of `pause_ms`.
     pub fn new(pause_ms: u32, serial: u64, now_ns: u64) -> Self {
         Self { pause_ms, serial, since_ns: now_ns, read_ns: now_ns }
     }
 
-    /// The time to wait between two reads.
+    /// The time to wait between two reads of the claim.
     pub fn interval_ms(&self) -> u32 {
         (self.pause_ms / 20).max(1)
     }
@@ -135,7 +137,8 @@ mod tests {
         assert_eq!(renewal_period_ms(8000, 0, ns(7500)), 1000);
     }
 
-    /// Reads every 100 ms from `from_ms` on, and returns when the holder first counts as quiet.
+    /// Simulates a read of the unchanged claim every 100 ms from `from_ms` on. Returns the time at which the holder
+    /// first counts as quiet.
     fn quiet_at_ms(watch: &mut QuietWatch, from_ms: u32) -> Option<u32> {
         (from_ms..100_000).step_by(100).find(|ms| watch.see(5, ns(*ms)) == Holder::Quiet)
     }

@@ -13,7 +13,7 @@ pub(crate) fn set_held(held: bool) -> io::Result<()> {
     call::<bool, ()>(Service::Lease, &held, &[]).map(drop)
 }
 
-/// The jailer's half of [`LeasePage::set_held`].
+/// Executes [`LeasePage::set_held`] in the jailer, for a jailed VMM that cannot write the lease page itself.
 #[derive(Default)]
 pub struct PageService {
     page: OnceLock<LeasePage>,

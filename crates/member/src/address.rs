@@ -41,8 +41,9 @@ impl FromStr for ControllerAddress {
 }
 
 impl ControllerAddress {
-    /// Refuses a controller name that none of this host's members knows. On a host without an agent, returns a warning
-    /// instead of an error, because only an agent keeps its list of controllers up to date.
+    /// Checks that the controller's name appears in `members`, the configurations of this host's controller and agent.
+    /// An unknown name is an error if the host has an agent. Otherwise this returns only a warning, because only an
+    /// agent keeps its list of controllers up to date.
     pub fn check_known(&self, members: &[&MemberConfig]) -> Result<Option<String>, MemberError> {
         let listed = members.iter().flat_map(|it| &it.controllers).filter(|it| it.id != NodeId(0));
         let own = members.iter().filter(|it| it.role == MemberRole::Controller);

@@ -48,9 +48,9 @@ pub enum CallFailure {
     ServerRefused(String),
     /// The server refused our certificate, so it read nothing.
     ClientRefused(String),
-    /// The peer says that it has not begun to execute the request.
+    /// The peer itself sent the status, so the status code tells what the peer did.
     NotStarted(String),
-    /// The status is the peer's own answer; its code says what it did.
+    /// The peer itself sent the status, so the status code tells what the peer did with the request.
     Answered,
     /// The connection broke after the request was sent: the outcome is unknown.
     Lost(String),

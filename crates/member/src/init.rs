@@ -29,7 +29,7 @@ pub struct InitOptions {
     pub name: String,
     pub address: IpAddr,
     pub ports: Ports,
-    /// The cluster's shared storage: absolute, there already, the same path on every host.
+    /// The cluster's shared storage. The path must be absolute, must exist already, and must be the same on every host.
     pub storage: PathBuf,
     /// The parent directory for the administrator's identity. The identity is stored in a subdirectory named after the
     /// cluster's ID, so it never collides with another cluster's.

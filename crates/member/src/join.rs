@@ -49,15 +49,16 @@ pub struct JoinOptions {
     pub ports: Ports,
 }
 
-/// How a join relates to the host's other role. A host token admits both roles of one host, the agent first.
+/// Whether this join is one of two on a host that runs both an agent and a controller. A *host token* is a join token
+/// that admits both, the agent first.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum OtherRole {
     None,
     /// This join is the agent's. The host token must stay valid, because this host's controller joins next.
     ControllerFollows,
-    /// This join is the controller's. The path is the data directory of the agent that has already joined. The agent's
-    /// key proves that both are on the same host.
+    /// The controller is joining, and this host's agent has already joined. The path is the agent's data directory. The
+    /// agent's key proves that the controller and the agent are on the same host.
     Agent(PathBuf),
 }
 
@@ -66,7 +67,8 @@ pub async fn join(options: JoinOptions) -> Result<MemberConfig, MemberError> {
     join_host(options, OtherRole::None).await
 }
 
-/// Like [`join`], with a host token.
+/// Like [`join`], for a host that may join as both agent and controller with one host token (the token of `bell join`).
+/// `other` describes the host's other role.
 pub async fn join_host(
     options: JoinOptions,
     other: OtherRole,
@@ -109,7 +111,7 @@ fn read_token(options: &JoinOptions) -> Result<JoinToken, MemberError> {
     Ok(token)
 }
 
-/// The outcome of an attempt that did not succeed.
+/// The outcome of a join request to one controller that did not succeed.
 enum Attempt {
     /// The request was not executed, so another controller may be asked.
     Elsewhere(String),

@@ -17,7 +17,8 @@ pub(crate) fn without_transport_terms(status: &Status) -> String {
     const TERMS: [&str; 3] =
         ["h2 protocol error", "error reading a body from connection", "transport error"];
     let message = status.message();
-    // Errors with these codes quote the caller's own input, and never come from a broken connection.
+    // Do not reword errors with these codes. They never come from a broken connection, and they quote the caller's own
+    // input, which could contain one of `TERMS`.
     let is_echo = matches!(
         status.code(),
         Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied

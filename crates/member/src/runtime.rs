@@ -28,7 +28,7 @@ pub fn start_runtime() -> io::Result<Runtime> {
     builder.thread_stack_size(8 << 20);
     let runtime =
         builder.worker_threads(workers).enable_all().on_thread_start(make_prompt).build()?;
-    // Wait until every worker has raised its priority. `make_prompt` takes the first threads that start to be the
+    // Wait until every worker has raised its priority. `make_prompt` assumes that the runtime's first threads are its
     // workers. That holds because no blocking task can be spawned before this function returns.
     ready_rx.iter().take(workers).for_each(drop);
     Ok(runtime)

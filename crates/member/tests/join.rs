@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status};
 enum JoinBehaviour {
     Admit,
     Refuse(fn() -> Status),
-    /// Admits, but the reply is changed on its way.
+    /// Admits the joining member, but alters the reply with this function.
     Falsify(fn(&mut v1::JoinReply)),
     /// Ends the whole server in the middle of the request.
     Break,
@@ -354,7 +354,8 @@ async fn the_error_lists_every_unreachable_address() {
     assert!(text.contains("refused"), "{text}");
 }
 
-/// A controller appears silent like this behind a firewall that drops packets to the join port.
+/// A controller whose firewall drops packets to the join port causes the same timeout as the silent listener in this
+/// test.
 #[tokio::test]
 async fn a_handshake_timeout_is_reported_as_an_unreachable_controller() {
     let cluster = Cluster::new();

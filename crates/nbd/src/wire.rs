@@ -82,7 +82,7 @@ pub fn counted(data: &[u8]) -> Vec<u8> {
     [&(data.len() as u32).to_be_bytes(), data].concat()
 }
 
-/// Sends one message in one write, so that TCP does not delay its end.
+/// Sends a whole message in one write, so that TCP does not hold back the last fields (Nagle's algorithm).
 pub fn send(to: &mut impl Write, fields: &[&[u8]]) -> io::Result<()> {
     to.write_all(&fields.concat())?;
     to.flush()

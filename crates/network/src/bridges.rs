@@ -70,7 +70,8 @@ fn drops_forwarded(chain: &Value) -> bool {
     is_for_ipv4 && chain["hook"] == "forward" && chain["policy"] == "drop"
 }
 
-/// Whether a rule accepts what comes from this bridge, or all bridged frames. Its other conditions are ignored.
+/// Whether an nftables rule accepts either the packets from this bridge or all bridged frames. The rule's other
+/// conditions are ignored.
 fn accepts(rule: &Value, bridge: &str) -> bool {
     let is_bridge = |name: &Value| {
         let name = name.as_str().unwrap_or_default();

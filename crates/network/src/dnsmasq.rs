@@ -57,7 +57,7 @@ pub fn stop(dir: &Path) -> Result<(), Error> {
         let _ = pidfd_send_signal(&process, signal);
         await_exit(&process, STOP_TIMEOUT)
     };
-    // SIGTERM also ends the children that serve DNS over TCP.
+    // Try SIGTERM first, because dnsmasq then also ends its child processes, which serve DNS over TCP.
     let ended = end(Signal::TERM).or_else(|_| end(Signal::KILL));
     ended.map_err(|error| DNSMASQ.failed("stop a DHCP and DNS server", &error.to_string()))
 }
@@ -86,7 +86,7 @@ fn configuration(overlay: &Overlay, bridge_index: u32) -> String {
         Ipv4Addr::from(u32::MAX.checked_shl(32 - u32::from(subnet.prefix().min(32))).unwrap_or(0));
     let domain = Some(overlay.name.as_str()).filter(|name| is_dns_name(name));
     let mut lines = vec![
-        // Record the interface and addresses to which dnsmasq binds in a comment line. A change to them then changes
+        // This comment line records the interface and addresses to which dnsmasq binds. A change to them then changes
         // the configuration file, which restarts dnsmasq.
         format!("# interface {bridge_index}, addresses {:?}", overlay.addresses()),
         COMMON.to_owned(),

@@ -106,8 +106,8 @@ impl Side {
             // This priority runs after connection tracking, and before br_netfilter translates addresses.
             format!("type filter hook {hook} priority -100;"),
             format!("{port}name vmap {by_name}"),
-            // Match the other taps by MAC address: those of older VMMs are named `bwN`, and those that operators create
-            // have any name.
+            // If a tap's name is not in the map above, match the tap by MAC address. Older VMMs name their taps `bwN`,
+            // and operators may give their own taps any name.
             format!("{port}name \"bw*\" goto {direction}_by_mac"),
             format!("meta {port}kind \"tun\" goto {direction}_by_mac"),
         ];

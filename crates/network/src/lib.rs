@@ -52,8 +52,8 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// `record` is the directory in which this records what it has set up. The directory must serve no other purpose,
-    /// and a reboot must remove it. It is created when needed.
+    /// `record` is the directory in which `Networks` notes what it has set up on the host. The directory must serve no
+    /// other purpose, and a reboot must remove it. It is created when needed.
     pub fn new(record: PathBuf) -> Self {
         // Make the path absolute, because dnsmasq changes its working directory before it writes its pid file.
         let record = std::path::absolute(&record).unwrap_or(record);

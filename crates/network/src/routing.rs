@@ -26,8 +26,8 @@ const ACCEPT_BRIDGED: &str =
     "meta iifkind \"bridge\" update @bridged { iif . iif } iif . oif @bridged accept";
 const BRIDGED_SET: &str = "  set bridged { type iface_index . iface_index; flags dynamic, timeout; timeout 1m; size 4096; }\n";
 
-/// The contents of the table; empty if the node has no overlay. `owns_forwarding` says that the host did not forward
-/// packets before we turned that on.
+/// The contents of the nftables table; empty if the node has no overlay. `owns_forwarding` is true if IP forwarding was
+/// off on this host until we turned it on.
 pub fn chains(config: &Config, owns_forwarding: bool) -> String {
     let overlays = &config.overlays;
     let bridges = set(overlays.iter().map(|it| format!("\"{}\"", it.bridge())));
@@ -105,7 +105,8 @@ fn to_host(Overlay { id, subnet, gateway_address, .. }: &Overlay) -> String {
 }
 
 fn from_network(overlay: &Overlay) -> String {
-    // With br_netfilter loaded, frames that are only bridged come here too.
+    // Accept frames that stay on the network's bridge. With br_netfilter loaded, they pass through this chain too,
+    // although they are not routed.
     let mut rules = vec![format!("oifname \"{}\" accept", overlay.bridge())];
     if overlay.nat {
         rules.extend([overlay.clamp_mss(), format!("ip saddr {} goto outbound", overlay.subnet)]);

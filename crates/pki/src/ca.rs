@@ -368,8 +368,9 @@ impl Ca {
         &self.certificate_pem
     }
 
-    /// The private key in PEM. It is written to `ca-key.pem`, and sent over TLS to controllers that join. An inherited
-    /// key for state files is part of the same text, so that the two keys cannot be separated.
+    /// The private key in PEM. It is written to `ca-key.pem`, and sent over TLS to controllers that join. If this CA
+    /// has inherited the key for state files from the CA that it replaced, that key is appended to the text, so that
+    /// the two keys cannot be separated.
     pub fn key_pem(&self) -> Zeroizing<String> {
         let private = Zeroizing::new(self.issuer.key().serialize_pem());
         let Some(inherited) = &self.inherited_state_key else { return private };
@@ -395,7 +396,8 @@ impl Ca {
 
 type StateKey = Zeroizing<[u8; 32]>;
 
-/// Splits the text of `ca-key.pem` into the private key and, if present, the inherited key for state files.
+/// Splits the text of `ca-key.pem` into the private key and, if present, the key for state files that this CA inherited
+/// from the cluster's first CA.
 fn split_state_key(text: &str) -> Result<(&str, Option<StateKey>), CaError> {
     let Some((private, block)) = text.split_once(BEGIN_STATE_KEY) else { return Ok((text, None)) };
     let encoded = block.split_once(END_STATE_KEY).map_or("", |(encoded, _)| encoded.trim());
@@ -406,8 +408,8 @@ fn split_state_key(text: &str) -> Result<(&str, Option<StateKey>), CaError> {
     }
 }
 
-/// The certificate parameters of a CA. For a CA that replaces an earlier one, `successor` is the hash of the new CA's
-/// public key. It is `None` for the cluster's first CA.
+/// The certificate parameters of a CA. If this CA replaces an earlier one, `successor` is the hash of this CA's own
+/// public key. For the cluster's first CA, `successor` is `None`.
 fn ca_params(
     cluster: ClusterId,
     name: &str,

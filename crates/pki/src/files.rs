@@ -76,7 +76,8 @@ impl FilesError {
     }
 }
 
-/// A verified identity: the CA's certificate, this process's certificate and key, and on controllers the CA itself.
+/// A verified identity: the CA's certificate, this process's certificate and key, and on controllers also the CA's
+/// private key.
 pub struct IdentityFiles {
     ca_certificate: CertificateDer<'static>,
     certificate: CertificateDer<'static>,
@@ -111,7 +112,8 @@ impl IdentityFiles {
 
     /// Like [`IdentityFiles::load`], with a given current time.
     pub fn load_at(dir: &Path, now: SystemTime) -> Result<Self, FilesError> {
-        // Read the last-written file first, so that an interrupted set-up is reported as such.
+        // Read the certificate first. It is written last, so after an interrupted set-up it is missing, and the error
+        // then says that the set-up may have been interrupted.
         let certificate = disk::read_text(dir, CERT)?;
         if let Some(trusted) = TrustedCas::of_rotation(dir)? {
             let key = disk::read_secret(dir, KEY)?;
@@ -293,7 +295,7 @@ impl IdentityFiles {
         crate::JoinSecret::of_key(&self.key_pem())
     }
 
-    /// The private key, for the file and nothing else.
+    /// The private key as PEM. It is a secret: never show it or send it.
     pub(crate) fn key_pem(&self) -> Zeroizing<String> {
         Zeroizing::new(self.key.serialize_pem())
     }

@@ -41,7 +41,8 @@ pub struct ServeLimits {
     pub handshake_timeout: Duration,
     /// The most concurrent handshakes.
     pub handshakes_max: usize,
-    /// Limits for a port that accepts any key. `None` for ports of members, whose connections are not limited.
+    /// The connection limits for a port that accepts unauthenticated peers. `None` for a port that accepts only cluster
+    /// members, whose connections are not limited.
     pub stay: Option<StayLimits>,
 }
 
@@ -51,7 +52,8 @@ pub struct ServeLimits {
 pub struct StayLimits {
     /// A connection is closed after this time, even if it is active.
     pub time: Duration,
-    /// The most open connections. The oldest is closed first, because a legitimate peer has finished by then.
+    /// The maximum number of open connections. At the limit, the oldest is closed, because a legitimate peer needs its
+    /// connection only briefly.
     pub connections_max: usize,
 }
 
@@ -106,8 +108,8 @@ impl TlsIncoming {
         Self { listener, tls: tls.into(), limits, handshakes, oldest, staying, exemption: None }
     }
 
-    /// Exempts known peers from the [`StayLimits`]. For a known peer, `until` returns a future, and the connection is
-    /// closed when that future completes.
+    /// Exempts some peers from the [`StayLimits`]: those for which the callback `until` returns a future. Such a peer's
+    /// connection is closed when that future completes.
     pub fn exempting(
         self,
         until: impl Fn(&ConnectInfo) -> Option<BoxFuture<'static, ()>> + Send + Sync + 'static,
@@ -172,8 +174,9 @@ impl TlsIncoming {
         self.oldest.push_back((handle.id(), handle));
     }
 
-    /// Some errors only concern one connection, which was reset before it was accepted. The others mean that file
-    /// descriptors or memory have run out, so accepting again at once would spin.
+    /// Handles an error of `accept`. Some errors concern only one connection, which was reset before it was accepted,
+    /// and are ignored. The others mean that file descriptors or memory have run out. Accepting again at once would
+    /// spin, so this drops the oldest handshake and pauses.
     async fn accept_failed(&mut self, error: &io::Error) {
         use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
         if matches!(

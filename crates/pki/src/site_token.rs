@@ -36,7 +36,7 @@ pub struct SiteToken {
     pub cluster: ClusterId,
     pub ca_pin: CaPin,
     pub secret: JoinSecret,
-    /// The join ports of its controllers; see [`check_site_addresses`].
+    /// The join port addresses of the inviting cluster's controllers; see [`check_site_addresses`].
     pub addresses: Vec<String>,
 }
 

@@ -53,7 +53,8 @@ pub fn observing_client_config(
     Ok(Arc::new(config))
 }
 
-/// A verifier that only observes, and leaves every decision to `inner`.
+/// A verifier that sets `has_successor` if a server's certificate comes from the CA that replaces `ca`. Only `inner`
+/// decides whether to accept the certificate.
 #[derive(Debug)]
 struct Observer {
     inner: Arc<WebPkiServerVerifier>,

@@ -86,7 +86,7 @@ impl<T: Clone> Reloadable<T> {
         Self { current: Arc::new(watch::Sender::new(value)) }
     }
 
-    /// The value for new connections.
+    /// Returns the latest value, which new connections should use.
     pub fn current(&self) -> T {
         self.current.borrow().clone()
     }

@@ -22,8 +22,8 @@ use crate::identity::{PeerError, Role};
 
 const BEGIN_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 const END_CERTIFICATE: &str = "-----END CERTIFICATE-----";
-/// The most trusted CAs. A rotation needs two. While `rotation.pem` is being updated, it may also hold the issuer of
-/// the member's old certificate.
+/// The maximum number of trusted CAs. A rotation needs two. While `rotation.pem` is being updated, that file may also
+/// hold the issuer of the member's old certificate.
 const CAS_MAX: usize = 3;
 
 #[derive(Clone)]
@@ -224,7 +224,8 @@ mod tests {
         TrustedCas::from_pem(&TrustedCas::from_pem(&text).unwrap().to_pem(role)).unwrap()
     }
 
-    /// Each stage is interrupted after each number of writes, and then repeated.
+    /// At each stage of a CA rotation, the update of a member's files is interrupted after 0, 1, 2, … writes, and then
+    /// repeated.
     #[test]
     fn a_member_starts_after_a_crash_between_any_two_writes() {
         let old = Ca::create(ClusterId::from_uuid(uuid::Uuid::now_v7()), "lab").unwrap();

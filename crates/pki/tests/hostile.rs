@@ -77,7 +77,8 @@ async fn a_member_cannot_issue_certificates() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), RAFT_PORT_ROLES).unwrap();
     let addr = serve(tls).await;
-    // The member signs a certificate with its own key and sends its own certificate along.
+    // An agent uses its own key to sign a forged controller certificate, and presents its genuine certificate as the
+    // issuer.
     let (certificate, key) = signed(&ca, &[identity(&ca, Role::Agent, 2).uri()]);
     let forged_key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();

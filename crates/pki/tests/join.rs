@@ -135,7 +135,7 @@ async fn a_request_for_another_key_is_refused() {
 #[tokio::test]
 async fn join_port_reports_no_identity() {
     let ca = new_ca();
-    // Even a real member's certificate proves nothing there, as no chain is checked.
+    // Even a real member's certificate proves nothing on the join port, because that port checks no certificate chain.
     let member = client_config(&member(&ca, Role::Controller)).unwrap();
     assert_eq!(seen_by_join_port(&ca, member).await.identity, None);
 }

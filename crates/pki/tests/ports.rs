@@ -171,7 +171,8 @@ async fn service_refuses_other_roles_with_an_explanation() {
 async fn idle_connections_do_not_lock_out_members() {
     let ca = new_ca();
     let tls = server_config(&member_at(&ca, Role::Controller, 1), RAFT_PORT_ROLES).unwrap();
-    // The timeout exceeds the test's duration, so it cannot be what admits the legitimate client.
+    // The timeout is longer than the test, so only `handshakes_max` can close idle connections to make room for the
+    // legitimate client.
     let handshake_timeout = Duration::from_secs(600);
     let limits = ServeLimits { handshakes_max: 4, handshake_timeout, ..Default::default() };
     let addr = serve_limited(tls, limits).await;

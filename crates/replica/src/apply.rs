@@ -17,7 +17,8 @@ use crate::record::{Point, Version, files_of, is_original, path_of};
 use crate::store::READERS;
 use crate::wire::PAGE_BYTES;
 
-/// Free space that a commit needs for the record and for the file system's own data.
+/// The free space that committing a point needs besides its pages: for the replica's record file, and for the file
+/// system's metadata.
 const SPARE_BYTES: u64 = 256 << 10;
 
 impl Receiver {

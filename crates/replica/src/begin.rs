@@ -81,7 +81,8 @@ pub fn stored(vm: &v1::ReplicaVm) -> v1::ReplicaVm {
 }
 
 impl Store {
-    /// Locks or creates the files of a validated point, and updates `vms` with the paths that are actually used.
+    /// Locks the files that an incoming recovery point will write, and creates those that are missing. Updates `vms`
+    /// with the paths that are actually used. `vms` must have passed `validate`.
     pub fn expect(&mut self, vms: &mut [v1::ReplicaVm]) -> Result<Vec<Expected>> {
         let before = self.record.files.clone();
         let own = self.record.own.iter().filter(|(_, is_read_only)| **is_read_only).map(|it| it.0);
@@ -105,8 +106,9 @@ impl Store {
             }
         }
         self.forget_files(|record, path| {
-            // Keep the record of each `original`, which is this site's own copy of a read-only file. Keep it even if
-            // its hash differs from the sender's, so that the hash is not computed again for every point.
+            // Keep the recorded state of each `original`, which is this site's own copy of a read-only file. That state
+            // caches the copy's hash. Keep it even if the hash differs from that of the sender's file, so that the hash
+            // is not computed again for every point.
             originals.contains(path)
                 || expected.iter().any(|it| it.path == path)
                 || record.files.get(path).is_some_and(|it| record.protects(it))
@@ -148,7 +150,8 @@ impl Store {
         is_same
     }
 
-    /// Locks and records a file of the point. Returns `None` if it is read-only and the replica already has it.
+    /// Locks a file of the point, and enters it in the replica's record. Returns `None` for a read-only file whose
+    /// contents the replica already has.
     fn open(&mut self, key: &str, file: &v1::ReplicaFile) -> Result<Option<Arc<Disk>>> {
         let path = path_of(file);
         if !self.record.files.contains_key(path) && self.record.files.len() >= RECORDED_FILES_MAX {
@@ -199,8 +202,9 @@ impl Store {
                 "`{path}` has to be compared completely; the next attempt does that"
             )));
         }
-        // When every block is compared, the file may be overwritten in place with a different disk. Invalidate the
-        // tracking token first, because the token would be wrong for a half-overwritten file.
+        // If every block is to be compared, the incoming disk may be a different disk, which then overwrites the file
+        // in place. Invalidate the file's changed-block tracking token first, because the token would be wrong for a
+        // half-overwritten file.
         if !is_staged
             && disk.is_some()
             && candidates.all(&(0..file.bytes))
@@ -215,7 +219,8 @@ impl Store {
 }
 
 /// Changes the path of an incoming file if it collides with one of `originals`, this site's own read-only files, which
-/// must never be written. Paths collide if this site once received its own file at that same path, by replication.
+/// must never be written. A collision is possible because such a file may itself have arrived by replication, at that
+/// path.
 fn avoid(originals: &BTreeSet<String>, file: &mut v1::ReplicaFile) {
     let Some(file) = &mut file.file else { return };
     while originals.contains(&file.path) {

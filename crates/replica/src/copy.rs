@@ -77,7 +77,8 @@ fn copy_from_journal(
         let was_pending = before.is_pending(number);
         let record = if was_pending { before } else { directory.read()? };
         let rewound = rewind(directory, &record, number, &outputs);
-        // The staging log is reused as soon as its point is applied, so start again if that happened during the copy.
+        // A pending point's pages are read from the staging log, which is reused as soon as the receiver has applied
+        // that point. If that happened in the meantime, repeat the copy.
         if require_intact(directory, number)?.is_pending(number) == was_pending {
             return rewound.map(|()| drafts);
         }

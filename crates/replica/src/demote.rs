@@ -47,8 +47,8 @@ pub fn demote(job: &v1::DemoteJob, report: Report) -> Result<Vec<String>> {
         store.record.generation = generation;
         store.save()?;
     }
-    // Remove the changed-block tracking files, unless the last recovery point of a switchover to this site has arrived.
-    // In that case they already belong to the next generation.
+    // Remove the changed-block tracking files, unless the final point of a switchover to this site has arrived. In that
+    // case the files already track the next generation, in which this site is the owner.
     if !store.record.is_final {
         let storage = &store.directory.storage;
         for vm in vms {
@@ -69,8 +69,8 @@ impl Store {
         report: Report,
     ) -> Result<Vec<String>> {
         let (mut vms, missing) = self.survey(vms)?;
-        // If this site took the VMs over in a switchover, every file of that switchover's last recovery point counts as
-        // a disk of its VMs. That includes disks that were detached since.
+        // If this site took the VMs over in a switchover, treat every file of that switchover's last recovery point as
+        // belonging to this site's VMs. That includes disks that were detached since.
         let arrived = self.record.newest.as_ref().filter(|_| self.record.is_final);
         let arrived = arrived.map_or(&[][..], |it| it.vms.as_slice());
         let own = [arrived, vms.as_slice()].concat();
@@ -150,7 +150,8 @@ impl Store {
         Ok((vms, missing))
     }
 
-    /// The blocks that this site has changed since the point `token`; `None` if the tracking cannot be trusted.
+    /// The blocks of `file` that this site has changed since the point that `token` identifies; `None` if the
+    /// changed-block tracking cannot be trusted.
     fn changes(
         &self,
         vm: &v1::ReplicaVm,
@@ -164,7 +165,8 @@ impl Store {
     }
 }
 
-/// Marks a read-only file as this site's own copy (an `original`), so that it stays at the path where the VM had it.
+/// Makes the replica use this site's own copy of a read-only file, at the path that the file had when the VM ran here.
+/// The field `original` records that path.
 fn make_original(file: &mut v1::ReplicaFile) {
     if file.original.is_empty() {
         file.original = path_of(file).to_owned();

@@ -180,7 +180,8 @@ impl Disk {
         changes.zeros.iter().try_for_each(|range| self.zero(range.start..range.end.min(end)))
     }
 
-    /// Flushes the file's data and metadata. The replica's record relies on the modification time being durable.
+    /// Flushes the file's data and metadata. The modification time must be durable, because the replica records it to
+    /// detect changes by other programs.
     pub fn sync(&self) -> Result<()> {
         self.flushed(self.file.sync_all())
     }

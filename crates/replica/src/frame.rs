@@ -25,12 +25,12 @@ const BODY_BYTES_MAX: u64 = 256 << 20;
 pub struct Chunk {
     #[prost(string, tag = "1")]
     pub path: String,
-    /// The ranges of the file whose new contents are in this frame's data.
+    /// The byte ranges of the file whose new contents are in this frame's data, as pairs of start and end offsets.
     #[prost(uint64, repeated, tag = "2")]
     pub ranges: Vec<u64>,
     #[prost(uint64, repeated, tag = "3")]
     pub zeros: Vec<u64>,
-    /// In the staging log: ranges that are no longer staged.
+    /// Used only in the staging log: the ranges whose changes in earlier frames are withdrawn.
     #[prost(uint64, repeated, tag = "4")]
     pub dropped: Vec<u64>,
 }

@@ -17,8 +17,8 @@ use crate::wire::{HASHED_BLOCKS_MAX, hash_block, is_zero};
 const BLOCKS_READ_MAX: usize = HASHED_BLOCKS_MAX / 4;
 const ZERO_BLOCKS_MAX: u64 = 1 << 20;
 
-/// Hashes a point's blocks on its own thread. Meanwhile the receiver accepts pages for the blocks that are already
-/// hashed. The replica's files stay locked while the hasher exists.
+/// Hashes the replica's blocks for an incoming point, on a separate thread. Meanwhile the receiver accepts new data for
+/// the blocks that are already hashed. The replica's files stay locked while the hasher exists.
 pub struct Hasher {
     pub(crate) files: Arc<[Expected]>,
     pub(crate) staging: Arc<Staging>,

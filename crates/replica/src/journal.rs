@@ -17,7 +17,8 @@ use crate::wire::{Changes, PAGE_BYTES};
 pub const JOURNAL: &str = "journal";
 const ZERO_RANGES_PER_FRAME_MAX: usize = 1 << 16;
 
-/// Where a point is reconstructed. Maps the path of each replica file to its output disk and the size of the contents.
+/// The disks on which a recovery point is reconstructed. Maps the path of each replica file to its output disk, and to
+/// the size in bytes that the file had at that point.
 pub type Outputs = BTreeMap<String, (Arc<Disk>, u64)>;
 
 pub fn point_path(directory: &Directory, number: u64) -> PathBuf {

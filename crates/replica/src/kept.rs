@@ -1,5 +1,6 @@
-//! Kept points, of the kind `unreplicated`: standalone copies of disks that hold writes which never reached the other
-//! site. The replica's record does not list them, so a kept point can be deleted while a receiver is running.
+//! Kept points: standalone copies of disks that hold writes which never reached the other site. They are listed with
+//! the kind `unreplicated`. The replica's persistent record does not include them, so a kept point can be deleted while
+//! a receiver is running.
 
 use std::path::{Path, PathBuf};
 
@@ -19,8 +20,8 @@ fn point_path(directory: &Directory, number: u64) -> PathBuf {
     directory.path.join(KEPT).join(format!("{number}.point"))
 }
 
-/// Creates a kept point by copying its disks. Each copy is on the same storage as its disk, so that a reflink may be
-/// possible.
+/// Keeps a point that never reached the other site, by making standalone copies of its disks. Each copy is on the same
+/// storage as its disk, so that a reflink may be possible.
 pub fn create(directory: &Directory, mut point: Point, report: Report) -> Result<()> {
     let default =
         v1::StorageRef { path: directory.storage.display().to_string(), marker: String::new() };
@@ -48,17 +49,18 @@ pub fn find(directory: &Directory, number: u64) -> Result<Option<Point>> {
     frame::first(&point_path(directory, number))
 }
 
-/// The numbers of the kept points in ascending order, including those whose deletion was interrupted.
+/// The numbers of the kept points (standalone copies of disks with unreplicated writes), in ascending order. Points
+/// whose deletion was interrupted are included.
 pub fn numbers(directory: &Directory) -> Result<Vec<u64>> {
     let found = numbered(&directory.path.join(KEPT))?;
     let points = found.into_iter().filter(|(_, rest, _)| rest == "point" || rest == "deleted");
     Ok(points.map(|(number, ..)| number).collect())
 }
 
-/// Deletes a kept point, and returns whether it existed.
+/// Deletes a kept point (standalone copies of disks with unreplicated writes), and returns whether it existed.
 pub fn delete(directory: &Directory, number: u64) -> Result<bool> {
     let listed = point_path(directory, number);
-    // Rename first, so that the point is no longer listed by the time its first copy disappears.
+    // Rename first, so that the point is no longer listed by the time any of its disk copies is removed.
     let path = listed.with_extension("deleted");
     if if_found(fs::rename(&listed, &path).context("rename", &listed))?.is_some() {
         sync_parent(&path)?;

@@ -1,6 +1,7 @@
 //! Replicas of disks, with their journal of recovery points (ADR 0043). Every function here blocks.
 //!
-//! A replica's files are plain sparse raw files that hold its newest point. Older points are reached by undoing.
+//! A replica's files are plain sparse raw files that hold its newest point. An older point is rebuilt by applying the
+//! undo data in the journal.
 //!
 //! ```text
 //!            commit: the record             the undo data             the files are flushed, and
@@ -9,9 +10,9 @@
 //! ```
 //!
 //! A crash while staging leaves the old point and the staged pages. A crash after the commit leaves the new point,
-//! which the next job applies again. A point takes five flushes plus one for each changed file, and two of the flushes
-//! precede its acknowledgement. A point that changes nothing takes one flush. A file that no point contains is written
-//! in place.
+//! which the next job applies again. Storing a point costs five flushes plus one for each changed file, and two of the
+//! flushes precede its acknowledgement. A point that changes nothing costs one flush. A file that is not yet part of
+//! any point is written in place, without staging.
 //!
 //! # Format
 //!
@@ -40,8 +41,8 @@
 //!
 //! # Limits
 //!
-//! The index of the staged pages takes about 60 bytes of memory for each contiguous run of at most 1 MiB. A point has at
-//! most 2^24 runs, which is 16 TiB of sequential changes or 64 GiB of scattered pages. A first copy needs no index.
+//! The index of the staged pages takes about 60 bytes of memory for each contiguous run of at most 1 MiB. A point has
+//! at most 2^24 runs, which is 16 TiB of sequential changes or 64 GiB of scattered pages. A first copy needs no index.
 #![forbid(unsafe_code)]
 
 mod apply;

@@ -12,9 +12,11 @@ use crate::{frame, kept};
 /// The points of a replica at one moment.
 pub struct Points {
     pub(crate) directory: Directory,
-    /// The replica's record. Points that are not valid in the caller's generation are left out of this copy.
+    /// A copy of the replica's record. Its recovery points are removed if they are not valid in the generation that the
+    /// caller asked about.
     pub(crate) record: Record,
-    /// Whether the record shows this site as the owner in a later generation than the one that the caller asked about.
+    /// Whether the replica's stored `Record` shows this site as the owner in a later generation than the one that the
+    /// caller asked about.
     pub(crate) is_taken_over: bool,
 }
 
@@ -23,8 +25,8 @@ impl Points {
         let (directory, generation) = Directory::of(replica)?;
         let mut record = directory.read()?;
         // Ownership alternates between the two sites with each generation, so this site is the replica in every second
-        // one. The record's points are valid only if it was written as a replica, an even number of generations from
-        // the caller's.
+        // generation. The points in `record` are therefore valid only if this site wrote it as the replica, in a
+        // generation that differs from `generation` by an even number.
         let is_replica =
             |record: &Record| !record.is_owner && record.generation % 2 == generation % 2;
         if is_replica(&record) {
@@ -84,8 +86,8 @@ impl Points {
         })
     }
 
-    /// The journal's points, newest first. The sequence ends at a point that a receiver has just trimmed, or that is
-    /// damaged.
+    /// The journal's points, newest first. The sequence stops before the first point that is damaged, or that a
+    /// receiver has just removed from the journal.
     fn journal(&self) -> impl Iterator<Item = Result<Point>> {
         let newest = self.record.newest.as_ref().map_or(0, |it| it.number);
         (self.record.oldest..=newest).rev().map_while(|number| match self.in_journal(number) {

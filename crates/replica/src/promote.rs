@@ -45,7 +45,8 @@ pub fn promote(job: &v1::PromoteJob) -> Result<(v1::ReplicaPoint, bool)> {
 }
 
 impl Store {
-    /// Chooses the point, and records that the files will be reverted to it. No receiver writes them afterwards.
+    /// Chooses the recovery point to promote, and records that the replica's files will be reverted to it. No receiver
+    /// writes these files afterwards.
     fn decide(&mut self, generation: u64, number: u64, members: &[String]) -> Result<Point> {
         self.lock_disks()?;
         if self.record.is_stale(generation) {
@@ -62,8 +63,8 @@ impl Store {
             // newer points would be destroyed too.
             rewind(&self.directory, &self.record, point.number, &Outputs::new())?;
         }
-        // If this site has its own copy of a read-only file, the replica uses that copy and stores no other. Check that
-        // such files are unchanged.
+        // If a VM has run at this site before, the replica reuses its read-only files here instead of storing copies of
+        // them. Check that those files are unchanged.
         for (_, file) in files_of(&point.vms).filter(|(_, file)| is_original(file)) {
             let known = self.record.files.get(path_of(file)).and_then(|state| state.version);
             self.record.is_in_doubt |=

@@ -1,4 +1,4 @@
-//! Receives the points of one stream.
+//! Receives the recovery points that the owner site streams to a replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -104,8 +104,8 @@ impl Receiver {
         }
         validate(&point.vms)?;
         let files: Arc<[Expected]> = self.store.expect(&mut point.vms)?.into();
-        // An interrupted attempt may have left staged pages. Keep only those in blocks that this point compares by hash
-        // again, because the others could be stale.
+        // An interrupted attempt may have left staged pages, which could be stale. Keep a page only if the new point
+        // will compare its block with the sender's by hash, because that comparison detects a stale page.
         self.with_space(|receiver| {
             receiver.staging.retain(|path, range| {
                 let file =

@@ -16,7 +16,7 @@ pub const CONSISTENCIES: [&str; 4] = ["crash", "file-system", "application", "st
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Record {
-    /// Incremented with each write; 0 if there was none.
+    /// Incremented each time the record is written; 0 if it has never been written.
     #[prost(uint64, tag = "1")]
     pub serial: u64,
     #[prost(uint64, tag = "2")]
@@ -28,11 +28,11 @@ pub struct Record {
     /// this site may have become the owner since the record was written.
     #[prost(bool, tag = "4")]
     pub is_final: bool,
-    /// Whether a file of `newest` was modified externally.
+    /// Whether another program has modified a file that belongs to the newest point.
     #[prost(bool, tag = "5")]
     pub is_in_doubt: bool,
-    /// The highest number that any point of this replica has had, including the standalone points of the kind
-    /// `unreplicated`.
+    /// The highest number that any point of this replica has had. This includes points of the kind `unreplicated`,
+    /// which keep writes that never reached the other site.
     #[prost(uint64, tag = "6")]
     pub last_number: u64,
     /// The journal has all points from this one to `newest`.
@@ -60,10 +60,11 @@ pub struct Record {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Pending {
-    /// The point before the pending one. Its journal file may not exist yet.
+    /// The point before the one that is committed but not yet applied. The journal file of this earlier point may not
+    /// exist yet.
     #[prost(message, optional, tag = "1")]
     pub previous: Option<Point>,
-    /// The length of the staging log.
+    /// The length of the staging log, the file that holds the pages which the pending point changes.
     #[prost(uint64, tag = "2")]
     pub staged_bytes: u64,
 }
@@ -78,7 +79,8 @@ pub struct Point {
     pub until_ms: u64,
     #[prost(message, repeated, tag = "4")]
     pub vms: Vec<v1::ReplicaVm>,
-    /// For an `unreplicated` point: the copies of its disks, by `VM_ID/FILE`.
+    /// The standalone copies of the point's disks, by `VM_ID/FILE`. Only a point of the kind `unreplicated` has them:
+    /// it keeps writes that never reached the other site.
     #[prost(btree_map = "string, message", tag = "5")]
     pub copies: BTreeMap<String, v1::FileRef>,
 }
@@ -87,10 +89,11 @@ pub struct Point {
 pub struct FileState {
     #[prost(message, optional, tag = "1")]
     pub file: Option<v1::FileRef>,
-    /// The VM and file that this path holds, as `VM_ID/FILE`.
+    /// Identifies which file of which VM is stored at this path, as `VM_ID/FILE`.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The changed-block tracking token of the point that the file holds; see `FileBase` in `replica.proto`.
+    /// Identifies the file's recovery point to the owner site's changed-block tracking; see `FileBase` in
+    /// `replica.proto`.
     #[prost(string, tag = "3")]
     pub token: String,
     #[prost(bytes = "vec", tag = "4")]
@@ -101,7 +104,7 @@ pub struct FileState {
     /// The file's last known inode, size and modification time; unset if the file does not exist.
     #[prost(message, optional, tag = "6")]
     pub version: Option<Version>,
-    /// The last point that contains the file, or 0.
+    /// The number of the last recovery point that contains the file, or 0 if no point contains it.
     #[prost(uint64, tag = "7")]
     pub last_point: u64,
     /// Whether the file is being written in place. Its size and modification time then change, so only the inode in
@@ -131,7 +134,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// The version of the file at `path`; `None` if there is no such file.
+    /// The version (inode, size and modification time) of the file at `path`; `None` if there is no such file.
     pub fn at(path: &str) -> Result<Option<Self>> {
         let path = Path::new(path);
         let found = if_found(DiskVersion::at(path).context("look up", path))?;
@@ -201,8 +204,8 @@ impl Record {
         self.pending.as_ref()?.previous.as_ref().filter(|it| it.number >= self.oldest)
     }
 
-    /// Whether the recovery points are out of date in `generation`. They are if `newest` ended a switchover to this
-    /// site, this site then ran the VMs, and ownership has since moved back to the other site.
+    /// Whether the recovery points are out of date in `generation`. They are if the newest point ended a switchover to
+    /// this site, this site then ran the VMs, and ownership has since moved back to the other site.
     pub fn is_stale(&self, generation: u64) -> bool {
         self.is_final && self.is_in_doubt && generation.saturating_sub(self.generation) > 1
     }
@@ -215,7 +218,8 @@ impl Record {
 
     pub fn drop_points(&mut self) {
         if self.pending.take().is_some() {
-            // The pending point may be partly applied, so the files may hold parts of two points.
+            // A point that was committed may be only partly applied, so the files may hold parts of two points. Mark
+            // their contents as unknown.
             for state in self.files.values_mut() {
                 state.doubt();
                 state.is_open = true;
@@ -247,7 +251,8 @@ impl Record {
             if then == now || (!is_exact && then.map(|it| it.inode) == now.map(|it| it.inode)) {
                 continue;
             }
-            // Check that the storage is mounted on this node. Otherwise the file only seems to be lost.
+            // Fail if the storage is not mounted on this node, because the file would then seem to be lost although it
+            // is not.
             target(state.file.as_ref())?;
             let is_by_path = state.file.as_ref().is_some_and(|it| it.storage.is_none());
             if now.is_none() && is_by_path && self.protects(state) {
@@ -264,7 +269,8 @@ impl Record {
     }
 
     /// Invalidates the points that contain a file which another program has modified. The newest point is kept, because
-    /// after a disaster a modified disk is better than none. If `is_lost` is true, the newest point is dropped too.
+    /// after a disaster a modified disk is better than none. If the file is missing or truncated (`is_lost`), the
+    /// newest point is dropped too.
     fn distrust(&mut self, path: &str, now: Option<Version>, is_lost: bool) {
         let Some(state) = self.files.get_mut(path) else { return };
         state.doubt();

@@ -1,4 +1,5 @@
-//! Deletes a replica, an `unreplicated` point, or a journal that is out of date.
+//! Deletes a replica, an out-of-date journal, or an `unreplicated` point: a copy of disks with writes that never
+//! reached the other site.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -27,8 +28,8 @@ pub fn drop_stale_journal(storage: &Path, id: &str, generation: u64) -> Result<(
     }
     if store.record.generation < generation {
         let vms = store.record.newest.as_ref().map(|it| it.vms.clone()).unwrap_or_default();
-        // Without a newest point, it is not known which files the VMs use. Forget all files, so that `hand_over`
-        // deletes none of them.
+        // `vms` is empty if the replica has no recovery point. It is then unknown which files the VMs use, and
+        // `hand_over` would delete all recorded files. So clear that list first.
         if vms.is_empty() {
             store.record.files.clear();
         }
@@ -86,8 +87,8 @@ pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
     Ok(())
 }
 
-/// Drops all points, and deletes the files that only older points use. The removal job's list of files may lack those,
-/// because the leader may not know their paths.
+/// Drops all points, and deletes their files from the replica's directory, except files that VMs at this site may use.
+/// The removal job also has a list of files to delete, but the leader may not know the paths of older points' files.
 fn remove_unlisted(mut store: Store) -> Result<Store> {
     let record = &mut store.record;
     let may_run = record.is_final || record.is_owner;

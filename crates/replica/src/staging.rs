@@ -17,11 +17,12 @@ const DROPPED_PER_FRAME_MAX: usize = 1 << 16;
 /// The log is reset once its overwritten data is larger than both this limit and its live data.
 const GARBAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// A staged range, and the offset of its data in the log; `None` for zeros.
+/// A byte range of a file, and the offset of its new data in the staging log. The offset is `None` if the new data is
+/// all zeros.
 pub type Run = (Range<u64>, Option<u64>);
 
-/// The staged ranges of one file, which do not overlap. Maps each range's start to its end and the offset of its data
-/// in the log.
+/// The staged ranges of one file, which do not overlap. Maps each range's start to its end and to the offset of its
+/// data in the staging log. The offset is `None` for a range of zeros.
 #[derive(Default)]
 struct Runs(BTreeMap<u64, (u64, Option<u64>)>);
 
@@ -63,7 +64,7 @@ struct Index {
 }
 
 impl Index {
-    /// Indexes a frame that ends at the offset `end` of the log.
+    /// Adds a frame (one record of the staging log) to the index. The frame ends at the log's offset `end`.
     fn add(&mut self, chunk: &Chunk, data_bytes: usize, end: u64) {
         let runs = self.files.entry(chunk.path.clone()).or_default();
         let mut at = end - data_bytes as u64;
@@ -81,7 +82,8 @@ impl Index {
     }
 }
 
-/// The staging log. One thread modifies it, and others may read it.
+/// The staging log, which holds the pages that the next recovery point changes. One thread modifies it, and others may
+/// read it.
 pub struct Staging {
     log: Disk,
     index: Mutex<Index>,

@@ -1,4 +1,5 @@
-//! A replica's directory: how its record is read, and the locks under which it is written.
+//! A replica's directory: how the replica's persistent state (its `Record`) is read, and the locks under which that
+//! state is written.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -83,7 +84,8 @@ impl Directory {
         path.parent().is_some_and(|it| it.ends_with(Path::new("replicas").join(&self.id)))
     }
 
-    /// Reads the record, possibly while a writer is running. A replica without one gets the default.
+    /// Reads the replica's persistent record, which a writer may be updating at the same time. Returns the default if
+    /// the replica has no record yet.
     pub fn read(&self) -> Result<Record> {
         let slot = |name: &str| match Disk::peek(&self.path.join(name))? {
             Some(disk) if disk.bytes()? > 0 => {
@@ -96,8 +98,9 @@ impl Directory {
         for _ in 0..READ_ATTEMPTS_MAX {
             let slots = [slot(RECORDS[0])?, slot(RECORDS[1])?];
             if before.as_ref() == Some(&slots) {
-                // The first record is written to `record.1`, and a crash may have torn that write. So while `record.0`
-                // is empty, the lack of a valid record means a new replica, not damage.
+                // A new replica's first write goes to `record.1`, and a crash may have torn that write. `record.0` is
+                // written only later. So while `record.0` is empty, the lack of a valid record means a new replica, not
+                // damage.
                 let is_new = slots[0].is_none();
                 let newest = slots.into_iter().flatten().flatten().max_by_key(|it| it.serial);
                 let record = newest.or_else(|| is_new.then(Record::default));
@@ -112,9 +115,9 @@ impl Directory {
     pub fn read_checked(&self) -> Result<Record> {
         let mut record = self.read()?;
         if !record.is_owner && record.note_foreign_changes()? {
-            // The modification may come from a running receiver rather than from another program. A receiver saves the
-            // record before it changes a file, so read the record again. If it has changed, return it unchecked: the
-            // receiver checks the files itself.
+            // A file has been modified, but perhaps by a running receiver rather than by another program. A receiver
+            // saves the replica's record before it changes a file, so read the record again. If the record has changed,
+            // return it unchecked: the receiver checks the files itself.
             let now = self.read()?;
             if now.serial != record.serial {
                 return Ok(now);
@@ -130,8 +133,8 @@ pub struct Store {
     pub record: Record,
     /// The locked files, by path.
     pub disks: BTreeMap<String, Arc<Disk>>,
-    /// The two record files, locked. This field is declared last, so that it is dropped last: a job that gets these
-    /// locks then finds the disks unlocked too.
+    /// The two locked files to which the replica's record is written in turn. This field is declared last, so that it
+    /// is dropped last: a job that gets these locks then finds the disks unlocked too.
     slots: [Disk; 2],
 }
 
@@ -166,7 +169,8 @@ impl Store {
         Ok(disk)
     }
 
-    /// Locks the recorded files, and returns whether one was modified externally.
+    /// Locks the replica's existing files, except this site's own read-only copies. Returns whether another program has
+    /// modified one.
     pub fn lock_disks(&mut self) -> Result<bool> {
         let states = self.record.files.iter().filter(|(_, state)| !state.is_original);
         let files: Vec<_> = states.map(|(path, it)| (path.clone(), it.file.clone())).collect();
@@ -193,9 +197,9 @@ impl Store {
         Ok(())
     }
 
-    /// Removes from the record every file for which `wanted` returns false. Also deletes such a file if it is in the
-    /// replica's directory, unless it is this site's own copy of a read-only file or a VM at this site has ever used
-    /// it.
+    /// Removes from the record every file for which `wanted` returns false, and deletes the file too if it is in the
+    /// replica's directory. Two kinds of file are never deleted: this site's own copy of a read-only file, and a file
+    /// that a VM has ever used at this site.
     pub fn forget_files(&mut self, wanted: impl Fn(&Record, &str) -> bool) -> Result<()> {
         let unwanted = self.record.files.iter().filter(|(path, _)| !wanted(&self.record, path));
         let unwanted: Vec<_> = unwanted.map(|(path, it)| (path.clone(), it.is_original)).collect();
@@ -210,8 +214,8 @@ impl Store {
         Ok(())
     }
 
-    /// Drops the journal, and all files except those of `vms`. The files of `vms` belong to this site's VMs from now
-    /// on. The caller saves the record.
+    /// Hands the files of `vms` over to this site's VMs, and drops the replica's other files and its journal. The
+    /// caller must save `self.record` afterwards.
     pub fn hand_over(&mut self, vms: &[v1::ReplicaVm]) -> Result<()> {
         let paths = files_of(vms).map(|(_, file)| (path_of(file).to_owned(), file.slot.is_none()));
         self.record.own.extend(paths);

@@ -48,7 +48,7 @@ pub fn is_zero(data: &[u8]) -> bool {
     data.chunks(ZERO_PAGE.len()).all(|part| part == &ZERO_PAGE[..part.len()])
 }
 
-/// Encodes the blocks of a file that are in `set`.
+/// Encodes which blocks of a file are in `set`, as a compressed bitmap.
 pub fn pack_blocks(set: &Bitmap, file_bytes: u64) -> io::Result<Vec<u8>> {
     let set = within(set.in_blocks_of(BLOCK_BYTES), file_bytes);
     if set.is_empty() {

@@ -70,7 +70,7 @@ pub fn at_leisure<T>(work: impl FnOnce() -> T) -> T {
     outcome
 }
 
-/// Asks for slices of [`SLICE_NS`] under the ordinary policy.
+/// Asks the scheduler to give this thread time slices of [`SLICE_NS`], under `SCHED_OTHER`.
 fn take_short_slices() -> io::Result<()> {
     // SAFETY: the call takes only integers and accesses no memory of ours; 0 means the caller, which exists.
     let nice = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };

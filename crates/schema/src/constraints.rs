@@ -4,7 +4,7 @@ use prost_reflect::{FieldDescriptor, Value};
 
 use crate::pool;
 
-/// The spelling of the empty string in the option `values`.
+/// How the empty string is written in the protobuf field option `values`, which lists a field's allowed values.
 const EMPTY: &str = "''";
 
 /// The allowed values of a field, including the empty string if a reply can have it. Empty if any value is allowed.

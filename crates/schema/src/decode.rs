@@ -139,8 +139,8 @@ fn single_value(kind: &Kind, json: &Json) -> Result<Value, JsonError> {
     value.ok_or_else(|| JsonError::must_be(expected))
 }
 
-/// Reads an integer. `2.0` counts as one, as in JSON Schema, because PowerShell writes the result of a division that
-/// way.
+/// Reads an integer. As in JSON Schema, a number such as `2.0` is accepted, because PowerShell writes the result of a
+/// division that way.
 fn integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
     let number = json.as_number()?;
     let whole = || number.as_f64().filter(|float| float.fract() == 0.0).map(|float| float as i128);

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::Operation;
 use crate::encode::{Form, Shown};
 
-/// The ETag of a body that is never used with `If-Match`.
+/// Computes an ETag from a body's bytes alone. Use it only where the ETag is never compared with `If-Match`.
 pub fn etag_of_bytes(body: &[u8]) -> String {
     format!("\"{0:016x}.{0:016x}\"", xxh3_64(body))
 }

@@ -29,9 +29,9 @@ pub use operation::{Operation, PAGE_SIZE_MAX, field_at, operation, operations, v
 pub const API_PREFIX: &str = "/api/v1";
 /// Metadata of a gRPC error that overrides its REST code, such as `etag_mismatch` or `rate_limited`.
 pub const CODE_HEADER: &str = "bellwether-code";
-/// The metadata key under which a gRPC error carries its remedy: advice on what to do about the error. If the key is
-/// present, the error's whole message is the cause, and no remedy is split off it. The remedy must be a fixed text,
-/// because it is not filtered for information that the caller may not see.
+/// The metadata key under which a gRPC error carries its remedy: advice on what to do about the error. Without this
+/// key, [`split_remedy`] looks for a remedy in the error's message. With it, the whole message is the cause. The remedy
+/// must be a fixed text, because it is not filtered for information that the caller may not see.
 pub const REMEDY_HEADER: &str = "bellwether-remedy";
 /// Metadata of a reply that was stored for an earlier request with the same idempotency key.
 pub const REPLAYED_HEADER: &str = "idempotency-replayed";

@@ -97,7 +97,7 @@ impl Operation {
         self.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
     }
 
-    /// The values of the path's fields in a request, in the order of the path.
+    /// The request's values for the fields that the URL path names, in the order in which the path names them.
     pub fn path_values(&self, request: &DynamicMessage) -> Vec<String> {
         self.path_fields().map(|path| text_at(request, path)).collect()
     }

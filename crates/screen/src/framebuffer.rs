@@ -13,7 +13,7 @@ pub const PIXELS_MAX: u32 = 4096 * 2304;
 /// The most bytes of pixels in one part of a frame.
 pub const PART_BYTES_MAX: usize = 1 << 20;
 
-/// Changes are found in tiles of this size. One row of tiles fits into a part.
+/// Changes to the screen are detected in tiles of this size, in pixels. One row of tiles fits into `PART_BYTES_MAX`.
 const TILE_WIDTH: u32 = 64;
 const TILE_HEIGHT: u32 = 16;
 

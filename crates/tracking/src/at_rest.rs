@@ -13,9 +13,10 @@ use crate::record::{Bits, Marks, Since, Version, load};
 use crate::tracker::REGION_BYTES;
 use crate::{BLOCK_BYTES, Bitmap, Doubt};
 
-/// The blocks of a disk that may have changed since the point `token`. `storage` is the default storage.
+/// The blocks of a disk that may have changed since the point that `token` identifies. `storage` is the default
+/// storage.
 ///
-/// This creates no new point. A backup that is made from the result therefore keeps `token` as its own point.
+/// This creates no new point, so a backup that is made from the result records the same token again.
 pub fn changes_at_rest(
     storage: &Path,
     (vm, slot): (VmId, usize),
@@ -32,8 +33,8 @@ pub fn changes_at_rest(
     point.ok_or(Doubt::UnknownPoint)?.changes(metadata.len())
 }
 
-/// Starts tracking a disk, with its current contents as the point `token`. Any other points of the disk are forgotten.
-/// The caller holds the disk's write lock, and has flushed the disk. A block device is left untracked.
+/// Starts tracking a disk. Its current contents become a point, which `token` identifies. Any other points of the disk
+/// are forgotten. The caller holds the disk's write lock, and has flushed the disk. A block device is left untracked.
 pub fn begin_at_rest(
     storage: &Path,
     (vm, slot): (VmId, usize),

@@ -1,4 +1,5 @@
-//! The names and the framing of the two tracking files: magic, length, postcard, and a checksum.
+//! The names and the format of a disk's two tracking files, `.marks` and `.bits`. Each holds a magic, a length, a
+//! postcard-encoded record and a checksum.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -38,7 +38,7 @@ pub enum Doubt {
 pub struct Since {
     pub consumer: String,
     pub token: String,
-    /// The size of the disk at that point.
+    /// The size of the disk when the point `token` was created.
     pub disk_bytes: u64,
     pub changed: Bitmap,
 }
@@ -69,12 +69,13 @@ pub struct Bits {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Marks {
     pub lineage: u64,
-    /// The oldest version of the `.bits` file that, together with this `.marks` file, covers every write.
+    /// The oldest version of the `.bits` file (changed blocks) that covers every write when it is combined with this
+    /// `.marks` file (possibly changed regions).
     pub serial: Serial,
     pub epoch: u64,
     pub disk: PathBuf,
-    /// The disk file's inode, size and modification time; `None` for a block device. They are up to date only if
-    /// `regions` is empty.
+    /// The disk file's inode, size and modification time; `None` for a block device. They are up to date only while no
+    /// region is marked as possibly changed, that is, while `regions` is empty.
     pub version: Option<Version>,
     /// The time, in Unix seconds, by which the VMM will have saved the tracking files again. If the disk was modified
     /// later than this, another program wrote it.

@@ -17,8 +17,8 @@ use crate::files::{create_file, remove_file};
 
 /// The unit in which a disk is filled.
 pub const BLOCK_BYTES: u64 = 256 << 10;
-/// The magic of a map. Its last byte is the format's version. It is followed by the disk's size, and the total size of
-/// the blocks that were missing at first.
+/// The first bytes of a restore map, of which the last is the format's version. The rest of the header holds the disk's
+/// size, and the total size of the blocks that were missing when the map was created.
 const MAGIC: &[u8; 8] = b"BWFILL01";
 const HEADER_BYTES: usize = 24;
 
@@ -28,7 +28,7 @@ pub fn map_path(disk: &Path) -> PathBuf {
     name.into()
 }
 
-/// Whether the disk has a map, as the storage's server sees it.
+/// Whether the disk has a restore map (its `.restoring` file), as the storage's server sees it.
 pub fn is_restoring(disk: &Path) -> io::Result<bool> {
     let path = map_path(disk);
     refresh_name(&path);
@@ -92,7 +92,7 @@ pub fn staged_path(disk: &Path) -> PathBuf {
     disk.with_added_extension("new-map")
 }
 
-/// Removes the map, because the disk is complete or gone.
+/// Removes the disk's map of blocks that are still to be restored. Call it when the disk is complete or gone.
 pub fn remove(disk: &Path) -> io::Result<()> {
     remove_file(&staged_path(disk))?;
     remove_file(&map_path(disk))?;
@@ -103,13 +103,14 @@ pub fn remove(disk: &Path) -> io::Result<()> {
 #[derive(Clone, Debug)]
 pub struct Map {
     pub disk_bytes: u64,
-    /// The size of the blocks that were missing at first.
+    /// The total size of the blocks that were missing when the restore began.
     pub total_bytes: u64,
     pub missing: Bitmap,
 }
 
 impl Map {
-    /// Reads a disk's map; `None` if there is none, which means that the disk is complete.
+    /// Reads the map of the blocks that a restore has yet to write to a disk. `None` if there is no map, which means
+    /// that the disk is complete.
     pub fn read(disk: &Path) -> io::Result<Option<Self>> {
         if !is_restoring(disk)? {
             return Ok(None);
@@ -132,9 +133,9 @@ impl Map {
     }
 }
 
-/// Records durably that the blocks at these offsets have been restored. The caller holds the disk's write lock. `own`
-/// is the file that [`take_over`] returned. If it is given, the write goes to that file, and so cannot change a later
-/// runner's map.
+/// Records durably, in the disk's restore map, that the blocks at these offsets have been restored. The caller holds
+/// the disk's write lock. `own` is this runner's copy of the map, which [`take_over`] returned. If it is given, only
+/// that copy is written, so the map of a later runner cannot be changed.
 pub fn record_filled(disk: &Path, own: Option<&File>, offsets: &[u64]) -> io::Result<()> {
     let recorded = match own {
         Some(file) => clear_bits(file, offsets),

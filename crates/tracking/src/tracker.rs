@@ -32,14 +32,16 @@ pub const SAVE_PERIOD: Duration = Duration::from_secs(5);
 /// skew between the host and the storage.
 const WRITTEN_WITHIN_S: i64 = 15;
 pub(crate) const REGION_BYTES: u64 = 4 << 20;
-/// Limits the time spent on writing the `.marks` file to about 1/N of the elapsed time, where N is this value. Above
-/// that share, each write marks a larger range of the disk, so that fewer writes are needed.
+/// The `.marks` file lists the regions of the disk that may have unsaved changes. Writing it may take about 1/N of the
+/// elapsed time, where N is this value. Above that share, each write of the file marks a larger range of the disk, so
+/// that fewer writes are needed.
 const MARK_TIME_SHARE: u32 = 50;
-/// After each save, this many writes of the `.marks` file never enlarge the range that they mark, however slow the
-/// storage is. So if a guest makes a few scattered writes before a crash, only a few regions count as changed, not the
-/// whole disk.
+/// Slow writes of the `.marks` file normally make later writes mark larger ranges. After each [`Tracker::save`], this
+/// many writes are exempt, however slow the storage is. So if a guest makes a few scattered writes before a crash, only
+/// a few regions count as changed, not the whole disk.
 const MARKS_BEFORE_WIDENING: u32 = 4;
-/// The most points that are tracked: two each for four consumers. The oldest is evicted first.
+/// The most points that are tracked: two for each of four consumers, such as backups and replications. The oldest is
+/// evicted first.
 const POINTS_MAX: usize = 8;
 
 /// The runner that holds the VM's claim.
@@ -64,8 +66,8 @@ pub struct Tracker {
     path: PathBuf,
     slot: usize,
     inner: Mutex<Inner>,
-    /// Held during a save. A save releases `inner` while it writes the `.bits` file, so that the disk's I/O thread can
-    /// continue.
+    /// Held while the tracking files are saved. [`Tracker::save`] releases `inner` while it writes the `.bits` file, so
+    /// that the disk's I/O thread can continue.
     saving: Mutex<()>,
 }
 
@@ -83,14 +85,15 @@ enum State {
 }
 
 struct Tracking {
-    /// The marks as they are stored in their file.
+    /// The contents of the `.marks` file, which lists the regions of the disk that may have changed.
     marks: Marks,
     bits: Bits,
     has_unsaved_bits: bool,
-    /// The regions that were written since the last save began.
+    /// The disk regions that were written since the tracker last began to save its files.
     touched: Bitmap,
-    /// The size of the disk range that the next write of the `.marks` file marks as possibly changed. The size is
-    /// halved if that write comes after `cheap_at`, because such writes are then infrequent enough to be cheap.
+    /// The granularity of the next mark: a range that is about to change is rounded out to multiples of this size. The
+    /// size is halved if the `.marks` file is next updated after `cheap_at`, because its updates are then infrequent
+    /// enough to be cheap.
     mark_bytes: u64,
     cheap_at: Instant,
     marks_since_save: u32,
@@ -134,9 +137,9 @@ impl Tracker {
         drop(self.loaded(disk));
     }
 
-    /// Creates a point. No write may be in flight. The caller must flush the disk before it stores the point's token
-    /// anywhere. Otherwise a power loss could undo a write that the point includes, and the tracking would miss that
-    /// change.
+    /// Creates a point, and returns a token that identifies it. No write may be in flight. The caller must flush the
+    /// disk before it stores that token anywhere. Otherwise a power loss could undo a write that the point includes,
+    /// and the tracking would miss that change.
     pub fn cut(&self, disk: &File, disk_bytes: u64, consumer: &str, since: Option<&str>) -> Cut {
         let mut inner = self.loaded(disk);
         let token = Uuid::new_v4().simple().to_string();
@@ -163,13 +166,15 @@ impl Tracker {
         Cut { token, changed }
     }
 
-    /// Saves the changed-block bitmaps to the `.bits` file. Then removes from the `.marks` file the regions that were
-    /// not written since the last save. `is_owner` tells whether the claim is still held.
+    /// Saves the changed-block bitmaps to the `.bits` file. The `.marks` file lists the regions that may have changes
+    /// which `.bits` lacks, so this then unmarks the regions that were not written since the last save. `is_owner`
+    /// tells whether the claim is still held.
     pub fn save(&self, disk: &File, is_owner: impl Fn() -> bool) {
         self.save_keeping(disk, true, is_owner);
     }
 
-    /// Saves the changed-block bitmaps, and removes all regions from the `.marks` file. No write may be in flight.
+    /// Saves the changed-block bitmaps, and clears the `.marks` file, which lists the disk regions that may have
+    /// changes which the saved bitmaps lack. No write may be in flight.
     pub fn settle(&self, disk: &File) {
         self.save_keeping(disk, false, || true);
     }
@@ -212,8 +217,8 @@ impl Tracker {
 
         let mut inner = self.lock();
         let State::On(tracking) = &mut inner.state else { return Ok(()) };
-        // Read the disk's version first, and check only now that the claim is still held. In this order, the version
-        // cannot include a later runner's writes.
+        // Check that the claim is still held only after reading `version`, the disk's inode, size and modification
+        // time. In this order, `version` cannot reflect a later runner's writes.
         if tracking.bits.lineage != lineage || !is_owner() {
             return Ok(());
         }
@@ -299,7 +304,7 @@ impl Tracking {
     }
 
     /// Ensures that the `.marks` file lists the regions of `range` as possibly changed. The guest waits while that file
-    /// is written. So if such writes are frequent, each one marks a larger range.
+    /// is updated. So if updates are frequent, each one marks a larger range, which makes them rarer.
     fn mark(
         &mut self,
         files: &Files,

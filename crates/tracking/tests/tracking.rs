@@ -112,8 +112,8 @@ fn no_change_is_missed_through_writes_discards_growth_failed_backups_and_crashes
                 5 => rig.file.set_len(rig.bytes() + MIB).unwrap(),
                 6 | 7 => rig.save(),
                 8 => {
-                    // Save before the simulated crash. If a runner crashes before its first save, the tracking is not
-                    // trusted, and another test covers that case.
+                    // Save the tracking before the simulated crash. If a runner crashes before it has ever saved the
+                    // tracking, the tracking is not trusted. Another test covers that case.
                     rig.save();
                     rig.write(first..first + 1, step);
                     rig.next_runner();

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `previous` | 32 bytes; all zero in the first entry |
 //! | `seq`, `at_ms`, `outcome_of`, `count` | 8 bytes each, big-endian |
-//! | `user`, `kind`, `address`, `action`, `target`, `request`, `outcome`, `error` | the length in that form, then UTF-8 |
+//! | `user`, `kind`, `address`, `action`, `target`, `request`, `outcome`, `error` | 8-byte big-endian length, UTF-8 |
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};

@@ -27,7 +27,7 @@ const LEVEL_3: &[&str] =
 const LEVEL_4: &[&str] = &[
     "avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl", "xcr0_opmask", "xcr0_zmm_hi256", "xcr0_hi16_zmm",
 ];
-/// Features that need the AVX registers, but are not part of any level.
+/// Features that need the AVX registers, but belong to none of the levels x86-64-v2 to x86-64-v4.
 #[rustfmt::skip]
 const WITH_AVX: &[&str] = &[
     "vaes", "vpclmulqdq", "avx_vnni", "avx_ifma", "avx_vnni_int8", "avx_ne_convert", "xop", "fma4", "tbm",

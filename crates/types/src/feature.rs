@@ -64,7 +64,8 @@ pub(crate) fn is_promise(index: usize) -> bool {
     index == ArchCapabilitiesLow as usize || index == ArchCapabilitiesHigh as usize
 }
 
-/// The names of the given bits of a word. A bit without a name is described by its position.
+/// The names of the CPU features that are set in `bits`, the feature word at `index`. A bit without a name is described
+/// by its position.
 pub(crate) fn names(index: usize, bits: u32) -> impl Iterator<Item = String> {
     (0..32_u8).filter(move |bit| bits & 1 << bit != 0).map(move |bit| {
         let known = FEATURES.iter().find(|(word, at, _)| *word as usize == index && *at == bit);

@@ -1,4 +1,4 @@
-//! The first release's structs for a virtual NIC and its settings, which keep their original fields.
+//! The structs for a virtual NIC and its settings, with only the fields that they had in the first release.
 
 use std::str::FromStr;
 

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 pub struct PausePromise {
     /// How long the guest may run after the start of a successful write to the claim. Never 0.
     pub pause_ms: u32,
-    /// How far the guest may run past the runner's lease deadline: the start of the claim write that recorded this
-    /// promise, plus `pause_ms`, minus the deadline at that time. It is 0 if that is negative, and `u32::MAX` if the
-    /// runner had no lease.
+    /// How long the guest may run past the runner's lease deadline. This is the start time of the claim write that
+    /// recorded this promise, plus `pause_ms`, minus the lease deadline that applied at that write. A negative result
+    /// is stored as 0. `u32::MAX` means that the runner had no lease.
     pub beyond_lease_ms: u32,
 }
 

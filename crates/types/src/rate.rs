@@ -10,7 +10,7 @@ use std::time::Duration;
 pub struct Rate {
     /// The time in which a bucket gains `tokens`.
     pub refill: Duration,
-    /// The tokens gained per `refill`; 0 means no limit.
+    /// How many tokens a bucket gains in each `refill` interval; 0 means no limit.
     tokens: u64,
     burst: Duration,
 }
@@ -35,7 +35,7 @@ impl Rate {
     }
 }
 
-/// One bucket with its state.
+/// A token bucket: its rate, and the time at which it will be full again.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     rate: Rate,

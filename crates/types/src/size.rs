@@ -85,10 +85,10 @@ pub fn mib_per_s(text: &str) -> Result<u32, String> {
         .map_err(|_| format!("`{}` is too large; 0 is no limit", excerpt(text)))
 }
 
-/// A rate that the cluster stores in whole Mbit/s, from `100Mbit` or `10Gbit/s`; 0 stands for no limit.
+/// Parses a rate such as `100Mbit` or `10Gbit/s` into whole Mbit/s, which the cluster stores. 0 means no limit.
 ///
-/// A rate in bytes, written as for [`bytes_per_s`], must come to whole Mbit/s. It is never rounded, because `100M` may
-/// have been meant as 100 Mbit/s.
+/// A rate in bytes, written as for [`bytes_per_s`], must equal a whole number of Mbit/s. It is never rounded, because
+/// `100M` may have been meant as 100 Mbit/s.
 pub(crate) fn mbit_per_s(text: &str) -> Result<u32, String> {
     const BYTES_PER_MBIT: u64 = 125_000;
     let refuse = |reason: &str| format!("`{}` {reason}", excerpt(text));

@@ -1,4 +1,5 @@
-//! The limits and errors of a VM's specification, and the specification with the fields of the first release.
+//! The limits and errors of a VM's specification. Also defines the first release's form of the specification, which has
+//! fewer fields.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

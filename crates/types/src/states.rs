@@ -65,7 +65,8 @@ pub enum NodePhase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Arbiter {
-    /// An exclusive lock on the shared storage, held for the VMM's whole life. The VM keeps running.
+    /// An exclusive lock on the shared storage, held for the VMM's whole life. The VM keeps running when the lease
+    /// expires.
     Storage,
     /// The node's lease. The VM pauses at the lease deadline, and resumes if the lease is renewed for the same epoch.
     Lease,
@@ -86,7 +87,7 @@ pub enum FenceProof {
     Storage { holder: NodeId, epoch: Epoch },
     /// A fence device powered the node off, and then reported it as off.
     Power { device: String },
-    /// The time within which the armed hardware watchdog resets the node has passed.
+    /// Enough time has passed for the node's armed hardware watchdog to have reset the node.
     Watchdog { waited_ms: u64 },
     /// An authorised operator asserted that the node is down.
     Operator { who: String },

@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $variant:ident $code:literal,)*) => {
-        /// The code of a VMM's reason. Programs of different releases exchange the codes, so they never change. The
-        /// detail is only for people.
+        /// Why a VMM has paused its guest or has exited. Programs of different releases exchange these codes, so the
+        /// codes never change. Any text after a code is only for people.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[non_exhaustive]
         pub enum VmmReason { $($(#[$doc])* $variant),* }
@@ -62,7 +62,7 @@ impl VmmReason {
         }
     }
 
-    /// The reason with this code and a detail.
+    /// Formats this reason with a detail, as `CODE: DETAIL`.
     pub fn with(self, detail: impl Display) -> String {
         format!("{}: {detail}", self.code())
     }

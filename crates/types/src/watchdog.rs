@@ -35,9 +35,11 @@ pub struct WatchdogTiming {
     /// W: how long the leader waits for the fence proof. The wait starts at the node's last lease renewal or at the
     /// leader's election, whichever is later.
     pub wait_ms: u64,
-    /// P: a fencer pets its watchdog only while the node's last lease renewal is at most this old.
+    /// A fencer pets its watchdog only while the node's last lease renewal is at most this old. This is P in the
+    /// module's diagram.
     pub pet_ms: u64,
-    /// Twd: the longest watchdog timeout, as the fencer reads it back.
+    /// Twd: the longest timeout that a node's watchdog is assumed to have. What counts is the timeout that the fencer
+    /// reads back from the device.
     pub watchdog_ms: u64,
     /// The time from the watchdog's expiry to the host's last write.
     pub reset_ms: u64,
@@ -47,9 +49,9 @@ pub struct WatchdogTiming {
     pub stop_ms: u64,
     /// How long a VMM's in-flight I/O may take to complete.
     pub drain_ms: u64,
-    /// d: how much the rates of two clocks may differ, in thousandths.
+    /// How much the rates of two clocks may differ, in thousandths. This is the drift d in the module's documentation.
     pub drift_permille: u64,
-    /// e: how late a watchdog may fire, in thousandths of its timeout.
+    /// How late a watchdog may fire, in thousandths of its timeout. The module's diagram calls this e.
     pub watchdog_error_permille: u64,
 }
 
@@ -94,7 +96,8 @@ pub enum WatchdogTimingError {
     PetOutOfPace { pet: u64, lease: u64 },
 }
 
-/// The values in the inequality that `wait_ms` must satisfy, formatted so that an operator can check the arithmetic.
+/// The timing values that determine the minimum for `wait_ms`, the leader's wait for a `watchdog` fence proof. They are
+/// displayed so that an operator can check the arithmetic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Numbers {
     pub timing: WatchdogTiming,
@@ -132,7 +135,8 @@ impl WatchdogTiming {
         self.slow(lease_ms) + self.stop_ms + self.drain_ms + self.net_ms
     }
 
-    /// The shortest wait that yields a fence proof.
+    /// The shortest time that the leader must wait after a node's last lease renewal before it has the fence proof
+    /// `watchdog`.
     pub fn wait_ms_min(&self, lease_ms: u64) -> u64 {
         let longest = self.reset_after_ms().max(self.stopped_after_ms(lease_ms));
         (longest * (1000 + self.drift_permille)).div_ceil(1000)
@@ -172,8 +176,8 @@ impl WatchdogTiming {
         Ok(())
     }
 
-    /// Checks that the controller's wait (W) also covers this node, using the values that its fencer read back from the
-    /// device.
+    /// Checks that the leader's wait before a `watchdog` fence proof (W) is also long enough for this node. It uses the
+    /// node's own timing, including the timeout that its fencer read back from the watchdog device.
     pub fn validate_for(
         &self,
         lease_ms: u64,
@@ -218,7 +222,8 @@ impl WatchdogTiming {
         (ms * 1000).div_ceil(1000 - self.drift_permille)
     }
 
-    /// The real timeout of a watchdog that is late by the maximum error (e).
+    /// The real duration of a watchdog timeout of `ms`, if the watchdog fires as late as `watchdog_error_permille`
+    /// allows.
     fn late(&self, ms: u64) -> u64 {
         (ms * (1000 + self.watchdog_error_permille)).div_ceil(1000)
     }
@@ -235,7 +240,8 @@ mod tests {
     fn the_default_timing_is_valid_and_waits_about_ten_seconds() {
         let timing = WatchdogTiming::default();
         timing.validate(LEASE_MS).unwrap();
-        // 1000/0.9 + 5000*1.1 + 1000 + 500, and 3000/0.9 + 1000 + 2000 + 500.
+        // The time until the reset is 1000/0.9 + 5000*1.1 + 1000 + 500 ms. The time until the VMs have stopped is
+        // 3000/0.9 + 1000 + 2000 + 500 ms.
         assert_eq!(timing.reset_after_ms(), 1_112 + 5_500 + 1_500);
         assert_eq!(timing.stopped_after_ms(LEASE_MS), 3_334 + 3_500);
         assert_eq!(timing.wait_ms_min(LEASE_MS), 8_924);
@@ -287,7 +293,8 @@ mod tests {
 
     proptest! {
         /// Checks that the formula of `wait_ms_min` is safe: for any two clock rates within the allowed drift, the
-        /// leader's wait ends after the host's reset. Real time is in microseconds.
+        /// leader's wait ends after the host's reset. Both durations are converted to microseconds of real time for the
+        /// comparison.
         #[test]
         fn the_leaders_wait_ends_after_the_host_reset_at_any_allowed_clock_drift(
             pet_ms in 500u64..3_000, watchdog_ms in 4_000u64..60_000, drift in 0u64..=500,
@@ -298,7 +305,7 @@ mod tests {
                 ..WatchdogTiming::default()
             };
             let wait_ms = timing.wait_ms_min(LEASE_MS);
-            // Rates between 1-d and 1+d.
+            // Maps `at`, from 0 to 1000, to a clock rate in permille, from `1000 - drift` to `1000 + drift`.
             let rate = |at: u64| 1000 - drift + 2 * drift * at / 1000;
             let real_us = |ms: u64, rate: u64| ms * 1_000_000 / rate;
             let reset_us = real_us(pet_ms, rate(node_rate))

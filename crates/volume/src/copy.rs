@@ -86,7 +86,8 @@ impl Draft {
         writing_to(target.storage(), || Part::create(target).map(Self))
     }
 
-    /// Starts a draft as a copy of `source`, which is a file or a block device. The source is read without a lock.
+    /// Creates the new file as a copy of `source`, which is a file or a block device. The source is read without a
+    /// lock.
     pub fn copy_of(target: &Target, source: &Path, report: Report) -> Result<Self> {
         let source = open_source(source, target)?;
         let reached = |bytes| report(Progress { bytes, total_bytes: source.bytes });
@@ -97,9 +98,9 @@ impl Draft {
         })
     }
 
-    /// Starts a resumable draft, which holds what an interrupted writer has stored. Returns `None` if the file is
-    /// already complete. While this waits for the previous writer's lock, it calls `proceed`, which can cancel the wait
-    /// by returning an error.
+    /// Opens a resumable draft of `target`: a partial file that keeps what an interrupted writer has stored. Returns
+    /// `None` if `target` is already complete. While this waits for the previous writer's lock, it calls `proceed`,
+    /// which can cancel the wait by returning an error.
     pub fn resume(target: &Target, proceed: impl Fn() -> Result<()>) -> Result<Option<Self>> {
         writing_to(target.storage(), || match Part::resume(target, Ok, &|_| proceed())? {
             Resumed::Part(part) => Ok(Some(Self(part))),
@@ -111,12 +112,13 @@ impl Draft {
         self.0.file()
     }
 
-    /// Returns how many bytes are written, and the version of the source that was passed to [`Self::restart`].
+    /// Returns how many bytes the draft already holds, and the source's version that [`Self::restart`] recorded.
     pub fn stored(&self) -> (u64, &str) {
         (self.0.offset(), self.0.version())
     }
 
-    /// Empties a resumable draft, and records `version` as the version of the source that will be copied into it.
+    /// Empties the unfinished file of a resumable write, and records `version` as the version of the source that will
+    /// be copied into it.
     pub fn restart(&mut self, version: &str) -> Result<()> {
         self.0.restart(version)
     }
@@ -126,7 +128,7 @@ impl Draft {
         self.0.advance(offset)
     }
 
-    /// Keeps a resumable draft for the next writer.
+    /// Stops writing. If the write is resumable, keeps the partial file so that a later write can continue it.
     pub fn interrupt(mut self) {
         self.0.interrupt();
     }
@@ -151,10 +153,10 @@ fn open_source(path: &Path, target: &Target) -> Result<Source> {
     Ok(source)
 }
 
-/// Copies by reflink, else by `copy_file_range`, else by reading and writing. `reached` is called with the offset
-/// copied so far.
+/// Copies by reflink, else by `copy_file_range`, else by reading and writing. `reached` is called with the offset up to
+/// which the file has been copied.
 ///
-/// The destination file must end at the source's `start` offset.
+/// Copying begins at the offset `source.start`, so the destination file must end exactly there.
 pub(crate) fn copy(
     source: &Source,
     mut writer: Writer,
@@ -164,8 +166,8 @@ pub(crate) fn copy(
     if source.start == 0 && writer.reflink(source)? {
         return Ok(());
     }
-    // Estimate how much is left to copy from the allocated blocks of the two files. That also works for a source that
-    // does not report its holes.
+    // Estimate how much is left to copy by comparing the allocated sizes of the source and the copy. That also works
+    // for a source that does not report its holes.
     let left_bytes = source.allocated_bytes().saturating_sub(writer.allocated_bytes()?);
     require_space(storage, source.needed_bytes()?.min(left_bytes))?;
     writer.set_len(source.bytes)?;

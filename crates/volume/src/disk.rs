@@ -84,8 +84,8 @@ pub(crate) fn remove_map(path: &Path) -> Result<()> {
 /// Grows a disk file to `bytes` by appending a hole. A file that already has this size is not an error, so that a call
 /// can be repeated.
 ///
-/// The disk's changed-block tracking is on `default_storage`. If that is `None`, the next backup compares the whole
-/// disk.
+/// `default_storage` is the directory of the storage that holds the disk's changed-block tracking files. If it is
+/// `None`, those files are not updated, and the next backup compares the whole disk.
 pub fn grow(target: &Target, bytes: u64, default_storage: Option<&Path>) -> Result<()> {
     let path = target.path();
     let (file, _lock) = open_locked(path)?;

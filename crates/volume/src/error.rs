@@ -13,7 +13,7 @@ pub enum VolumeError {
     /// The request is invalid, regardless of the storage's contents.
     #[error("{0}")]
     Invalid(String),
-    /// The storage's contents do not allow the request.
+    /// The request is valid, but conflicts with what is currently on the storage.
     #[error("{0}")]
     Refused(String),
     #[error(

@@ -4,10 +4,10 @@
 //! error or a cancellation removes the `.part`. A `.part` that a crash leaves is reused by the next attempt, or deleted
 //! by [`remove`]. An interrupted resumable copy or upload keeps its `.part`, and the next attempt continues from there.
 //!
-//! An existing disk is changed only under the lock that VMMs take. One that an instant restore has
-//! not filled yet can only be removed, overwritten as a whole, or copied with its storage.
+//! An existing disk is changed only under the lock that VMMs take. A disk that an instant restore has not filled yet
+//! can only be removed, overwritten as a whole, or copied as part of a copy of its whole storage.
 //!
-//! Every function here blocks, on a hung mount indefinitely. The caller provides the threads and the timeouts,
+//! Every function here blocks, and never returns if the mount hangs. The caller provides the threads and the timeouts,
 //! and checks that the storage is mounted.
 #![forbid(unsafe_code)]
 

@@ -39,8 +39,8 @@ pub fn require(storage: &Path, cluster: ClusterId, marker: &str) -> Result<()> {
     compare(storage, read(storage, cluster)?, marker)
 }
 
-/// Like `require`, for a caller that does not know the cluster. A marker is random, so it identifies the storage by
-/// itself.
+/// Like `require`, for a caller that does not know the cluster's ID. The marker is random text, so it is enough to
+/// identify the storage.
 pub fn require_any_cluster(storage: &Path, marker: &str) -> Result<()> {
     compare(storage, read_file(storage)?.map(|(_, found)| found), marker)
 }

@@ -47,12 +47,14 @@ pub fn part_path(path: &Path) -> PathBuf {
 
 /// How many bytes of a resumable file are stored: all of them if the complete file exists.
 pub fn resume_offset(target: &Target) -> Result<u64> {
-    // Read the sidecar before checking for the complete file, because a writer may commit in between.
+    // Read `PATH.part.pos` before checking for the complete file, because a writer may finish in between, which removes
+    // `PATH.part.pos`.
     let stored = stored_bytes(target.path());
     Ok(complete_bytes(target.path())?.unwrap_or(stored))
 }
 
-/// The size of a resumable file that has been renamed into place.
+/// The size of a file that was written resumably and has been renamed into place. `None` if the file is missing or
+/// incomplete.
 pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
     let Some(found) = if_found(fs::fresh_stat(path).context("look up", path))? else {
         return Ok(None);
@@ -104,8 +106,8 @@ fn sidecar_text(offset: u64, version: &str) -> String {
 
 /// Removes `PATH.part.pos`. Returns `None` if it did not exist. In a jail, this does nothing.
 pub(crate) fn remove_sidecar(destination: &Path) -> Result<Option<()>> {
-    // A jailed process may access `PATH.part.pos` only if it writes a resumable file, and such a writer calls
-    // `remove_own_sidecar` instead.
+    // In a jail, only the writer of a resumable file may access `PATH.part.pos`. That writer calls `remove_own_sidecar`
+    // directly, so any jailed process that gets here lacks access.
     if bellwether_broker::is_jailed() { Ok(None) } else { remove_own_sidecar(destination) }
 }
 
@@ -148,9 +150,10 @@ pub(crate) struct Part {
     destination: PathBuf,
     /// The open `PATH.part.pos`, which records the offset to resume from. `None` if the write is not resumable.
     sidecar: Option<File>,
-    /// The version of the source; empty if the writer gives none.
+    /// Identifies the version of the source that is being copied, because the source may change before the write is
+    /// resumed. Empty if the writer gives none.
     version: String,
-    /// The offset up to which the part is written.
+    /// The offset up to which the `.part` file has been written.
     reached: AtomicU64,
     /// The offset that `PATH.part.pos` records.
     saved: AtomicU64,
@@ -174,8 +177,8 @@ impl Part {
     }
 
     /// Resumes an interrupted write, after waiting for any writer that still holds the lock. `choose` is called with
-    /// the stored offset, and returns the offset to resume from, which must not be higher. `report` is called with the
-    /// stored offset too. If either callback fails, the stored data is kept.
+    /// the number of bytes that are already stored, and returns the offset to resume from, which must not be higher.
+    /// `report` is called with that number too. If either callback fails, the stored data is kept.
     pub(crate) fn resume(
         target: &Target,
         choose: impl FnOnce(u64) -> Result<u64>,
@@ -193,12 +196,13 @@ impl Part {
                 Ok(lock) => break Self::new(target, file, lock),
                 Err(error) if Instant::now() >= until => return Err(error),
                 Err(VolumeError::InUse { .. }) => {}
-                // The previous writer has committed or removed the part, so try again.
+                // The previous writer has committed or removed the `.part` file since we opened it, so try again.
                 Err(_) if !names(&path, &file) => {}
                 Err(error) => return Err(error),
             }
         };
-        // If another writer committed just before this part was opened, this part is a new, empty file.
+        // Check again whether the file is complete. Another writer may have renamed its `.part` file into place just
+        // before this one opened that path, which then created a new, empty file.
         if let Some(bytes) = complete_bytes(destination)? {
             return Ok(Resumed::Complete(bytes));
         }
@@ -245,7 +249,8 @@ impl Part {
         let path = sidecar_path(&self.destination);
         self.sidecar = Some(open(&path, Open::write().create(FILE_MODE)).context("create", &path)?);
         self.reached.store(offset, Relaxed);
-        // `save` also fails if the `.part` file was removed before the new `PATH.part.pos` was created.
+        // `save` records the offset. It also checks that the `.part` file still exists, which detects a removal of that
+        // file before the new `PATH.part.pos` was created.
         self.save()?;
         sync_parent(&path)?;
         self.cut()
@@ -303,7 +308,8 @@ impl Part {
         self.is_kept = self.sidecar.is_some() && self.offset() > 0 && self.save().is_ok();
     }
 
-    /// Returns the result of a step, and keeps the part for resuming if the step was cancelled.
+    /// Returns `result` unchanged. If it reports a cancellation, first keeps the `.part` file so that the write can be
+    /// resumed.
     pub(crate) fn interrupt_if_cancelled(&mut self, result: Result<()>) -> Result<()> {
         if matches!(result, Err(VolumeError::Cancelled)) {
             self.interrupt();
@@ -311,8 +317,8 @@ impl Part {
         result
     }
 
-    /// Flushes the file and renames it into place, unless a VM uses a file of that name. `proceed` is the last chance
-    /// to cancel.
+    /// Flushes the file and renames it into place, unless a VM uses a file of that name. `proceed` is called between
+    /// the flush and the rename, and can still cancel the commit by returning an error.
     pub(crate) fn commit(self, proceed: impl FnOnce() -> Result<()>) -> Result<()> {
         let destination = self.destination.clone();
         self.rename(proceed)?;
@@ -345,16 +351,16 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // Check that the paths still name our files. After a commit, a removal or the loss of the lock, they may name
-        // another writer's files.
+        // Before removing the `.part` file and its sidecar, check that their paths still name our files. Once the part
+        // has been renamed into place or removed, or its lock is lost, the paths may name another writer's files.
         let path = sidecar_path(&self.destination);
         let sidecar = self.sidecar.take().and_then(|file| Naming::of(&path, &file).ok());
         let has_its_name = names(&self.path, &self.file);
         if sidecar == Some(Naming::OtherFile) || (has_its_name && self.is_kept) {
             return;
         }
-        // Ignore errors, because the original error is the one to report. Remove the part last, because its lock keeps
-        // other writers out.
+        // Ignore errors in this clean-up, so that the error that interrupted the write is the one reported. Remove the
+        // `.part` file last, because its lock keeps other writers out.
         if sidecar == Some(Naming::SameFile) {
             let _ = remove_own_sidecar(&self.destination);
         } else if has_its_name {

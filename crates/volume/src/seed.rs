@@ -1,7 +1,7 @@
 //! The seed for cloud-init's NoCloud data source: a FAT12 file system with the label CIDATA.
 //!
-//! Its serial number is a checksum of the image. `fatfs` can panic on a damaged file system, so a seed is
-//! parsed only if the checksum matches. VMs must therefore get their seeds read-only.
+//! Its serial number is a checksum of the image. `fatfs` can panic on a damaged file system, so a seed is parsed only
+//! if the checksum matches. A guest's write would invalidate the checksum, so VMs must get their seeds read-only.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Cursor, Read, Write};
@@ -29,7 +29,8 @@ const NAME_BYTES_MAX: usize = 64;
 const CONTENT_BYTES_MAX: usize = 3 << 20;
 /// With this cluster size, the largest seed is still FAT12.
 const CLUSTER_BYTES: u32 = 2048;
-/// Enough for the tables, the root directory, and a partly used cluster for each file.
+/// The space that a seed needs besides its files' contents: the FATs, the root directory, and a partly used FAT cluster
+/// for each file.
 const OVERHEAD_BYTES: usize = 256 << 10;
 /// `BS_VolID` in the boot sector.
 const SERIAL: Range<usize> = 39..43;
@@ -64,7 +65,7 @@ fn check_files(files: &SeedFiles) -> Result<()> {
             describe(CONTENT_BYTES_MAX as u64)
         )));
     }
-    // FAT ignores case, so such names would overwrite each other.
+    // FAT ignores case, so files whose names differ only in case would overwrite each other.
     let mut seen = BTreeSet::new();
     match files.keys().find(|name| !is_name(name) || !seen.insert(name.to_ascii_lowercase())) {
         None => Ok(()),

@@ -78,7 +78,7 @@ impl Source {
     /// Whether the source's holes can be found only by reading it: on a block device, on CephFS, or on NFS before
     /// version 4.2.
     pub(crate) fn hides_holes(&self) -> Result<bool> {
-        // CephFS reports every file as fully allocated.
+        // CephFS reports every file as fully allocated, so any file there may be sparse.
         let may_be_sparse = self.allocated_bytes() < self.bytes || may_be_cephfs(&self.file);
         Ok(may_be_sparse && self.next_extent(0)? == Some(0..self.bytes))
     }
@@ -112,8 +112,8 @@ pub fn next_extent(file: &File, path: &Path, within: Range<u64>) -> Result<Optio
         Some(Errno::INVAL | Errno::OPNOTSUPP) => within.clone(),
         _ => extent.context("find the data in", path)?,
     };
-    // A running VM can discard the data between the two seeks, which would leave the range empty. So include at least
-    // one byte.
+    // A running VM can discard the data between `seek_data` and `seek_hole`, which would leave the range empty. So
+    // include at least one byte.
     let end = extent.end.max(extent.start + 1).min(within.end);
     Ok((extent.start < end).then_some(extent.start..end))
 }

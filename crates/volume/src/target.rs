@@ -44,7 +44,7 @@ impl Target {
         &self.path
     }
 
-    /// The storage, or else the file's directory.
+    /// The directory of the file's storage or, if no storage was given, the file's parent directory.
     pub fn storage(&self) -> &Path {
         self.storage.as_deref().unwrap_or(parent(&self.path))
     }

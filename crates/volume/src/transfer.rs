@@ -18,13 +18,14 @@ pub const FRAME_BYTES_MAX: u64 = 1 << 20;
 pub struct Frame {
     pub offset: u64,
     pub data: Vec<u8>,
-    /// The size of the whole file. An upload may leave it 0.
+    /// The size of the whole file. In an upload's frame, 0 means that the frame does not state the size.
     pub total_bytes: u64,
     /// Ends the transfer. This frame has no data.
     pub last: bool,
 }
 
-/// Creates or replaces a file of `total_bytes` from frames, which are read up to the one with `last`.
+/// Creates or replaces a file of `total_bytes` bytes with the data in `frames`. Stops reading at the frame whose `last`
+/// flag is set.
 pub fn upload(
     target: &Target,
     total_bytes: u64,

@@ -106,7 +106,7 @@ impl NewTree<'_> {
     }
 
     fn copy_file(&mut self, name: &Path, reached: &dyn Fn(u64) -> Result<()>) -> Result<()> {
-        // The source storage is in use, so a file may have been deleted since its contents were listed.
+        // The source storage is in use, so this file may have been deleted since the storage was listed.
         let Some(source) = if_found(Source::open(&self.from.join(name)))? else { return Ok(()) };
         let path = self.to.join(name);
         let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&path);
@@ -115,8 +115,8 @@ impl NewTree<'_> {
         keep_attributes(&file, &source.metadata, &path)
     }
 
-    /// Takes the result of creating `path`. A new entry directly in `to` is added to `created`, and an error gets the
-    /// path as context.
+    /// Passes on the `outcome` of creating `path`, and adds the path to an error. If `path` was created directly in the
+    /// destination directory, records it for removal on drop.
     fn create<T>(&mut self, path: &Path, outcome: std::io::Result<T>) -> Result<T> {
         if outcome.is_ok() && parent(path) == self.to {
             self.created.push(path.into());

@@ -15,7 +15,8 @@ const FIFO_BYTES: usize = 16;
 const QUEUE_BYTES: usize = 32 * 1024;
 /// How many times a busy transmitter is polled before the remaining output waits for the next wake-up.
 const POLLS_MAX: u32 = 64;
-/// The poll limit while a fatal error is printed. It is high, so that the guest gives up only on a dead port.
+/// How many times a busy transmitter is polled while a fatal error is printed. The limit is high, so that the guest
+/// gives up only on a dead serial port.
 const POLLS_FATAL_MAX: u32 = 10_000_000;
 
 struct Console {
@@ -59,7 +60,7 @@ pub fn drain() -> bool {
     CONSOLE.with(|c| c.drain(POLLS_MAX))
 }
 
-/// Sends everything, waiting for the port.
+/// Sends all queued output, waiting for the serial port to accept it.
 pub fn flush() {
     CONSOLE.with(|c| c.drain(POLLS_FATAL_MAX));
 }

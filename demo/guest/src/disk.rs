@@ -139,7 +139,8 @@ impl Disk {
             self.latency_ns_max = self.latency_ns_max.max(now_ns - self.submitted_ns);
             self.report(event);
         }
-        // The journal and the load alternate, so that neither starves the other on a slow disk.
+        // The journal's requests and those of the random write load alternate, so that neither starves the other on a
+        // slow disk.
         if was_journal {
             self.submit_load(now_ns);
         }

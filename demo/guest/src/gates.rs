@@ -9,7 +9,7 @@
 
 use core::arch::asm;
 
-// The gate numbers, which are indexes into the table `gates` in boot.s.
+// The numbers of the ring 0 routines, which are indexes into the table `gates` in boot.s.
 const IDLE: u64 = 0;
 const RDMSR: u64 = 1;
 const WRMSR: u64 = 2;
@@ -18,9 +18,9 @@ const ENABLE_INTERRUPTS: u64 = 4;
 const STOP: u64 = 5;
 const FORGET_IDT: u64 = 6;
 
-/// Calls a gate through `int3`, and declares the registers that every gate clobbers. If the VM is saved while the
-/// breakpoint is pending, the breakpoint may be lost, because KVM expects the instruction to be executed again. So the
-/// call is repeated until it has reached ring 0. Every gate tolerates being called twice.
+/// Calls a *gate*, a ring 0 routine in `boot.s`, through `int3`, and declares the registers that every gate clobbers.
+/// If the VM is saved while the breakpoint is pending, the breakpoint may be lost, because KVM expects the instruction
+/// to be executed again. So the call is repeated until it has reached ring 0. Every gate tolerates being called twice.
 macro_rules! gate {
     ($number:ident => $result:tt $(, $($operand:tt)+)?) => {
         asm!("2:", "xor r10d, r10d", "int3", "test r10d, r10d", "jz 2b",
@@ -36,7 +36,8 @@ pub fn rdtsc() -> u64 {
 
 /// Sleeps until the next interrupt, or returns at once if one has come since the last call.
 pub fn idle() {
-    // SAFETY: the gate changes no other register; memory may be changed by interrupts, hence no `nomem`.
+    // SAFETY: the ring 0 routine changes only the registers that `gate!` declares. Interrupts may change memory, hence
+    // no `nomem`.
     unsafe { gate!(IDLE => _) };
 }
 
@@ -44,7 +45,7 @@ pub fn idle() {
 /// The register must exist: a general protection fault is fatal.
 pub unsafe fn rdmsr(register: u32) -> u64 {
     let (low, high): (u64, u64);
-    // SAFETY: the caller vouches for the register; the gate writes eax and edx only.
+    // SAFETY: the caller guarantees that the MSR exists, and the ring 0 routine writes only eax and edx.
     unsafe { gate!(RDMSR => low, in("r8") u64::from(register), lateout("rdx") high) };
     (high << 32) | (low & 0xffff_ffff)
 }
@@ -79,18 +80,19 @@ pub fn cpuid(leaf: u32) -> Cpuid {
 }
 
 pub fn enable_interrupts() {
-    // SAFETY: the gate sets IF in the returning flags; all vectors have handlers by now.
+    // SAFETY: the ring 0 routine sets the interrupt flag (IF) in the flags that it returns with; all vectors have
+    // handlers by now.
     unsafe { gate!(ENABLE_INTERRUPTS => _) };
 }
 
 /// Halts with interrupts off, so that the guest's state can be inspected.
 pub fn stop() -> ! {
-    // SAFETY: the gate never returns.
+    // SAFETY: the ring 0 routine `STOP` never returns.
     unsafe { asm!("2:", "int3", "jmp 2b", in("rax") STOP, options(nostack, noreturn)) };
 }
 
-/// Removes the IDT and faults, which causes a triple fault as in a crashing kernel.
+/// Causes a triple fault, as a crashing kernel does: removes the IDT, and then executes an invalid instruction.
 pub fn triple_fault() -> ! {
-    // SAFETY: nothing after this is meant to work.
+    // SAFETY: the guest crashes here on purpose, so none of its code runs afterwards.
     unsafe { asm!("int3", "ud2", in("rax") FORGET_IDT, options(nostack, noreturn)) };
 }

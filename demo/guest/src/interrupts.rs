@@ -1,4 +1,5 @@
-//! The interrupt descriptor table. It is filled from ring 3, where code runs at native speed on every KVM.
+//! The interrupt descriptor table. Like almost all of this kernel, the code that fills it runs in ring 3, because that
+//! ring has native speed on every KVM host.
 
 use crate::boot;
 use core::fmt::{self, Display, Formatter};

@@ -23,14 +23,15 @@ const NS_PER_MS: u64 = 1_000_000;
 const PAGES_PER_MIB: u64 = 256;
 /// The number of pages processed between two reads of the clock.
 const CHUNK_PAGES: usize = 16;
-/// The longest interval between refills of the rate budgets, even when ticks are rare.
+/// The longest interval between refills of the budgets that limit how fast memory is rewritten and verified. It applies
+/// even if `tick_ms` is longer.
 const BEAT_NS_MAX: u64 = 10 * NS_PER_MS;
 /// How often the guest polls the serial port while it has unsent output.
 const OUTPUT_RETRY_NS: u64 = NS_PER_MS;
 /// A sleep shorter than this is not worth its interrupt.
 const SLEEP_NS_MIN: u64 = 20_000;
-/// The minimum interval between reports of a full verification pass. With little memory, passes are so short that
-/// reporting each would flood the log.
+/// The minimum interval between `pattern` lines, which report a completed check of the guest's memory. With little
+/// memory, a check is so short that reporting each one would flood the log.
 const PATTERN_LINE_NS_MIN: u64 = 100 * NS_PER_MS;
 /// The most bytes of input that one tick processes.
 const RECEIVE_BYTES_MAX: usize = 1024;
@@ -57,7 +58,7 @@ pub struct Machine {
     stats: Stats,
     last_tick_ns: u64,
     next_tick_ns: u64,
-    /// When the next tick line is due.
+    /// When the guest next prints a `tick` line on its console.
     tick_line_ns: u64,
     next_beat_ns: u64,
     last_beat_ns: u64,
@@ -219,11 +220,11 @@ impl Machine {
         }
     }
 
-    /// Refills the rate budgets for the elapsed time.
+    /// Refills the budgets that limit the rates of dirtying and verifying memory, in proportion to the elapsed time.
     fn beat(&mut self, now: u64) {
         let elapsed = now - self.last_beat_ns;
         self.last_beat_ns = now;
-        // Align the refills with the ticks where possible, so that one wake-up serves both.
+        // Where possible, refill the rate budgets when the guest prints a tick, so that one wake-up serves both.
         let period = BEAT_NS_MAX.min(self.params.tick_ms * NS_PER_MS);
         self.next_beat_ns += period * (1 + (now - self.next_beat_ns) / period);
         self.dirty.accrue(elapsed);
@@ -396,7 +397,8 @@ fn warn_refused(word: &str, why: Refused) {
     }
 }
 
-/// Returns `mib_s`, or 0 if there is no patterned memory to work on.
+/// Returns the rate `mib_s` at which to rewrite or verify the test pattern, or 0 if no memory is filled with the
+/// pattern (`mem_mib=0`).
 fn rate(params: &Params, mib_s: u64) -> u64 {
     if params.mem_mib == 0 { 0 } else { mib_s }
 }
@@ -410,16 +412,16 @@ fn make_pattern(ram: &mut Ram, params: &Params) -> Pattern {
         _ => crate::fatal!("memory mem_mib={} free_mib={free_mib}", params.mem_mib),
     };
     let table = core::ptr::with_exposed_provenance_mut::<u32>(table as usize);
-    // SAFETY: the pages were just taken, are mapped, and hold any bit pattern.
+    // SAFETY: the table's pages were just allocated and are mapped, and any bit pattern in them is a valid `u32`.
     let generations = unsafe { core::slice::from_raw_parts_mut(table, pages as usize) };
-    // SAFETY: the pages were just taken and are mapped.
+    // SAFETY: the pages of `set` were just allocated from free RAM, and are mapped.
     unsafe { Pattern::new(params.seed, set, generations) }
 }
 
 fn make_fill(ram: &mut Ram, params: &Params) -> Fill {
     let pages = ram.free_pages() * params.fill / 100;
     let set = ram.take_scattered(pages).unwrap_or_default();
-    // SAFETY: the pages were just taken and are mapped.
+    // SAFETY: the pages were just allocated from the free RAM, and are mapped.
     unsafe { Fill::new(params.seed, set) }
 }
 

@@ -24,7 +24,7 @@ unsafe extern "C" fn memmove(dest: *mut u8, src: *const u8, n: usize) -> *mut u8
         // SAFETY: the destination does not begin inside the source, so copying forwards is right.
         return unsafe { memcpy(dest, src, n) };
     }
-    // SAFETY: the ranges are the caller's; n > 0 here, and the direction flag is cleared again.
+    // SAFETY: the caller guarantees that both ranges are valid; n > 0 here, and the direction flag is cleared again.
     unsafe {
         asm!("std", "rep movsb", "cld", inout("rcx") n => _,
              inout("rdi") dest.wrapping_add(n).wrapping_sub(1) => _,

@@ -32,7 +32,8 @@ pub fn map_low() {
     }
 }
 
-/// Maps all RAM, and at least the first 8 GiB. RAM above 3 GiB becomes cacheable.
+/// Maps all RAM, and at least the first 8 GiB of the address space. RAM between 3 and 4 GiB, which `map_low` mapped as
+/// MMIO, becomes cacheable.
 pub fn map_ram(ram: &[Region]) {
     let leaf = |page| {
         let overlaps = |r: &Region| r.start < page + LARGE_PAGE && page < r.end;

@@ -106,7 +106,7 @@ impl BootInfo {
     fn copy_regions(&mut self, address: u64, entries: u32) {
         let table = with_exposed_provenance::<MemoryMapEntry>(address as usize);
         for i in 0..entries as usize {
-            // SAFETY: the PVH protocol promises that many entries in mapped memory.
+            // SAFETY: the PVH protocol promises that the table has `entries` entries, all in mapped memory.
             let entry = unsafe { table.add(i).read_unaligned() };
             if entry.kind == TYPE_RAM && self.region_count < REGIONS_MAX {
                 let end = entry.address.saturating_add(entry.size);

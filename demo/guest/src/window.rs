@@ -27,7 +27,8 @@ pub fn print() {
     );
 }
 
-/// Counts the registers that differ between the two access methods, for reads of 4, 2 and 1 bytes and for a write.
+/// Counts the configuration registers that differ between memory-mapped access and port I/O, for reads of 4, 2 and 1
+/// bytes and for a write.
 fn differing(window: usize, function: Function) -> usize {
     let space = window + (usize::from(function.slot) << 15);
     let registers = (0..=u8::MAX).step_by(4);

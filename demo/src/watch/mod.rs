@@ -53,7 +53,8 @@ impl Watch {
         self.record().lines.len()
     }
 
-    /// Waits for a matching line after `mark`. A line that has already arrived counts too.
+    /// Waits for a matching line of guest output, ignoring the first `mark` lines. A line that has already arrived
+    /// counts too.
     pub async fn await_line_since(
         &self,
         mark: usize,
@@ -103,12 +104,14 @@ impl Watch {
         self.record().expect_forced_failover();
     }
 
-    /// The longest gap between two ticks after `mark`, measured by both the guest's clock and the host's.
+    /// The longest gap between two of the guest's ticks, measured by both the guest's clock and the host's. Only output
+    /// after `mark`, a result of [`Self::mark`], counts.
     pub fn largest_gap(&self, mark: usize) -> Option<Gap> {
         self.record().largest_gap(mark)
     }
 
-    /// The first tick that arrived after a time.
+    /// Waits for the first `tick` line of the guest that arrives after `time`. Skips the first `mark` lines of its
+    /// output.
     pub async fn tick_after(
         &self,
         time: Instant,

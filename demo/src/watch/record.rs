@@ -42,12 +42,13 @@ impl Tick {
     }
 }
 
-/// A period without ticks, as reported by a guest that prints only some of its ticks.
+/// A period in which the test guest's timer did not tick. A guest that prints only some of its ticks reports such
+/// periods itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Pause {
     /// The length of the pause by the guest's clock.
     pub inside: Duration,
-    /// When it began and ended, by the host's clock.
+    /// When the pause began (`from`) and ended (`to`), by the host's clock.
     pub from: Instant,
     pub to: Instant,
     /// The incarnation in which the guest resumed.
@@ -57,11 +58,11 @@ pub struct Pause {
 /// The interval between two consecutive tick lines.
 #[derive(Clone, Copy, Debug)]
 pub struct Gap {
-    /// The length of the gap by the guest's clock.
+    /// The time between the two tick lines, by the guest's clock.
     pub inside: Duration,
-    /// The length of the gap by the host's clock, between the arrivals of the two ticks.
+    /// The time between the arrivals of the two tick lines, by the host's clock.
     pub outside: Duration,
-    /// The incarnations that printed the ticks before and after the gap.
+    /// The incarnations in which the guest printed the tick lines before and after this gap.
     pub from: usize,
     pub to: usize,
 }
@@ -74,8 +75,8 @@ pub struct Seen {
     first_running: Option<Instant>,
     /// The sending time of the last status query to which the VMM replied "running".
     last_running: Option<Instant>,
-    /// The number of forced failovers since this VMM was first seen. This VMM may run at the same time as the VMMs that
-    /// those failovers start.
+    /// The number of forced failovers between sites since this VMM was first seen. Such a failover may start the VM at
+    /// the other site while this VMM still runs.
     failovers_since: u32,
 }
 
@@ -150,7 +151,8 @@ impl Record {
 
     /// The pauses that the guest has reported in its output after `mark`.
     pub fn pauses(&self, mark: usize) -> Vec<Pause> {
-        // Use the earliest estimate of when the guest's clock was zero. It comes from the tick that was delayed least.
+        // Each tick line gives an estimate of the host time at which the guest's clock was zero. Use the earliest
+        // estimate, which comes from the line that reached the host fastest.
         let Some(zero) = self.ticks(mark).map(|tick| tick.zero()).min() else { return Vec::new() };
         let pause = |entry: &GuestLine| match entry.line {
             Line::Pause { from_ns, to_ns } => Some(Pause {
@@ -164,7 +166,7 @@ impl Record {
         self.lines[mark.min(self.lines.len())..].iter().filter_map(pause).collect()
     }
 
-    /// The gaps between all consecutive ticks after a mark.
+    /// The intervals between the test guest's consecutive `tick` lines, ignoring the first `mark` lines of its output.
     fn gaps(&self, mark: usize) -> Vec<Gap> {
         let ticks: Vec<Tick> = self.ticks(mark).collect();
         let gap = |pair: &[Tick]| Gap {
@@ -180,12 +182,14 @@ impl Record {
         self.gaps(mark).into_iter().max_by_key(|gap| gap.inside)
     }
 
-    /// The time between the last tick of one incarnation and the first of the next.
+    /// The gap in the guest's ticks (its periodic console lines) at its first change of VMM: from the last tick in the
+    /// old VMM to the first in the new one. The first `mark` lines of output are ignored.
     pub fn gap_at_move(&self, mark: usize) -> Option<Gap> {
         let mut gaps = self.gaps(mark).into_iter().skip_while(|gap| gap.from == gap.to);
         let mut gap = gaps.next()?;
-        // The guest may have been paused between reading its clock and printing that tick. The tick then carries a time
-        // from before the pause, and the guest's clock shows the pause only in the next gap. So add that gap.
+        // The guest may have been paused between reading its clock and printing a tick. That tick then carries a time
+        // from before the pause, so the guest's clock shows the pause only in the gap between that tick and the next.
+        // In that case, add the next gap.
         if let Some(next) = gaps.next().filter(|_| gap.inside < gap.outside / 2) {
             (gap.inside, gap.outside) = (gap.inside + next.inside, gap.outside + next.outside);
         }
@@ -248,7 +252,8 @@ impl Record {
         order
     }
 
-    /// Summarises the output of all incarnations at once, because a long test has hundreds of them and many lines.
+    /// Summarises the output of every incarnation. A long test has hundreds of incarnations and many lines, so the
+    /// lines are scanned for all of them together rather than once for each.
     fn output_of_each(&self) -> Vec<IncarnationOutput> {
         let mut all = vec![IncarnationOutput::default(); self.incarnations.len()];
         for tick in self.ticks(0) {

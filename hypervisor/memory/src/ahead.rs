@@ -6,9 +6,10 @@
 //!   \-> discard: memory is empty again                        loads the rest
 //! ```
 //!
-//! Nothing uses the memory during the prefetch. A prefetched chunk or segment is valid only if the sealed file's tables
-//! list the same checksum for it. If an announced segment is missing from the sealed table, its whole round is invalid,
-//! because the segment may have overwritten pages from other segments of that round.
+//! Nothing uses the memory during the prefetch. Pre-copy round 0 writes chunks, and later rounds append *segments* of
+//! changed pages. A prefetched chunk or segment is valid only if the sealed file's tables list the same checksum for
+//! it. If an announced segment is missing from the sealed file's segment table, its whole round is invalid, because the
+//! segment may have overwritten pages from other segments of that round.
 
 mod states;
 
@@ -55,7 +56,8 @@ pub enum AheadError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AheadStats {
     pub bytes: u64,
-    /// Pieces that could not be read or did not match their announcement. They are read after the seal.
+    /// The number of pieces that could not be read, or did not match what the source had announced for them. Their data
+    /// is read after the seal instead.
     pub left_out: u64,
 }
 
@@ -75,11 +77,13 @@ pub struct Ahead {
 pub(crate) struct Placed {
     /// The prefetched part of the state file's chunk table. Chunks that were not prefetched are listed as all zeros.
     chunks: Arc<ChunkTable>,
-    /// Whether the source has announced the file's last chunk, or a segment of a later round. From then on, the only
-    /// chunks that can still arrive are those that other threads wrote at the same time as the last chunk.
+    /// Whether round 0 of the pre-copy has reached its end: the source has announced the file's last chunk, or pages of
+    /// a later round. From then on, the only chunks that can still arrive are those that the source's other threads
+    /// wrote at the same time as the last chunk.
     is_at_end: bool,
-    /// The chunk states, assuming that the sealed file contains exactly what was prefetched. They are updated while
-    /// the guest still runs, which leaves less to compare during the downtime.
+    /// For each chunk, which of its pages in memory are valid, stale or missing, assuming that the sealed file contains
+    /// exactly what was prefetched. This is updated while the guest still runs, which leaves less to compare during the
+    /// downtime.
     states: States,
     /// For each page, the number of the pre-copy round whose version is in memory. 0 if no round after round 0 has
     /// overwritten the page.
@@ -88,7 +92,8 @@ pub(crate) struct Placed {
     /// The index from each page to its newest version in `segments`. `None` once it has been handed to the reader of
     /// the sealed file.
     index: Option<Rounds>,
-    /// Rounds with a segment that was only partly copied into memory. Their pages cannot be trusted.
+    /// The pre-copy rounds of which a segment (a batch of rewritten pages) was only partly copied into memory. The
+    /// pages of these rounds cannot be trusted.
     torn: HashSet<u32>,
 }
 
@@ -261,7 +266,7 @@ impl Ahead {
         for version in &segment.pages {
             let bytes = if version.offset.is_some() { data.next() } else { Some(&ZEROS[..PAGE]) };
             let place = self.file.layout().page_place(version.page);
-            // Returning here leaves the round marked as torn.
+            // Returning here leaves the pre-copy round marked as only partly copied (`torn`).
             let (Some(bytes), Some((region, offset))) = (bytes, place) else { return Ok(()) };
             if placed.rounds.get(version.page) < segment.at.round {
                 placed.rounds.set(version.page, segment.at.round);
@@ -314,8 +319,8 @@ impl Ahead {
 }
 
 impl Placed {
-    /// Computes the chunk table's checksum once the end of round 0 has been announced, and again after later pieces.
-    /// That keeps the work out of the downtime.
+    /// Computes the chunk table's checksum once the source's pieces show that round 0 of the pre-copy has reached its
+    /// end, and again after later pieces. That keeps the computation out of the downtime.
     fn sum_up_after(&mut self, pieces: &[Piece]) {
         let count = self.chunks.len() as u64;
         self.is_at_end |= pieces.iter().any(|piece| match piece {
@@ -352,14 +357,15 @@ impl Placed {
         }
     }
 
-    /// Recomputes the state of a whole chunk, regardless of its previous state.
+    /// Recomputes which pages of a chunk already match the sealed file, regardless of any earlier comparison.
     fn compare_chunk(&mut self, file: &StateFile, chunk: u64, spoiled: &HashSet<u32>) {
         let (Some(entry), Some(pages)) = (file.chunk(chunk), file.layout().pages(chunk)) else {
             return;
         };
         let good = if self.chunks[chunk as usize] == entry { entry.present } else { 0 };
         self.states.change(chunk, |state| (state.want, state.good) = (entry.present, good));
-        // Most chunks have no page in a later round. Skipping them matters when memory is large.
+        // Check single pages only if a pre-copy round after round 0 rewrote some page of this chunk. Most chunks have
+        // no such page, and skipping them saves time when memory is large.
         if file.is_in_rounds(chunk) || self.rounds.has_any(pages.clone()) {
             for page in pages {
                 self.judge(file.layout(), page, file.newest(page), spoiled);

@@ -1,6 +1,7 @@
 //! Runs a guest on prefetched memory while the remaining pages are still being read.
 //!
-//! Ranges with missing pages are unmapped when the guest starts, so it faults once on each page:
+//! Ranges with missing pages are unmapped when the guest starts, so the guest's first access to a page in them faults.
+//! The fault is handled according to the page's state:
 //!
 //! ```text
 //! in memory and valid    -> mapped, with its neighbours in the chunk
@@ -95,7 +96,7 @@ fn stretches(chunks: impl Iterator<Item = ChunkPlace>) -> Vec<Held> {
 }
 
 impl Loader {
-    /// Reads the wanted pages of `chunks` into guest memory.
+    /// Reads into guest memory those pages of `chunks` that the restore must load from the state file.
     pub(crate) fn read_behind(
         &self,
         chunks: &[u64],
@@ -121,7 +122,7 @@ impl Loader {
         if self.is_loaded(chunk) { u64::MAX } else { !self.wanted.pages(chunk) }
     }
 
-    /// Maps a resident page, together with the adjacent valid pages of its chunk.
+    /// Maps a page that is already in memory, together with its neighbours in the chunk that also match the state file.
     pub(crate) fn map_behind(&self, fd: &Userfaultfd, chunk: u64, page: u64) -> io::Result<()> {
         let page = page as usize;
         // Map only non-zero pages, because a page of zeros may not be resident.

@@ -10,7 +10,7 @@ use vm_memory::bitmap::{Bitmap, NewBitmap, RefSlice, WithBitmapSlice};
 use crate::dirty::DirtyWords;
 use crate::mapping::Mapping;
 
-/// Number of bitmap words per summary flag in `marks`. They cover 16 MiB of memory.
+/// The number of bitmap words in a group, which shares one flag in `marks`. A group covers 16 MiB of memory.
 const GROUP_WORDS: usize = 64;
 
 /// Records the pages that the VMM itself writes. Tracking is always on. It costs two atomic instructions per write, and
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     const PAGE: usize = PAGE_SIZE as usize;
-    /// The last word and the last group are short.
+    /// A page count that fills neither the last word of the bitmap nor the last group of words.
     const PAGES: usize = 2 * 64 * GROUP_WORDS + 70;
 
     #[test]

@@ -46,7 +46,8 @@ pub struct PageSet {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RegionSet {
     pages: Range<u64>,
-    /// Only the non-zero words, so that iterating over a small set is fast even if memory is large.
+    /// The region's page bitmap, as a map from a word's index to its 64 bits. Only non-zero words are stored, so that
+    /// iterating over a small set is fast even if memory is large.
     words: BTreeMap<usize, u64>,
 }
 

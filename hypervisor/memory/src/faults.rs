@@ -13,7 +13,8 @@ use crate::loader::{Claim, Loader};
 use crate::restore::LoadError;
 use crate::userfault::{Fault, Userfaultfd};
 
-/// Serves page faults until the load is complete. After a failed load, it keeps serving until the process exits.
+/// Serves page faults until guest memory is fully loaded. If loading fails, this keeps serving faults until the process
+/// exits.
 pub(crate) fn serve(loader: &Loader) {
     let Some(userfaultfd) = loader.sink.userfaultfd() else { return };
     be_prompt();

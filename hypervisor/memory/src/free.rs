@@ -24,7 +24,7 @@ pub struct FreePages {
 }
 
 impl FreePages {
-    /// Starts dirty tracking for all memory. Hints may be requested from the guest only after this call.
+    /// Starts dirty tracking for all memory. The guest may be asked for free page hints only after this call.
     pub fn watch(ram: &GuestRam, log: &dyn DirtyLog) -> io::Result<Self> {
         let mut regions = Vec::new();
         for (region, place) in ram.mapped().iter().enumerate() {
@@ -68,7 +68,8 @@ mod tests {
 
     use super::*;
 
-    /// A fake log that records which words were cleared.
+    /// A fake dirty log that records each `clear` call: the region, the first word of the bitmap, and the number of
+    /// words.
     #[derive(Default)]
     struct Cleared(Mutex<Vec<(usize, usize, usize)>>);
 

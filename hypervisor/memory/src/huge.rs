@@ -12,8 +12,9 @@ use crate::ram::{GuestRam, RamError};
 
 /// A transparent huge page of x86-64.
 pub(crate) const HUGE_PAGE: u64 = 2 << 20;
-/// A 1 MiB piece gets a huge page only if at least this many of its pages (seven eighths) are non-zero. So memory that
-/// the guest never touched or has released stays unallocated on the destination too.
+/// A MiB of guest memory causes the allocation of the huge page that contains it only if at least this many of its
+/// pages (seven eighths) are non-zero. So memory that the guest never touched or has released stays unallocated on the
+/// destination too.
 const DENSE_PAGES: u64 = GROUP_CHUNKS * CHUNK_SIZE / PAGE_SIZE / 8 * 7;
 /// Stop requesting huge pages after this many consecutive failures. The kernel may search its memory for a long
 /// time before each failure.
@@ -51,7 +52,8 @@ pub(crate) fn are_enabled() -> bool {
 /// Records for which 2 MiB ranges of guest memory a huge page has already been requested.
 #[derive(Debug)]
 pub(crate) struct HugePages {
-    /// One entry per 2 MiB of the memfd. Empty if the host has disabled huge pages.
+    /// One `Once` for each 2 MiB of guest memory's memfd, so that each huge page is requested only once. Empty if the
+    /// host has disabled huge pages.
     asked: Vec<Once>,
     refusals: AtomicU32,
 }
@@ -62,17 +64,18 @@ impl HugePages {
         Self { asked: (0..count).map(|_| Once::new()).collect(), refusals: AtomicU32::new(0) }
     }
 
-    /// Allocates a huge page for the piece that starts at chunk `first`, if the piece has enough non-zero pages. Call
-    /// it before filling the piece.
+    /// Allocates a huge page for the MiB of guest memory that starts at chunk `first`, if that MiB has enough non-zero
+    /// pages. Call this before loading the MiB.
     ///
-    /// A piece covers half of a huge page. A thread that loads the other half waits here until the allocation is done,
+    /// One MiB is half of a huge page. A thread that loads the other half waits here until the allocation is done,
     /// because the kernel would have to copy anything written earlier into the huge page.
     pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
         let pages = entries.iter().map(ChunkEntry::page_count).sum();
         self.ensure(ram, (first.region, first.offset), pages);
     }
 
-    /// Like `ensure_for`, for the MiB at `offset` in `region`, which has `pages` non-zero pages.
+    /// Like `ensure_for`, but the piece is the MiB at `offset` in `region`. `pages` is the number of non-zero pages in
+    /// that MiB.
     pub(crate) fn ensure(&self, ram: &GuestRam, (region, offset): (usize, u64), pages: u64) {
         if pages < DENSE_PAGES || self.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX {
             return;

@@ -88,7 +88,7 @@ pub(crate) struct Loader {
     /// The groups of chunks, in the order in which the background (fill) threads load them. Those threads compute the
     /// list themselves, to keep that work out of the downtime.
     groups: OnceLock<Vec<Range<u64>>>,
-    /// The index of the next group for a fill thread to take.
+    /// The index in `groups` of the next group of chunks that a background thread will load.
     next: AtomicUsize,
     status: Mutex<Status>,
     changed: Condvar,
@@ -334,7 +334,7 @@ impl Loader {
         Ok(true)
     }
 
-    /// Makes the pages of a verified chunk available to the guest.
+    /// Makes the pages of a verified chunk available to the guest. Returns their size in bytes, or 0 after a failure.
     fn place(&self, chunk: u64, bytes: &[u8]) -> u64 {
         let bytes = bytes.get(..CHUNK_SIZE as usize).unwrap_or(bytes);
         match self.place_pages(chunk, bytes) {
@@ -414,7 +414,7 @@ impl Loader {
         }
     }
 
-    /// Takes the next range of chunks with wanted pages.
+    /// Takes the next range of chunks that contain pages which the restore must load.
     fn next_group(&self) -> Option<Range<u64>> {
         let step = if matches!(self.sink, Sink::Behind(_)) { SPARSE_CHUNKS } else { GROUP_CHUNKS };
         let groups = self.groups.get_or_init(|| self.wanted.hottest_first(&self.file, step));
@@ -425,7 +425,7 @@ impl Loader {
         self.state(chunk).is_none_or(|state| state.load(Ordering::Acquire) == LOADED)
     }
 
-    /// The state of a chunk, or `None` if it has no wanted pages.
+    /// The load state of a chunk, or `None` if the restore needs none of its pages.
     fn state(&self, chunk: u64) -> Option<&AtomicU8> {
         self.chunks.get(self.wanted.position(chunk)?)
     }
@@ -488,13 +488,15 @@ impl Loader {
         }
     }
 
-    /// Waits until the fault threads have also finished their chunks, then unregisters the memory from userfaultfd.
+    /// Completes the load after the background threads have finished. Waits until the threads that serve page faults
+    /// have finished their chunks too, then unregisters the memory from userfaultfd.
     fn complete(&self) {
         let under_way = |status: &mut Status| status.remaining > 0 && status.failed.is_none();
         let waited = self.changed.wait_while(self.status(), under_way);
         {
             let mut status = waited.unwrap_or_else(PoisonError::into_inner);
-            // After a retry, two threads wait here. Only one may complete the load.
+            // If a failed load was restarted, the threads of the old and the new run can both get here. Only one may
+            // complete the load.
             if status.failed.is_some() || status.completing {
                 return;
             }

@@ -88,7 +88,8 @@ pub struct Copier<'a> {
     pub log: Option<&'a dyn DirtyLog>,
     /// Number of threads, at least one.
     pub threads: usize,
-    /// The segment buffers, shared by all rounds of a file.
+    /// The buffers in which later rounds collect the pages that they write again. All rounds of one state file share
+    /// them.
     pub buffers: &'a Buffers,
     pub pace: Pace<'a>,
     /// Ends a round early.
@@ -153,7 +154,8 @@ impl<'a> Copier<'a> {
         let first_word = (offset / CHUNK_SIZE) as usize;
         let free = |word| self.free.map_or(0, |free| free.word(region, word));
         let words = first_word..first_word + length.div_ceil(CHUNK_SIZE) as usize;
-        // Read the hints only once. A page that is reported free after this point is still copied.
+        // Read the guest's free page hints only once, so that the same pages are cleared in the dirty log and copied. A
+        // page that is reported free after this point is still copied.
         let words: Vec<u64> = words.map(|word| !free(word)).collect();
         if words.iter().all(|word| *word == 0) {
             return Ok(None);
@@ -164,8 +166,8 @@ impl<'a> Copier<'a> {
         Ok((!self.ram.is_hole(region, offset, length)?).then_some(words))
     }
 
-    /// Writes all memory at its fixed file offsets, without syncing. If round 0 is stopped early, `is_whole` is
-    /// false and the file is unusable.
+    /// Runs the first round of the pre-copy: writes all memory at its fixed file offsets, without syncing. If the round
+    /// is stopped early, the result's `is_whole` is false and the file is unusable.
     pub fn round_zero(&self, writer: &StateFileWriter) -> Result<RoundStats, PreCopyError> {
         self.begin_round_zero()?;
         if Layout::new(&self.ram.regions()).as_ref() != Ok(writer.layout()) {
@@ -305,7 +307,8 @@ impl<'a> Copier<'a> {
         buffer: &mut SegmentBuffer,
     ) -> Result<u64, PreCopyError> {
         if let Some(log) = self.log {
-            // A segment that has been started is always finished, so ignore the stop signal.
+            // Once the copy of this batch of pages (a *segment*) has begun it is always finished, so ignore the stop
+            // signal.
             let never = StopSignal::default();
             PageSet::of(self.ram, pages).clear_in(log, &never).map_err(PreCopyError::Log)?;
         }

@@ -67,7 +67,7 @@ mod tests {
         let stop = StopSignal::default();
         let begun = Instant::now();
         let rate = RateLimit::new(10_000);
-        // The last request waits until the rate has covered the five before it (100 ms), less the 20 ms of `BURST`.
+        // The first five requests take 100 ms at this rate. The sixth waits for that time, less the 20 ms of `BURST`.
         assert!((0..6).all(|_| rate.take(200, &stop)));
         assert!(begun.elapsed() >= Duration::from_millis(80), "{:?}", begun.elapsed());
     }

@@ -47,10 +47,10 @@ use crate::wanted::Wanted;
 /// Where the userfaultfd comes from.
 #[derive(Debug, Default)]
 pub enum UserfaultSource {
-    /// Open one now. If that fails, load all memory before the guest starts.
+    /// Open a userfaultfd now. If that fails, load all memory before the guest starts.
     #[default]
     Open,
-    /// Use one that was opened earlier, for example before entering the jail.
+    /// Use a userfaultfd that was opened earlier, for example before entering the jail.
     Given(Userfaultfd),
     /// Do not use userfaultfd: load all memory before the guest starts.
     Never,
@@ -60,8 +60,8 @@ fn micros(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// An event of a load. `Complete` is sent once, and `Failed` once per failed attempt. After `Failed` the VM must
-/// pause, and must not resume until a retry is accepted.
+/// An event from loading guest memory on demand. `Complete` is sent once, and `Failed` each time the load or a retry of
+/// it fails. After `Failed` the VM must pause, and must not resume until a retry is accepted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LazyEvent {
     Complete,
@@ -85,8 +85,9 @@ pub struct LazyOptions {
     /// pages are those that the guest wrote last, so it will soon touch them again. They are contiguous in the file, so
     /// reading them together is quicker than letting the guest fault on each one.
     pub at_once_bytes_max: u64,
-    /// Replaces `at_once_bytes_max` on kernels whose userfaultfd lacks minor faults. On those, each stale page must be
-    /// removed before it can be loaded on demand. Up to this size, reading all missing pages is faster than that.
+    /// The limit that applies instead of `at_once_bytes_max` if the kernel's userfaultfd lacks minor faults. On such a
+    /// kernel, each outdated prefetched page must be removed before its current version can be loaded on demand. Up to
+    /// this size, it is faster to read all missing pages before the guest runs.
     pub at_once_instead_bytes_max: u64,
     /// How long a failed read is retried before the load fails.
     pub read_timeout: Duration,
@@ -336,8 +337,8 @@ impl LazyRestore {
     }
 
     /// Restarts a load that failed with a read error. Returns false if the load has not failed. If the load is
-    /// restarted, the callback `accepted` runs before any new failure can be reported. An error means that a chunk is
-    /// corrupt, so the memory is lost.
+    /// restarted, the callback `accepted` runs before any new failure can be reported. Returns an error if the load
+    /// cannot be restarted, for example because a chunk is corrupt. The memory is then lost.
     pub fn retry(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
         let again = self.loader.begin_again(accepted)?;
         if again {

@@ -135,7 +135,7 @@ impl Save<'_> {
         self.position.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Takes the next group that contains data.
+    /// Takes the next group of chunks that contains data. Returns `None` if none is left, or if the save has failed.
     fn next_group(&self) -> Result<Option<Group>, SaveError> {
         let mut position = self.lock();
         let Some(from) = *position else { return Ok(None) };

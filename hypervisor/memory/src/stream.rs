@@ -31,7 +31,7 @@ const HEAD_BYTES: usize = 16 + 2 * 8 * WORDS;
 
 type Words = [u64; WORDS];
 
-/// The output for batches, such as a network connection.
+/// The destination for batches of guest pages, such as a network connection.
 pub trait BatchSink {
     fn send_batch(&mut self, head: &[u8], pages: &[u8]) -> io::Result<()>;
 }
@@ -65,7 +65,8 @@ impl Head {
     }
 }
 
-/// The bitmap of the pages that a batch can contain if its region ends `bytes` after the batch's start.
+/// The bitmap of the pages that a batch can contain, if the memory region ends `bytes` after the batch's start. Pages
+/// beyond that end are left out.
 fn all_pages(bytes: u64) -> Words {
     std::array::from_fn(|word| match bytes.saturating_sub(word as u64 * CHUNK_SIZE) / PAGE_SIZE {
         pages @ ..64 => (1 << pages) - 1,
@@ -73,7 +74,7 @@ fn all_pages(bytes: u64) -> Words {
     })
 }
 
-/// The contiguous runs of set pages, as (offset in the batch, length) in bytes.
+/// Converts a batch's page bitmap into runs of consecutive pages. Each run is (offset in the batch, length), in bytes.
 fn runs(words: Words) -> impl Iterator<Item = (u64, usize)> {
     (0..).step_by(CHUNK_SIZE as usize).zip(words).flat_map(|(chunk, word)| {
         chunk::runs(word).map(move |(first, count)| (chunk + (first * PAGE) as u64, count * PAGE))
@@ -84,7 +85,8 @@ fn count(words: Words) -> usize {
     words.iter().map(|word| word.count_ones() as usize).sum()
 }
 
-/// Sends batches from the source. Like [`Copier`], it clears a page in the dirty log before it copies the page.
+/// Sends the guest's memory in batches from the source of a migration. Like [`Copier`], it clears a page in the dirty
+/// log before it copies the page.
 pub struct BatchSender<S> {
     pub sink: S,
     buffer: AlignedBuf,
@@ -195,7 +197,8 @@ pub enum BatchError {
     Ram(#[from] RamError),
 }
 
-/// Receives batches on the destination. Nothing else may use the memory until [`Self::finish`].
+/// Receives batches of memory pages on the destination of a migration. Nothing else may use the guest's memory until
+/// [`Self::finish`].
 pub struct BatchReceiver {
     ram: Arc<GuestRam>,
     huge: HugePages,

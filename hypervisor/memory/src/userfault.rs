@@ -46,15 +46,16 @@ impl AsFd for Userfaultfd {
 }
 
 impl Userfaultfd {
-    /// Returns a reserved descriptor, or opens and initialises a new one.
+    /// Returns a descriptor that was opened in advance for use inside the jail. If there is none, opens and initialises
+    /// a new one.
     pub fn open() -> io::Result<Self> {
         let reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner).pop();
         reserved.map_or_else(Self::open_new, Ok)
     }
 
-    /// Opens descriptors in advance, for later calls of [`Self::open`] inside the jail. The jailer cannot provide them
-    /// on older kernels: `/dev/userfaultfd` exists only since Linux 6.1, and a userfaultfd serves only the process that
-    /// opened it.
+    /// Opens descriptors in advance, for later calls of [`Self::open`] inside the jail. The jailer cannot create them,
+    /// because a userfaultfd serves only the process that created it. Nor can it always pass `/dev/userfaultfd`, which
+    /// exists only since Linux 6.1.
     pub(crate) fn reserve() -> io::Result<()> {
         let opened = (0..RESERVED_MAX).map(|_| Self::open_new()).collect::<io::Result<_>>()?;
         *RESERVED.lock().unwrap_or_else(PoisonError::into_inner) = opened;
@@ -152,7 +153,8 @@ impl Userfaultfd {
         Ok(())
     }
 
-    /// Maps a range whose pages are all resident, and wakes the waiting threads.
+    /// Maps a range whose pages are all in the page cache already (`UFFDIO_CONTINUE`), and wakes the threads that
+    /// faulted on them.
     pub(crate) fn map(&self, start: usize, length: usize) -> io::Result<()> {
         let (mut done, mut retries) = (0, 0);
         while done < length {

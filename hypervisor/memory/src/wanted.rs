@@ -40,7 +40,7 @@ impl Wanted {
         self.chunks.binary_search_by_key(&chunk, |(chunk, _)| *chunk).ok()
     }
 
-    /// The bitmap of a chunk's wanted pages.
+    /// The bitmap of the pages in this chunk that the restore must load.
     pub(crate) fn pages(&self, chunk: u64) -> u64 {
         self.position(chunk).map_or(0, |position| self.chunks[position].1)
     }

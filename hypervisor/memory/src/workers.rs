@@ -3,13 +3,14 @@
 use std::panic::resume_unwind;
 use std::thread;
 
-/// The role of the calling thread.
+/// Whether the thread that calls [`run`] shares in the work.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     /// The calling thread is one of the workers.
     Works,
-    /// The calling thread only waits. It may have a raised scheduling priority, and long work at that priority would
-    /// delay other threads. It does the work itself only if no thread can be spawned.
+    /// The calling thread only waits for the workers. Use this if its scheduling priority might be raised, because long
+    /// work at that priority would delay other threads. The calling thread still does the work if no worker can be
+    /// spawned.
     Waits,
 }
 

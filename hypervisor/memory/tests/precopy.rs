@@ -274,7 +274,8 @@ fn free_pages_are_left_out_unless_they_are_written_again() {
     let mut copying = Copying::new(Arc::clone(&ram));
     let free = FreePages::watch(&ram, &NoGuest).unwrap();
     let range = MIB / 2 + 3 * PAGE..3 * MIB + PAGE;
-    // The guest reuses one page before its hint arrives, one before round 0, and one after round 0.
+    // The guest reports a range as free, and then reuses three of its pages: one before the report arrives, one before
+    // round 0, and one after round 0.
     let taken = [MIB, MIB + 9 * PAGE, 3 * MIB];
     fill(taken[0]);
     free.insert(&ram, range.start, range.end - range.start).unwrap();
@@ -436,7 +437,8 @@ fn pages_prefetched_from_another_file_are_discarded() {
     }
 }
 
-/// Covers loading the remainder before the start and on demand, with and without minor fault support.
+/// Covers both ways of loading the pages that a prefetch left missing or stale: before the guest runs, and on demand.
+/// Runs with and without userfaultfd's support for minor faults.
 #[test]
 fn missing_and_stale_pages_are_loaded() {
     for (at_once_bytes_max, at_once_instead_bytes_max) in
@@ -485,7 +487,8 @@ fn huge_kib(ram: &GuestRam, region: usize) -> u64 {
     kib.trim_end_matches("kB").trim().parse().unwrap()
 }
 
-/// True on Linux 6.1 or newer, if transparent huge pages are enabled but shared memory does not get them automatically.
+/// Whether guest memory gets huge pages exactly where it requests them. That needs Linux 6.1 or newer, with transparent
+/// huge pages enabled but not given to shared memory automatically.
 fn host_gives_huge_pages() -> bool {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let release = read("/proc/sys/kernel/osrelease");
@@ -495,7 +498,7 @@ fn host_gives_huge_pages() -> bool {
     version >= vec![6, 1] && !policy.contains("[never]") && shared.contains("[never]")
 }
 
-/// Prefetches 4 MiB of full memory, and 4 MiB with one page per MiB.
+/// Prefetches 8 MiB of memory. The first 4 MiB are full of data, and the other 4 MiB have one non-zero page per MiB.
 fn dense_and_sparse() -> (Copying, Arc<GuestRam>, Ahead) {
     let ram = Arc::new(GuestRam::new(8 * MIB).unwrap());
     ram.memory().write_slice(&vec![7; 4 * MIB as usize], GuestAddress(0)).unwrap();
@@ -604,7 +607,8 @@ fn most_recently_written_pages_are_loaded_first() {
     }
     let target = Arc::new(GuestRam::new(8 * MIB).unwrap());
     copying.restored_into(&target, Known::default(), |file| {
-        // At this rate, the first group loads immediately and the next after an hour.
+        // At this rate, the background thread loads the first group of chunks immediately, and the next group after an
+        // hour.
         let slow =
             LazyOptions { fill_bytes_per_s_max: Some(1), fill_threads: 1, ..Default::default() };
         let restore = LazyRestore::start(Arc::clone(&target), file, slow)?;

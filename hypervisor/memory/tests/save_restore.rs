@@ -331,7 +331,7 @@ fn failed_load_can_be_retried() {
     };
     let restore = LazyRestore::start(Arc::clone(&target), file, options).unwrap();
     assert!(matches!(events.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
-    // A thread blocks on a missing page. The retry must serve it too.
+    // Block a thread on a page that has not been loaded. The retried load must also deliver that page to the thread.
     let last = *pages.keys().last().unwrap();
     let reader = {
         let target = Arc::clone(&target);

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::service::Service;
 use crate::units::DiskUnit;
 
-/// The delay between two attempts to store a batch while the guest is paused.
+/// The delay between two attempts to write a batch of restored blocks to a disk while the guest is paused.
 const PAUSED_INTERVAL: Duration = Duration::from_millis(20);
 
 type Call = super::capture::Call<FillBlock, FillRequest>;

@@ -40,8 +40,8 @@ impl Seats {
 }
 
 impl Seat<'_> {
-    /// The path of the socket on which this seat's point is served. `first` is that path for seat 0. The returned path
-    /// is in the same directory as `first`, and has the same length.
+    /// The path of the socket that serves the point for which this `Seat` was taken. `first` is the path for the seat
+    /// with index 0. The returned path is in the same directory as `first`, and has the same length.
     pub fn socket(&self, first: &Path) -> PathBuf {
         match self.index {
             0 => first.to_owned(),

@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(read(file.path()).unwrap(), image);
     }
 
-    /// Executes the loader commands as SeaBIOS would, at an arbitrary address.
+    /// Executes the commands of the ACPI table loader as SeaBIOS would, with the tables placed at an arbitrary address.
     #[test]
     fn acpi_tables_are_valid_after_relocation() {
         for hardware in [Hardware::default(), crate::boot::platform::pc()] {

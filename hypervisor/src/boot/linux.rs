@@ -23,7 +23,8 @@ const LARGE_PAGE: u64 = 2 << 20;
 /// One page directory for each of the first four GiB.
 const DIRECTORIES: u64 = 4;
 
-/// Writes everything but the kernel, the initrd and the command line; returns the zero page's address.
+/// Writes the boot parameters (the zero page), the GDT and the page tables to guest memory, and returns the zero page's
+/// address. It does not write the kernel, the initrd or the command line.
 pub fn write(
     memory: &GuestMemory,
     image: &Image,

@@ -1,5 +1,5 @@
-//! Cold boot. Loads either a kernel, with the tables that describe the machine and its entry point, or firmware,
-//! which starts a boot loader from a disk.
+//! Cold boot. Either loads a kernel and the tables that describe the machine, and finds the kernel's entry point, or
+//! loads firmware, which starts a boot loader from a disk.
 
 pub mod acpi;
 mod bytes;

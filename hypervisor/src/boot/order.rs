@@ -39,13 +39,14 @@ impl Candidates {
     }
 }
 
-/// The content of `bootorder`.
+/// Encodes the boot order as the fw_cfg file `bootorder`, which the firmware reads.
 pub fn encode(hardware: &Hardware, candidates: &Candidates) -> Vec<u8> {
     let (order, is_uefi) = (hardware.boot_devices(), hardware.firmware == Firmware::Uefi);
     let paths_of = |device: &BootDevice| paths(hardware, candidates, *device);
     let mut lines: Vec<_> = order.iter().flat_map(paths_of).collect();
     if !hardware.boot_order.is_empty() && !is_uefi {
-        // `HALT` stops SeaBIOS from trying other devices. With `HALT`, SeaBIOS also initialises only the listed disks.
+        // `HALT` stops SeaBIOS from trying other devices. With `HALT`, SeaBIOS also initialises only the listed disks,
+        // so list the disks after it if the boot order leaves them out.
         lines.push("HALT".into());
         if !order.contains(&BootDevice::Disk) {
             lines.extend(paths_of(&BootDevice::Disk));

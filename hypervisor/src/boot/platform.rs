@@ -3,7 +3,7 @@
 use bellwether_types::VmId;
 use bellwether_types::vm::Hardware;
 
-/// The properties of a machine on which its tables depend.
+/// The properties of a machine on which its ACPI and SMBIOS tables depend.
 #[derive(Clone, Debug)]
 pub(super) struct Platform<'a> {
     pub vm_id: VmId,

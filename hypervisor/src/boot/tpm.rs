@@ -12,8 +12,9 @@ pub(super) const REVISION: u8 = 4;
 pub(super) const LOG_ADDRESS: usize = 68;
 const LOG_BYTES: u32 = 64 << 10;
 
-/// The body of the TPM's ACPI table. SeaBIOS needs `has_log`, because it ignores a TPM whose table has no event log.
-/// OVMF keeps a separate log. If the table pointed to an empty log, Linux would ignore OVMF's.
+/// The body of the TPM's ACPI table. `has_log` must be true for SeaBIOS, which ignores a TPM whose table has no event
+/// log. It must be false for OVMF, which keeps a separate log: if the table pointed to an empty log, Linux would ignore
+/// OVMF's.
 pub(super) fn table_body(has_log: bool) -> Vec<u8> {
     const CLIENT_PLATFORM: [u8; 4] = [0; 4];
     const START_BY_CRB: u32 = 7;

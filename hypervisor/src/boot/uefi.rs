@@ -35,7 +35,8 @@ fn read(path: &Path, bytes: u64) -> Result<Vec<u8>, BootError> {
     }
 }
 
-/// The headers of the firmware volume and of the store (edk2: MdeModulePkg/Include/Guid/VariableFormat.h).
+/// The offsets of the variable store's header, which follows the firmware volume's header, and of the first variable
+/// (edk2: MdeModulePkg/Include/Guid/VariableFormat.h).
 const STORE_HEADER: usize = 0x48;
 const FIRST_VARIABLE: usize = STORE_HEADER + 28;
 const VARIABLE_HEADER_BYTES: usize = 60;
@@ -44,7 +45,8 @@ const START_ID: [u8; 2] = [0xaa, 0x55];
 const LIVE_STATES: [u8; 2] = [0x3f, 0x3e];
 /// The GUID that OVMF stores as optional data in the boot entries that it creates for detected devices.
 const AUTO_CREATED: [u8; 16] = uuid::uuid!("8108ac4e-9f11-4d59-850e-e21a522c59b2").to_bytes_le();
-/// The type of the first device path node for programs that are built into the firmware, such as the UEFI shell.
+/// The type and subtype with which a boot entry's device path begins if its program is built into the firmware, as the
+/// UEFI shell is.
 const FIRMWARE_VOLUME_NODE: [u8; 2] = [4, 7];
 
 /// Whether a variable store has a boot entry that OVMF has not made itself.

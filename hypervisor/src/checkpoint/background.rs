@@ -12,7 +12,7 @@ use bellwether_memory::{RateLimit, StopSignal};
 pub struct Copied {
     pub is_done: bool,
     pub bytes: u64,
-    /// The estimated total. It is not exact, because holes are not copied.
+    /// The estimated total number of bytes to copy. It is not exact, because holes are not copied.
     pub of_bytes: u64,
 }
 

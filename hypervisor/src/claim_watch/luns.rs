@@ -52,8 +52,8 @@ impl LunWatch {
             while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
                 watcher.poll();
             }
-            // This thread ends when the VMM releases its claim. The guest is then paused for another reason too, so
-            // this call only removes our hold and does not resume the guest.
+            // This thread ends when the VMM releases its claim. By then another hold keeps the vCPU gate closed, so
+            // this call only removes the watcher's own hold and does not resume the guest.
             watcher.resume();
         })?;
         Ok(Some(Self(Some((sender, thread)))))
@@ -72,7 +72,8 @@ impl Drop for LunWatch {
 /// The LUNs of a VM.
 trait Luns {
     fn has_new_path(&self) -> bool;
-    /// Registers all paths. Returns false if another host has reserved one of the LUNs.
+    /// Registers the reservation key on every working path to the LUNs. Returns false if another host has reserved one
+    /// of the LUNs.
     fn register_paths(&self) -> io::Result<bool>;
 }
 
@@ -133,8 +134,9 @@ impl<L: Luns> Watcher<L> {
     fn is_due(&mut self) -> bool {
         let has_error = self.gate().is_held(Hold::DiskError);
         self.error_polls = if has_error { self.error_polls.wrapping_add(1) } else { 0 };
-        // Register no paths before the guest has started. Registering requires that nothing writes to the disks, but a
-        // revert to a checkpoint may be writing at that time, and closing the vCPU gate would not stop it.
+        // Do not register a LUN's multipath paths before the guest has started. Registering requires that nothing
+        // writes to the disks, but a revert to a checkpoint may be writing at that time, and closing the vCPU gate
+        // would not stop it.
         let has_guest = !self.gate().is_held(Hold::NotStarted);
         has_guest
             && (self.gate().is_held(Hold::LunPaths)

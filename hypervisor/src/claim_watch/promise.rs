@@ -32,7 +32,7 @@ impl Promise {
         outcome
     }
 
-    /// How long to wait before the next renewal.
+    /// How long to wait before the next write of the claim, which renews the pause promise.
     pub fn period(&self) -> Duration {
         let period_ms =
             renewal_period_ms(self.pause_ms, self.guard.own_deadline_ns(), boottime_ns());

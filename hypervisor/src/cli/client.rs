@@ -29,7 +29,7 @@ pub fn call(command: ClientCommand) -> Result<()> {
         .build()
         .context("start the asynchronous runtime")?;
     runtime.block_on(dispatch(command))?;
-    // A read of standard input may still be waiting.
+    // Do not wait for the runtime's threads, because one may still be blocked reading standard input.
     runtime.shutdown_background();
     Ok(())
 }
@@ -164,7 +164,8 @@ async fn plug(args: PlugArgs) -> Result<()> {
     if plugged.problems.is_empty() { Ok(()) } else { bail!("{}", plugged.problems.join("; ")) }
 }
 
-/// A generation number that no earlier save of this VM has used.
+/// A value for `SaveRequest.generation`, which distinguishes the saves of one epoch. No earlier save of this VM has
+/// used the value.
 pub fn fresh_generation() -> Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64)
 }
@@ -229,7 +230,7 @@ fn print_status(status: &VmmStatus) -> Result<()> {
     }))
 }
 
-/// Starts a pre-copy, shows its progress, and returns when it is ready.
+/// Starts a pre-copy, shows its progress, and returns when the VM is ready to be saved.
 async fn pre_copy(
     client: &mut VmmClient<Channel>,
     request: PreCopyRequest,

@@ -137,7 +137,7 @@ where
     F: FnOnce(Handle) -> Fut,
     Fut: Future<Output = Result<()>>,
 {
-    // Connect to the jailer before anything else, because the jailer has yet to put this process into its cgroup.
+    // Connect to the jailer before anything else. The call waits until the jailer has put this process into its cgroup.
     let confinement = bellwether_broker::connect_from_env().context("connect to the jailer")?;
     let socket = socket.as_deref().map(std::path::absolute).transpose().context("--api-socket")?;
     if let Some(path) = exit_path(socket.as_deref(), exit_file)? {

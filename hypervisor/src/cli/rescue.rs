@@ -46,8 +46,8 @@ pub fn run(RescueArgs { pid, fd, to }: RescueArgs) -> Result<ExitCode> {
     copied.with_context(|| format!("copy the disk to {}", to.display())).map(|()| ExitCode::SUCCESS)
 }
 
-/// Copies `source` to `partial`, and renames that to `to`. The source may be open for direct I/O, and its file offset
-/// is shared with the VMM.
+/// Copies `source` to `partial`, and renames that to `to`. The source may be open for direct I/O, so the buffer is
+/// aligned. Its file offset is shared with the VMM, so each read gives its own offset.
 fn copy(source: &File, partial: &Path, to: &Path) -> Result<()> {
     let found = source.metadata()?;
     ensure!(found.is_file(), "that descriptor is not a disk file");

@@ -50,7 +50,7 @@ pub struct MovePointerArgs {
     click: Option<Button>,
 }
 
-/// In the order of the bits of a `PointerEvent`.
+/// The mouse buttons, in the order of their bits in `PointerEvent::buttons`.
 #[derive(clap::ValueEnum, Clone, Copy, Debug)]
 enum Button {
     Left,

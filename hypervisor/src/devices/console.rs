@@ -12,7 +12,7 @@ const RING_BYTES: usize = 64 * 1024;
 /// A line longer than this goes to the file in parts.
 const LINE_BYTES_MAX: usize = 1024;
 
-/// A file that receives the output in addition to the ring.
+/// A file that receives a copy of the console output that goes into the ring buffer.
 pub struct OutputFile {
     pub file: File,
     /// Whether to write each byte immediately, so that prompts appear on a terminal.

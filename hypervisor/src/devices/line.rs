@@ -60,7 +60,7 @@ impl Drop for Line {
 
 #[derive(Default)]
 struct Wiring {
-    /// For each input, the number of its lines that are high. The ISA IRQs come first, followed by the PIRQs.
+    /// For each ISA IRQ and then each PIRQ, the number of device lines that are wired to it and are high.
     raised: [u32; ISA_IRQS + PIRQS],
     routes: [Option<u8>; PIRQS],
     /// The levels that the interrupt controllers were last given.

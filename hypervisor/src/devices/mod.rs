@@ -55,13 +55,13 @@ pub trait PortDevice: Send + Sync {
 
 /// A device whose I/O port range the guest chooses.
 pub trait MovablePortDevice: PortDevice {
-    /// The offset of `port` in the device's ports, if it is one of them now.
+    /// The offset of `port` within the device's current port range, or `None` if it is outside that range.
     fn offset_of(&self, port: u16) -> Option<u16>;
 }
 
 /// A device at a fixed place in the physical address space.
 pub trait MemoryDevice: Send + Sync {
-    /// Reads one access of up to 8 bytes at `offset` from the start of its range.
+    /// Serves a guest's read of up to 8 bytes, at `offset` from the start of the device's address range.
     fn read(&self, offset: u64, data: &mut [u8]);
     fn write(&self, offset: u64, data: &[u8]);
 }

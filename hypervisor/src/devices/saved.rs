@@ -26,7 +26,7 @@ pub trait SavedDevice {
     fn restore(&self, state: &Self::Form) -> Result<(), String>;
 }
 
-/// Why a saved form cannot be used.
+/// Why a device's state cannot be saved to, or restored from, its section of a state file.
 #[derive(Debug, thiserror::Error)]
 pub enum SavedError {
     #[error("section {kind} has version {found}; this VMM supports version {known}")]
@@ -52,7 +52,7 @@ pub fn section_name<T: SavedForm>(instance: Option<usize>) -> String {
     }
 }
 
-/// Encodes a saved form.
+/// Encodes a device's saved state as a section of a state file.
 pub fn encode<T: SavedForm>(instance: Option<usize>, state: &T) -> Result<Section, SavedError> {
     let kind = section_name::<T>(instance);
     match postcard::to_stdvec(state) {

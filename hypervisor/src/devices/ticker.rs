@@ -20,8 +20,8 @@ pub trait Timed: Send + Sync + 'static {
 pub struct Ticker(OnceLock<SyncSender<()>>);
 
 impl Ticker {
-    /// Starts the thread. It drops its deadline if it finds the vCPU gate closed, so call [`Self::reschedule`] whenever
-    /// the gate opens.
+    /// Starts the timer thread. If the thread finds the vCPU gate closed, it forgets the device's next deadline. So
+    /// call [`Self::reschedule`] whenever the gate opens.
     pub fn start<D: Timed>(name: &str, device: &Arc<D>, gate: Arc<Gate>) -> io::Result<()> {
         let (sender, changes) = sync_channel(1);
         let _started_before = device.ticker().0.set(sender);

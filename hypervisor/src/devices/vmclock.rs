@@ -1,10 +1,10 @@
 //! The VMClock page, from which the guest and its programs can detect a migration (Linux:
 //! `include/uapi/linux/vmclock-abi.h`). It is VMM memory mapped into the guest, so reading it causes no VM exit.
 //!
-//! The page signals that the guest's clocks were disrupted. It does not give the time: that would need a counter
-//! whose error the host knows, and a guest's TSC is not one. Like the [generation ID](super::generation) it is not
-//! saved, because each restore replaces all of its variable fields. A program whose read spans a migration
-//! therefore retries.
+//! The page signals that the guest's clocks were disrupted. It does not give the time: that would need a counter whose
+//! error the host knows, and a guest's TSC is not one. Like the [generation ID](super::generation), the page is not
+//! saved, because each restore replaces all of its variable fields. That includes the sequence count, so a program
+//! whose read spans a migration sees the count change and reads again.
 
 use std::sync::Arc;
 

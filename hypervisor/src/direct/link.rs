@@ -52,7 +52,7 @@ pub(super) enum Frame {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Timeout {
     Never,
-    /// After this long without progress.
+    /// The operation fails after this long without progress.
     Stall(Duration),
     At(Instant),
 }

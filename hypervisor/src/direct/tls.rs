@@ -1,4 +1,5 @@
-//! Mutual TLS 1.3 with raw public keys (RFC 7250) that serve one migration only. A VMM never holds its node's key.
+//! Mutual TLS 1.3 with raw public keys (RFC 7250). Each migration has keys of its own, so a VMM never holds its node's
+//! key.
 
 use std::sync::Arc;
 use std::{fmt, io};

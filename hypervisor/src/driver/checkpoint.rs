@@ -84,8 +84,9 @@ impl Driver {
         RunningCheckpoint::start(copies, saved, *rate_bytes_per_s).map_err(host("checkpoint"))
     }
 
-    /// Starts to revert the disks to a checkpoint. The checkpoint's state file `from` is then hard-linked as `to`. A
-    /// repeated call reports the progress. Until the revert is done, the only other command allowed is a stop.
+    /// Starts to revert the disks to a checkpoint. Once they are reverted, the checkpoint's state file `from` is
+    /// hard-linked as `to`. A repeated call reports the progress. Until the revert is done, the only other command
+    /// allowed is a stop.
     pub(crate) fn revert_disks(
         &mut self,
         from: &Path,
@@ -94,8 +95,8 @@ impl Driver {
     ) -> Result<Copied, VmmError> {
         self.next(Verb::Revert)?;
         if !self.coming_back.as_ref().is_some_and(|it| it.is_from(from)) {
-            // Confirm that we still hold the claim. Between our taking the claim and our locking a disk, another runner
-            // may have started and stopped.
+            // Confirm that we still hold the claim. We may have lost it before we locked a disk, and another runner may
+            // have started and stopped in between.
             self.locks.as_ref().ok_or(VmmError::NotLocked)?.renew()?;
             self.coming_back = None;
             let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
@@ -109,8 +110,8 @@ impl Driver {
     }
 
     /// Handles a revert that failed before any disk was written. If the same error would occur on every node, the
-    /// cluster may run the VM on the unchanged disks. In that case this releases the locks, so that a delayed retry of
-    /// the command cannot start the revert after all.
+    /// cluster may run the VM on the unchanged disks. A delayed retry of the command must then not start the revert. A
+    /// revert needs the VM's locks, so in that case this releases them.
     fn not_begun<T>(&mut self, error: io::Error) -> Result<T, VmmError> {
         // `NotFound` is permanent. The claim that we hold is on the same storage, so the storage is mounted and the
         // file is missing on every node.

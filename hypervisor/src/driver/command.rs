@@ -1,4 +1,4 @@
-//! Calls and events for the driver, and the types that they carry.
+//! Calls and events for the VMM's driver thread, and the types that they carry.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -33,7 +33,7 @@ pub struct CreateConfig {
     pub arbiter: Arbiter,
     pub lease_path: Option<PathBuf>,
     pub serial: SerialOutput,
-    /// The directory for the log of both consoles.
+    /// The directory for the log of the guest's serial port and virtio console.
     pub console_log: Option<PathBuf>,
     /// The encryption key for state files.
     pub state_key: Option<StateKey>,
@@ -48,7 +48,8 @@ pub struct CreateConfig {
 pub struct Activated {
     pub lock_us: u64,
     pub resume_us: u64,
-    /// CLOCK_BOOTTIME at the first `KVM_RUN`, or 0 if the guest is still paused for another reason.
+    /// CLOCK_BOOTTIME at the first `KVM_RUN`, or 0 if the guest has not run yet, for example because an administrator
+    /// has paused it.
     pub running_at_ns: u64,
 }
 

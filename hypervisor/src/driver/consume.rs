@@ -17,7 +17,8 @@ use bellwether_memory::{RateLimit, StopSignal};
 const STEP_BYTES: u64 = 64 << 20;
 const BYTES_PER_S: u64 = 2 << 30;
 
-/// A background removal of a file. Dropping it finishes the removal without the rate limit, and waits for it.
+/// A rate-limited removal of a file in the background. Dropping this value lifts the rate limit, and waits until the
+/// removal has finished.
 pub struct Consumption {
     hurry: Arc<StopSignal>,
     thread: Option<JoinHandle<()>>,
@@ -60,8 +61,8 @@ fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
     remove_file(path)
 }
 
-/// Truncates the file in steps until `may_continue` returns false. `may_continue` receives the bytes that each step
-/// freed, so the holes in a sparse file do not count against the rate limit.
+/// Truncates the file in steps until `may_continue` returns false. `may_continue` receives the bytes of storage that
+/// each step freed, so a caller that limits the rate does not count the holes in a sparse file.
 fn shrink(file: &File, mut may_continue: impl FnMut(u64) -> bool) -> io::Result<()> {
     let allocated = || file.metadata().map(|metadata| metadata.blocks() * 512);
     for step in (0..file.metadata()?.len().div_ceil(STEP_BYTES)).rev() {

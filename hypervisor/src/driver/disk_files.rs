@@ -192,7 +192,8 @@ impl Driver {
     }
 }
 
-/// Moves the device's state to a new device on the new file, as a migration would.
+/// Replaces a disk's device with a new one that uses `backend`, and transfers the old device's state to it, as a
+/// migration would.
 pub(super) fn replace_unit(
     machine: &Machine,
     old: &DiskUnit,

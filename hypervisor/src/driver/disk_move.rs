@@ -152,8 +152,8 @@ impl Driver {
     /// Switches the guest to the disk move's target file. The guest is paused while the device is replaced, and does
     /// not notice.
     pub(crate) fn switch_disk(&mut self, to: &Path) -> Result<(), VmmError> {
-        // `Verb::Plug` is refused while a disk move waits for `switch` or `abort`. So check `Verb::Pause` instead,
-        // which is valid in the same phases.
+        // Check that the VMM's phase allows the switch. `Verb::Plug` cannot serve for that check, because it is refused
+        // while a disk move waits for `switch` or `abort`. `Verb::Pause` is valid in the same phases.
         self.next(Verb::Pause)?;
         if self.machine()?.plugs.devices().has_disk(to) {
             return Ok(());
@@ -232,8 +232,8 @@ impl Driver {
     }
 }
 
-/// Copies the source to the target, on the target's thread. Returns the target once the copy has been reported as
-/// ready (`Stage::Promised`).
+/// Copies the source disk to the target file, on the thread that owns the target. Returns the target once the copy has
+/// been reported as ready (`Stage::Promised`); `None` if the move fails or ends before that.
 fn fill(
     source: &Block,
     (spec, caching): (&DiskSpec, Caching),
@@ -241,7 +241,7 @@ fn fill(
     bytes_per_s: u64,
 ) -> Option<(Backend, DiskLock)> {
     let (target, lock) = move_target::open(spec, caching).map_err(|why| mirror.fail(why)).ok()?;
-    // The disk move may have ended while the storage hung.
+    // Opening the target can block on a hung storage, and the disk move may have ended meanwhile.
     if mirror.stage() == Stage::Copying {
         Copier::new(source.disk(), &target, mirror, bytes_per_s).run(|| source.drain());
     }

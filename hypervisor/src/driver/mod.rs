@@ -99,7 +99,7 @@ pub struct Driver {
     sample: Option<Sample>,
     /// The last checkpoint, which may still be in progress.
     taking: Option<RunningCheckpoint>,
-    /// A revert of the disks to a checkpoint.
+    /// The last revert of the disks to a checkpoint, which may still be in progress.
     coming_back: Option<RunningRevert>,
     /// One handle for each backup point that still exists, with which the point can be aborted.
     points: Vec<Weak<Budget>>,
@@ -235,7 +235,8 @@ impl Driver {
         self.send_unsent();
     }
 
-    /// Begins a checkpoint, and replies before turning off dirty logging.
+    /// Begins a checkpoint, replies, and then turns off dirty logging. That last step is slow, so the reply does not
+    /// wait for it.
     pub(crate) fn checkpoint_and_reply(
         &mut self,
         options: &CheckpointOptions,
@@ -358,8 +359,8 @@ impl Driver {
     }
 
     /// Closes the state file once memory has been restored, because a removed file keeps its space while it is open.
-    /// Closing also frees the in-memory index of the file's pages, which takes 20 ms for a large file. So a loaded
-    /// guest that has not started yet keeps the file open, and its start is not delayed.
+    /// The file stays open while the guest is waiting to start: closing also frees the in-memory index of the file's
+    /// pages, which takes 20 ms for a large file and would delay the start.
     fn close_source(&self) {
         if !self.source.is_complete || self.phase == Phase::Loaded {
             return;

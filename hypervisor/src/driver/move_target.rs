@@ -27,7 +27,7 @@ pub(super) struct Target {
     orders: Sender<LockCommand>,
     /// If a `Lock` request has timed out, the channel on which its reply will still arrive.
     locking: Option<Receiver<Locked>>,
-    /// Disconnects when the thread has closed the file.
+    /// A channel that disconnects once the disk-move thread has closed the target file.
     closed: Receiver<()>,
     thread: JoinHandle<Option<(Backend, DiskLock)>>,
 }
@@ -39,7 +39,8 @@ enum LockCommand {
 }
 
 impl Target {
-    /// Spawns the thread and runs `fill` on it. `fill` returns the locked file if the copy is complete.
+    /// Spawns the thread that owns the target file of a disk move, and runs `fill` on it. If the copy is complete,
+    /// `fill` returns the target file and its lock.
     pub fn spawn(
         fill: impl FnOnce() -> Option<(Backend, DiskLock)> + Send + 'static,
     ) -> io::Result<Self> {
@@ -68,7 +69,7 @@ impl Target {
         locked
     }
 
-    /// Tells the thread to release the lock, without waiting for it.
+    /// Tells the thread that owns the target file to unlock the file, and does not wait for the result.
     pub fn unlock(&mut self) {
         self.locking = None;
         self.order(LockCommand::Unlock);

@@ -29,8 +29,8 @@ impl Driver {
             return Ok(Arc::clone(&job.watched));
         }
         let machine = self.owned()?;
-        // The state file records the epoch of the locks. So if the locks were released when the lease expired,
-        // reacquire them.
+        // The state file records the epoch under which the locks are held, so the VMM must hold them now. Reacquire
+        // them if they were released when the lease expired.
         self.take_back()?;
         self.abort_pre_copy();
         if options.with_disks {
@@ -59,8 +59,8 @@ impl Driver {
         }
     }
 
-    /// Finishes and returns the pre-copy for this save. Without one, the save writes all memory. A pre-copy for a
-    /// different save is aborted.
+    /// Finishes and returns the pre-copy for this save. Returns `None` if this save has no pre-copy, and the save then
+    /// writes all memory. A pre-copy for a different save is aborted.
     ///
     /// A caller that requested a pre-copy expects a short downtime. So if the pre-copy has failed, every attempt at
     /// this save fails too, and the guest keeps running.

@@ -170,8 +170,8 @@ impl Driver {
         if let Some(locks) = self.locks.as_mut().filter(|_| has_others) {
             locks.follow(&machine).inspect_err(|_| self.is_spoiled = true)?;
         }
-        // Check the disks now, even if the locks are not held yet. If this check fails during a migration, the source
-        // can still resume its guest.
+        // Check the disks now, even if the locks are not held yet. A migration has not released its source at this
+        // point, so the source can still resume its guest if the check fails.
         let unchanged = check_unchanged(&machine, &loaded.disk_files, &file.path);
         unchanged.inspect_err(|_| self.is_spoiled = true)?;
         self.source.disk_files = loaded.disk_files;
@@ -264,8 +264,8 @@ impl Driver {
             machine.guest.restored(Duration::MAX);
         }
         machine.gate.release(Hold::NotStarted);
-        // The hold may be set even if `paused` is false. After a failed migration the source resumes its own guest,
-        // which an administrator may have paused earlier.
+        // The administrator's hold may be set even if this call did not ask for a pause. After a failed migration the
+        // source resumes its own guest, which an administrator may have paused earlier.
         let running_at_ns = if machine.gate.is_held(Hold::Administrator) {
             0
         } else {

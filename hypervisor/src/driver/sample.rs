@@ -24,7 +24,8 @@ const INTERVAL: Duration = Duration::from_millis(25);
 
 /// A running or finished measurement of the dirty rate.
 pub(super) struct Sample {
-    /// Set by the driver to cancel the sample, and by the sample's thread before it replies.
+    /// Set when the measurement is over: the driver sets it to cancel the measurement, and the measuring thread sets it
+    /// before it replies.
     over: Arc<StopSignal>,
     thread: JoinHandle<()>,
 }

@@ -77,7 +77,8 @@ impl Driver {
         }
     }
 
-    /// Like `owned`, but also reacquires the locks and waits until all memory is restored.
+    /// Returns the machine, ready for a save: reacquires any lost locks, and waits until all memory is restored. Like
+    /// `owned`, it fails if another runner may own the VM.
     pub(super) fn savable(&mut self) -> Result<Arc<Machine>, VmmError> {
         let machine = self.owned()?;
         self.take_back()?;

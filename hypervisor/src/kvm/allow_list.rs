@@ -60,8 +60,8 @@ struct Group {
     features: &'static str,
 }
 
-/// Feature bits that [`FEATURES`] does not name. The replicated state machine selects features by the names in
-/// [`FEATURES`], so adding these there could change its decisions.
+/// CPUID feature bits that [`FEATURES`] does not name. They are listed separately because the replicated state machine
+/// chooses a guest's CPU features from [`FEATURES`], so extending that list could change its decisions.
 #[rustfmt::skip]
 const MORE_FEATURES: &[(Word, u8, &str)] = &[
     (Leaf1Ecx, 5, "vmx"), (Leaf7Ebx, 6, "fdp_excptn_only"), (Leaf7Ebx, 13, "zero_fcs_fds"),
@@ -79,7 +79,7 @@ const AMD_ALIASES: u32 = 0x0183_f3ff;
 
 type Masks = [u32; WORDS.len()];
 
-/// Each group's prerequisites and features.
+/// For each feature group in `ALLOWED`, the bit masks of its prerequisites and of its features.
 static GROUPS: LazyLock<Vec<(Masks, Masks)>> = LazyLock::new(|| {
     ALLOWED.iter().map(|group| (masks(group.needs), masks(group.features))).collect()
 });
@@ -133,7 +133,7 @@ pub(super) fn leaves(entries: &mut Vec<kvm_cpuid_entry2>, cpu: &Processor) {
         (entry.eax, entry.ebx) = (entry.eax & eax, entry.ebx & ebx);
         (entry.ecx, entry.edx) = (entry.ecx & ecx, entry.edx & edx);
         match (entry.function, entry.index) {
-            // The highest subleaf.
+            // EAX holds the number of the highest subleaf. Limit it to 2.
             (0x7, 0) => entry.eax = entry.eax.min(2),
             // Always report AVX10 version 1, because the cluster does not compare versions between hosts. Every host
             // with AVX10 supports version 1.

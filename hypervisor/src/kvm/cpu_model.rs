@@ -27,7 +27,8 @@ pub fn probe() -> Result<Processor, KvmError> {
 /// Describes the host's CPU. This needs a vCPU, because KVM reports the TSC frequency only through a vCPU.
 fn of_host(kvm: &Kvm, caps: &Capabilities, vcpu: &VcpuFd) -> Result<Processor, KvmError> {
     let tsc_khz = if caps.get_tsc_khz { vcpu.get_tsc_khz().unwrap_or(0) } else { 0 };
-    // Do not apply the allow-list here. A running guest may have more features than the list gives to a new guest.
+    // Do not apply the allow-list here. A guest that resumes on this host is checked against this description, and may
+    // have more CPU features than the list gives to a new guest.
     let shown = shown(&offered(kvm, caps, 0, 1)?, promises(kvm));
     Ok(Processor { tsc_khz, scales_tsc: caps.tsc_control, ..shown })
 }

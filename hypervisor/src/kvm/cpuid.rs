@@ -54,10 +54,10 @@ pub(super) fn offered(
     Ok(adapt(supported.as_slice().to_vec(), id, count, caps.tsc_deadline_timer))
 }
 
-/// Turns what KVM supports into the table of vCPU `id` out of `count`.
+/// Turns the CPUID entries that KVM supports into the CPUID table for vCPU `id` of a VM with `count` vCPUs.
 ///
-/// Do not hide a feature here: nodes would stop reporting it, and running guests that have it could
-/// no longer migrate. Take it off the allow-list instead.
+/// Do not hide a feature here: nodes would stop reporting it, and running guests that have it could no longer migrate.
+/// Instead, take it off the allow-list of the features that a booting guest sees.
 pub(super) fn adapt(
     mut entries: Vec<kvm_cpuid_entry2>,
     id: u8,

@@ -24,7 +24,7 @@ use super::{KvmError, call};
 pub enum Protection {
     /// The thread that copies memory clears each page's bit explicitly.
     Manual,
-    /// By KVM, whenever the log is read.
+    /// KVM clears the log whenever it is read.
     OnRead,
 }
 
@@ -33,7 +33,7 @@ pub enum Protection {
 pub struct KvmDirtyLog {
     slots: Arc<Slots>,
     protection: Protection,
-    /// The buffer into which KVM copies a slot's log.
+    /// The buffer into which KVM copies the dirty log of one memory slot.
     copy: Mutex<Vec<u64>>,
     is_on: Arc<AtomicBool>,
 }
@@ -71,8 +71,8 @@ impl Vm {
             ..Default::default()
         };
         let set = self.fd.enable_cap(&cap).map_err(call("set the protection of the dirty log"));
-        // Without the capability the call may fail. That is harmless: KVM then write-protects pages when the log is
-        // read.
+        // If KVM lacks manual protection, `enable_cap` may fail. That is harmless: KVM then write-protects pages when
+        // the log is read.
         if manual != 0 {
             set?;
             log.protection = Protection::Manual;

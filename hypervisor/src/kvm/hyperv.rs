@@ -90,7 +90,7 @@ pub fn show(cpuid: &mut Vec<kvm_cpuid_entry2>) {
         // Version 10.0, build 14393: Windows Server 2016.
         [14393, 10 << 16, 0, 0],
         [access, 0, 0, HAS_FREQUENCIES | HAS_DIRECT_TIMERS],
-        // The guest never reports long waits for a spinlock.
+        // The spinlock retry count `u32::MAX` tells the guest never to report long waits for a spinlock.
         [USE_RELAXED_TIMING | AVOID_AUTO_EOI, u32::MAX, 0, 0],
         // No limits are reported.
         [0; 4],
@@ -163,9 +163,9 @@ impl HypervV1 {
 }
 
 impl Vcpu {
-    /// Enables the synthetic interrupt controller (SynIC). With `KVM_CAP_HYPERV_SYNIC`, unlike its second version, KVM
-    /// clears the message and event pages when the guest enables them, as Hyper-V does. KVM does not clear them in a
-    /// restore.
+    /// Enables the synthetic interrupt controller (SynIC). This uses `KVM_CAP_HYPERV_SYNIC` and not
+    /// `KVM_CAP_HYPERV_SYNIC2`, so that KVM clears the message and event pages when the guest enables them, as Hyper-V
+    /// does. KVM does not clear them in a restore.
     pub fn enable_synic(&self) -> Result<(), KvmError> {
         let cap = kvm_enable_cap { cap: KVM_CAP_HYPERV_SYNIC, ..Default::default() };
         self.fd.enable_cap(&cap).map_err(call("enable Hyper-V's interrupt controller"))

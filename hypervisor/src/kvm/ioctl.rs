@@ -84,8 +84,8 @@ pub fn clear_dirty_log(
         .map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
     let bitmap = kvm_clear_dirty_log__bindgen_ty_1 { dirty_bitmap: words.as_ptr() as *mut _ };
     let log = kvm_clear_dirty_log { slot, num_pages, first_page, __bindgen_anon_1: bitmap };
-    // SAFETY: the descriptor is a VM's; the kernel reads one kvm_clear_dirty_log and, through its
-    // pointer, a bit for each of `num_pages` pages, rounded up to words: no more than `words` has.
+    // SAFETY: `vm` is the descriptor of a KVM VM. The kernel reads one kvm_clear_dirty_log, and the bitmap that it
+    // points to: one bit for each of `num_pages` pages, rounded up to 64 bits. The slice `words` is at least that long.
     match unsafe { ioctl_with_ref(vm, KVM_CLEAR_DIRTY_LOG(), &log) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),

@@ -27,7 +27,7 @@ pub struct RunPage {
 
 // SAFETY: the mapping belongs to no thread; the accesses below are atomic or volatile.
 unsafe impl Send for RunPage {}
-// SAFETY: as above.
+// SAFETY: as for `Send`, the mapping belongs to no thread, and all accesses to it are atomic or volatile.
 unsafe impl Sync for RunPage {}
 
 impl RunPage {
@@ -70,7 +70,7 @@ impl RunPage {
     /// The bytes of the instruction that could not be emulated, if the kernel reports them.
     pub(super) fn failed_instruction(&self) -> Vec<u8> {
         const HAS_BYTES: u64 = 1;
-        // SAFETY: as in `io_element_size`; the words hold any bit pattern.
+        // SAFETY: as in `io_element_size`; the structure consists of integers, for which any bit pattern is valid.
         let internal =
             unsafe { (&raw const (*self.page.as_ptr()).__bindgen_anon_1.internal).read_volatile() };
         let [flags, first, second, ..] = internal.data;

@@ -76,7 +76,7 @@ pub(crate) fn device() -> Result<&'static Kvm, KvmError> {
     DEVICE.as_ref().map_err(|source| KvmError::Open((*source).into()))
 }
 
-/// Names the operation of a failed call.
+/// Returns a function for `map_err` that adds the name of the failed operation to a KVM error.
 pub(crate) fn call(operation: &'static str) -> impl Fn(kvm_ioctls::Error) -> KvmError {
     move |source| KvmError::Call { operation, source: source.into() }
 }

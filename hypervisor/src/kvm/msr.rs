@@ -83,7 +83,8 @@ pub fn is_shown(index: u32, cpuid: &[kvm_cpuid_entry2]) -> bool {
         // The global control of AMD's counters (PerfMonV2), which is not zero at reset.
         0xc000_0300..=0xc000_0303 => leaf(0x8000_0022).is_some_and(|leaf| leaf.eax & 1 != 0),
         0xc001_0200..=0xc001_020b => has("perfctr_core"),
-        // Anything else may hold state, such as AMD's four legacy counters, which have no CPUID bit.
+        // Assume that every other MSR exists, because it may hold guest state. AMD's four legacy counters, for example,
+        // have no CPUID bit.
         _ => true,
     }
 }

@@ -23,7 +23,7 @@ pub struct PlatformStateV1 {
 }
 
 impl Vm {
-    /// Reads the state; all vCPUs are stopped.
+    /// Reads the state of the interrupt controllers, the PIT and the clock. All vCPUs must be stopped.
     pub fn save_platform(&self) -> Result<PlatformStateV1, KvmError> {
         let clock = self.fd.get_clock().map_err(call("read the clock"))?;
         Ok(PlatformStateV1 {

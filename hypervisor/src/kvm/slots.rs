@@ -33,7 +33,8 @@ pub(super) struct Slot {
     pub(super) index: u32,
     pub(super) length: u64,
     region: usize,
-    /// The slot's offset within its region.
+    /// The slot's address in `GuestMemory`. It stays the same when the guest maps the slot elsewhere, as it can with
+    /// the BAR of video RAM.
     offset: u64,
     host: usize,
     /// The slot's address in `GuestMemory`, which stays the same when the guest moves the slot.

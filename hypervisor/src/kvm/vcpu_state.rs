@@ -122,7 +122,7 @@ impl Vcpu {
         move |source| KvmError::Registers { vcpu, registers: registers(), source }
     }
 
-    /// Reads the whole state; the vCPU is outside `KVM_RUN` with no access pending.
+    /// Reads the vCPU's whole state. The vCPU must be outside `KVM_RUN`, with no I/O access pending.
     pub fn save(&self, caps: &Capabilities, msrs: &[u32]) -> Result<VcpuStateV1, KvmError> {
         let fd = &self.fd;
         let shown = msrs.iter().copied().filter(|&index| msr::is_shown(index, &self.cpuid));
@@ -170,7 +170,8 @@ impl Vcpu {
         self.write_xsave(&state.xsave)?;
         fd.set_debug_regs(&state.debug).map_err(self.named("set DEBUGREGS"))?;
         fd.set_lapic(&state.lapic).map_err(self.named("set LAPIC"))?;
-        // Filter again, because state files of older builds contain all MSRs.
+        // Restore only the MSRs that exist for the guest's CPUID. `save` applies the same filter, but state files of
+        // older builds contain all MSRs.
         let shown = state.msrs.iter().filter(|msr| msr::is_shown(msr.index, &state.cpuid));
         let mut msrs: Vec<_> = shown.copied().collect();
         if state.may_have_lost_its_timer() {
@@ -209,7 +210,7 @@ impl Vcpu {
         let Some(pdptrs) = state.pdptrs.filter(|_| caps.sregs2) else {
             return self.fd.set_sregs(&sregs).map_err(|error| refused(error.into()));
         };
-        // SREGS2 has no field for a pending interrupt, but the vCPU events restore that too.
+        // Unlike SREGS, SREGS2 has no field for a pending interrupt. KVM_SET_VCPU_EVENTS restores that interrupt.
         let sregs = with_pdptrs(&sregs, pdptrs);
         ioctl::set_sregs2(&self.fd, &sregs).map_err(refused)
     }

@@ -74,8 +74,8 @@ impl Machine {
         boot::uefi::load(self.ram.memory())?;
         let variables = flash.load().map_err(BootError::Variables)?;
         // When OVMF is given a boot order, it sorts its boot entries accordingly. It also deletes the entries that
-        // match no listed device. So pass the order only if OVMF made all the entries itself, or if the specification
-        // sets an order.
+        // match no listed device, which could include entries that the guest created. So pass the order only if OVMF
+        // made all the entries itself, or if the specification sets an order.
         let has_only_defaults = variables.is_some_and(|it| !boot::uefi::has_guest_entry(&it));
         Ok(has_only_defaults || !self.spec.options.hardware.boot_order.is_empty())
     }

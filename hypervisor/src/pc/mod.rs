@@ -103,7 +103,7 @@ impl Pc {
         self.added.saved.iter().map(|device| device.section()).collect()
     }
 
-    /// Takes and decodes the sections of the `pc-1` devices, without changing the devices yet.
+    /// Takes the saved state of each `pc-1` device out of `sections` and decodes it, without changing the devices yet.
     pub fn take(&self, sections: &mut Sections) -> Result<Vec<Restore>, LoadError> {
         self.added.saved.iter().map(|device| Arc::clone(device).take(sections)).collect()
     }

@@ -28,13 +28,15 @@ use crate::throttle::ThrottleGuard;
 
 /// Number of copy threads. As in a save, some compute checksums while others wait for the storage.
 const THREADS: usize = 4;
-/// How often dirty pages are collected while a pre-copy is ready and waits for the save.
+/// How often dirty pages are collected once a pre-copy is ready for the guest to be paused, and waits for the request
+/// to save.
 const READY_INTERVAL: Duration = Duration::from_millis(5);
 /// How often a pre-copy checks for an abort while it waits for a memory restore or for its destination.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
-/// A pre-copy fails after waiting this long for the save, or for progress of its destination.
+/// A pre-copy fails if it waits this long for the save command once it is ready, or for its destination to read more.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// If the destination has read nothing for this long, round 0 stops waiting for it.
+/// Round 0 normally waits for the destination's prefetch to keep up. It stops waiting if the destination has read
+/// nothing for this long.
 const DESTINATION_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a pre-copy.
@@ -43,7 +45,8 @@ pub struct Options {
     pub directory: PathBuf,
     pub generation: u64,
     pub limits: Limits,
-    /// Become ready even if the rounds cannot converge, instead of failing.
+    /// If the rounds cannot converge, accept a longer downtime and report the pre-copy as ready for the save, instead
+    /// of failing.
     pub finish_anyway: bool,
     pub rate_bytes_per_s: Option<u64>,
     /// Whether memory is compressed in the file.
@@ -58,8 +61,8 @@ pub struct Options {
 
 impl Options {
     /// Whether a request with the options `other` can join this running pre-copy. For a transfer over the network, only
-    /// the generation and the destination must match. That transfer cannot restart with other options, because a
-    /// destination accepts only one connection.
+    /// `generation` (the number of the save within its epoch) and the destination must match. That transfer cannot
+    /// restart with other options, because a destination accepts only one connection.
     pub fn serves(&self, other: &Self) -> bool {
         match self.destination {
             Some(_) => {
@@ -243,8 +246,9 @@ impl Job {
         self.watched.now().phase.is_last()
     }
 
-    /// Ends the rounds and takes over the file. The guest keeps running meanwhile. If round 0 is incomplete, this
-    /// waits for the rest of it. `is_cancelled` is polled every `slice`.
+    /// Ends the pre-copy's rounds, and returns the unsealed state file to the caller. The guest keeps running
+    /// meanwhile. If round 0 is incomplete, this waits for the rest of it. `slice` is the interval at which
+    /// `is_cancelled` is polled.
     pub fn finish(
         &self,
         slice: Duration,
@@ -489,7 +493,7 @@ impl Run {
         });
     }
 
-    /// Reports the pre-copy as ready, or fails if it has not converged and may not finish anyway.
+    /// Reports the pre-copy as ready. Fails instead if the pre-copy has not converged and `finish_anyway` is not set.
     fn decide(&self, verdict: RoundDecision) -> Result<(), JobError> {
         let converged = verdict == RoundDecision::Converged;
         if !converged {

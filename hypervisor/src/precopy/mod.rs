@@ -1,5 +1,6 @@
 //! Pre-copy writes memory to the state file while the guest runs, so that the save has to write only the remaining
-//! dirty memory (ADR 0012). In a migration over the network, a connection takes the place of the file.
+//! dirty memory (ADR 0012). In a migration over the network, a connection takes the place of the file. Below, *log* is
+//! KVM's dirty page log.
 //!
 //! ```text
 //!   driver                          the job's thread

@@ -144,7 +144,8 @@ impl Watched {
         self.pieces().backlog()
     }
 
-    /// Waits up to `longest` until the backlog is below `backlog`. Returns false on timeout.
+    /// Waits up to `longest` until the destination has fewer than `backlog` bytes left to read. Returns false on
+    /// timeout.
     pub fn wait_backlog_below(&self, backlog: u64, longest: Duration) -> bool {
         let is_behind = |pieces: &mut Pieces| pieces.backlog() >= backlog;
         let waited = self.acknowledged.wait_timeout_while(self.pieces(), longest, is_behind);

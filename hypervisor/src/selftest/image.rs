@@ -14,7 +14,8 @@ pub const TICK_BYTES: usize = 2;
 /// The file offset and the guest address of everything after the real-mode part.
 const BODY: usize = 0x400;
 const LOAD_ADDRESS: u32 = 0x10_0000;
-/// Offsets from `BODY`, the part of the file that is loaded at `LOAD_ADDRESS`. The operand of `lidt` is at offset 0.
+/// The offsets of the entry code, the interrupt handler and the IDT within the part of the file that is loaded at
+/// `LOAD_ADDRESS`. That part starts at `BODY`, with the operand of the `lidt` instruction.
 const ENTRY: usize = 0x200;
 const HANDLER: usize = 0x300;
 const IDT: usize = 0x400;

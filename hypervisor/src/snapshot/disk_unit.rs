@@ -1,5 +1,5 @@
-//! The state file sections of one disk. A virtio disk has the same two as any virtio device; a disk on another bus has
-//! only `disk.N`.
+//! The state file sections of one disk. Like any virtio device, a virtio disk has one section for the device and one
+//! for its transport. A disk on another bus has only the section `disk.N`.
 
 use bellwether_statefile::{Section, Sections};
 

@@ -16,7 +16,8 @@ use crate::devices::block::Disk;
 use crate::devices::saved::SavedForm;
 use crate::machine::Machine;
 
-/// The versions of the disk files, excluding block devices. It is empty for a state file without this section.
+/// The version (inode, size and modification time) of each disk file, excluding block devices. The list is empty if the
+/// state file lacks this section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskFilesV1 {
     files: Vec<DiskFileV1>,
@@ -59,8 +60,8 @@ impl ExamineError {
 }
 
 /// If a disk was moved after a checkpoint was taken, updates its path in `saved`, the checkpoint's list of disks. A
-/// moved disk is recognised by two things: it has the same slot, and the revert has marked its current version as valid
-/// for `state_file`.
+/// moved disk is recognised by two things: it has the same slot, and the revert has recorded that `state_file` may
+/// resume on the disk's file as it is now.
 pub(super) fn follow_moves(saved: &mut [DiskSpec], machine: &Machine, state_file: &Path) {
     for unit in machine.writable_disks() {
         let disk = unit.device.disk();
@@ -100,9 +101,9 @@ impl DiskFilesV1 {
         if now == saved || now.is_accepted_for(state_file)? {
             return Ok(None);
         }
-        // Do not compare a read-only image outside the shared storage, because each host may have its own copy. The
-        // shared storage is the file system that holds the state file. A migration over the network has no such file,
-        // so the file's directory is used instead.
+        // Do not compare a read-only image outside the shared storage with its saved version, because each host may
+        // have its own copy. The shared storage is the file system that holds the path `state_file`. A migration over
+        // the network creates no file at that path, so the path's directory is examined instead.
         let storage =
             || fs::stat(state_file).or_else(|error| fs::stat(state_file.parent().ok_or(error)?));
         if disk.is_read_only() && disk.file().metadata()?.dev() != storage()?.device {

@@ -1,7 +1,7 @@
 //! Loads a state file: validates it against this machine and host, then sets all state. Memory is loaded on demand.
 //!
-//! State is set in this order: demand paging of memory; vCPUs; interrupt controllers and timer; devices; all
-//! interrupt routes in one call. The clock is set at the start, just before the guest runs.
+//! State is set in this order: demand paging of memory; vCPUs; interrupt controllers and timer; devices; all interrupt
+//! routes in one call. The clock is set later, just before the guest runs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl LoadError {
 pub struct LoadOptions {
     /// Replace the machine's disks and NICs with those that the guest was saved with, if they differ.
     pub fit: bool,
-    /// Run the guest's TSC at this host's frequency, however much that differs.
+    /// Run the guest's TSC at this host's frequency, however much that differs from the saved frequency.
     pub host_tsc: bool,
     /// The guest resumes even if a disk was written or replaced since the save.
     pub accept_disks: bool,
@@ -88,7 +88,7 @@ pub struct Loaded {
     /// The running memory restore, or `None` if all memory is already loaded.
     pub memory: Option<Arc<LazyRestore>>,
     pub platform: PlatformStateV1,
-    /// The versions that the disk files must still have when the guest resumes.
+    /// The version (inode, size and modification time) that each disk file must still have when the guest resumes.
     pub disk_files: DiskFilesV1,
 }
 

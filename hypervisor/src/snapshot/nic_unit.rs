@@ -1,4 +1,5 @@
-//! The state file sections of one NIC. A virtio NIC has the same two as any virtio device; an e1000 has only `e1000.N`.
+//! The state file sections of one NIC. A virtio NIC has two, like any virtio device: one for the device and one for its
+//! transport. An e1000 has only `e1000.N`.
 
 use bellwether_statefile::{Section, Sections};
 

@@ -178,7 +178,8 @@ impl Machine {
         self.wait_disks_idle()
     }
 
-    /// Like `wait_still`, and also syncs the disks. Used when the VM stops.
+    /// Waits until the vCPUs and disks are idle, as `wait_still` does, and then syncs the disks. Used when the VM
+    /// stops.
     pub fn settle(&self) -> Result<(), SaveError> {
         self.wait_still()?;
         self.sync_disks()

@@ -45,7 +45,8 @@ impl Machine {
     ) -> Result<u64, SaveError> {
         outgoing.hurry();
         let sections = self.sections()?;
-        // Collect the dirty pages after the sections, because saving a vCPU or a device may write to guest memory.
+        // Saving a vCPU or a device may write to guest memory, so collect the dirty pages only after the sections have
+        // been saved.
         collect_dirty(&self.ram, &spent.log, rest).map_err(PreCopyError::Log)?;
         let never = StopSignal::default();
         let stats = outgoing.round(&Copier::of_still(&self.ram, &spent.buffers, &never), rest)?;

@@ -34,8 +34,9 @@ impl<D: SavedDevice> Unit<D> {
         transport.map(|it| Ok((it, take(sections, None)?))).transpose()
     }
 
-    /// Prepares the transport for a restore, by calling its `make_way`. If the saved VM did not have this device,
-    /// unmaps the device instead, because the saved guest may have given its addresses to other devices.
+    /// Prepares the virtio transport for restoring `state`, which unmaps the device if its BAR or queues must change.
+    /// If the saved VM did not have this device, always unmaps it, because the saved guest may have given its addresses
+    /// to other devices.
     pub fn make_way_if_present(&self, state: Option<&UnitState<D>>) -> Result<(), KvmError> {
         match state {
             Some((transport, _)) => self.transport.make_way(transport),

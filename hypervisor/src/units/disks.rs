@@ -107,7 +107,8 @@ impl Plugs {
         virtio.transport.retire()
     }
 
-    /// Removes the disks that `known` does not list with the same slot and bus. Returns true if there were any.
+    /// Removes each disk that is not in `known`, the devices that a saved guest expects, with the same slot and bus.
+    /// Returns true if any disk was removed.
     pub(super) fn clear_out_disks(&self, known: &Devices) -> Result<bool, KvmError> {
         let mut has_changed = false;
         for unit in self.disks() {

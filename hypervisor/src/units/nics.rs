@@ -111,7 +111,7 @@ impl Plugs {
             .map_err(host("start a NIC's thread"))
     }
 
-    /// Takes a NIC off the bus. It does not access guest memory afterwards.
+    /// Takes a NIC off the bus. Afterwards the NIC no longer accesses guest memory.
     pub fn detach_nic(&self, unit: &NicUnit) -> Result<(), KvmError> {
         match &unit.device {
             Nic::Virtio(unit) => self.detach(unit),

@@ -54,7 +54,8 @@ impl ChunkEntry {
         Self { present, checksum, tag_rest }
     }
 
-    /// Verifies a chunk against this entry, and decrypts it in place if the file is encrypted.
+    /// Verifies a chunk's bytes against this entry of the chunk table. If the file is encrypted, also decrypts the
+    /// bytes in place. Returns whether they are intact.
     pub(crate) fn open(
         &self,
         cipher: Option<&Cipher>,
@@ -91,7 +92,8 @@ pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(256).all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
-/// The checksum over the present pages of a chunk. Pages beyond the end of `memory` count as empty.
+/// The checksum over those pages of a chunk whose bits are set in `present`. Pages beyond the end of `memory` count as
+/// empty.
 pub(crate) fn checksum(chunk: u64, present: u64, memory: &[u8]) -> u64 {
     let run_bytes = |first: usize, count: usize| {
         let end = ((first + count) * PAGE).min(memory.len());

@@ -8,9 +8,10 @@
 //! generation                                          piece's offset in the file
 //! ```
 //!
-//! Each file has its own key, even when a save is retried, and each offset of a file is written once, so no nonce is
-//! reused. Data from another save or another offset fails authentication. The 128-bit authentication tag replaces the
-//! checksum. The tables have space for only 64 bits, so the second half of each tag is stored separately.
+//! The generation distinguishes saves within one epoch. Each file has its own key, even when a save is retried, and
+//! each offset of a file is written once, so no nonce is reused. Data from another save or another offset fails
+//! authentication. The 128-bit authentication tag replaces the checksum. The file's tables have only 64 bits for each
+//! checksum, so the second half of each tag is stored separately.
 
 use std::fmt;
 use std::io;

@@ -108,7 +108,7 @@ pub struct Header {
     pub regions: Vec<MemoryRegion>,
     /// Present if the file is encrypted.
     pub encryption: Option<Encryption>,
-    /// If both slots are valid, the one with the higher serial is used.
+    /// The file has two header slots. If both are valid, the one with the higher serial is used.
     pub serial: u64,
     /// Only a sealed file is complete and may be restored.
     pub sealed: bool,
@@ -174,8 +174,8 @@ impl Header {
         slot
     }
 
-    /// Decodes the header from the start of a file, which may be shorter than both slots. Also returns the offset
-    /// of the slot that was used. Never panics, on any input.
+    /// Decodes the header from `area`, the first bytes of a file. A file has two header slots, but `area` may be too
+    /// short to hold both. Also returns the offset of the slot that was used. Never panics, on any input.
     pub fn decode(area: &[u8]) -> Result<(Self, usize), FormatError> {
         let slots = area.chunks(SLOT).take(2).enumerate();
         let valid = slots
@@ -230,7 +230,7 @@ impl Header {
     }
 }
 
-/// The fields of a slot whose offsets are the same in every format version.
+/// Those fields of a header slot that have the same offset in every format version.
 struct Envelope<'a> {
     version: u32,
     architecture: u32,
@@ -279,7 +279,7 @@ fn decode_fields(d: &mut Decoder<'_>, envelope: &Envelope<'_>, sealed: bool) -> 
     let (chunk_table, section_table) = (table()?, table()?);
     let (data_offset, data_length, file_length) = (d.u64()?, d.u64()?, d.u64()?);
     let count = d.u32()?;
-    // A bogus count is harmless: decoding fails at the end of the slot.
+    // A bogus count is harmless: decoding fails when it reaches the end of the header's bytes.
     let mut regions = Vec::new();
     for _ in 0..count {
         regions.push(MemoryRegion { start: d.u64()?, length: d.u64()? });

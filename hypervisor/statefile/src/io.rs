@@ -120,7 +120,8 @@ impl DirectFile {
     pub(crate) fn forget_cached(&self, offset: u64, length: u64) {
         if !self.is_direct() {
             let length = std::num::NonZeroU64::new(length);
-            // If the advice is ignored, the worst outcome is a checksum error and a second read.
+            // If the kernel ignores the advice, a read may return stale data. At worst, that causes a checksum error
+            // and a second read.
             let _advice =
                 rustix::fs::fadvise(&self.buffered, offset, length, rustix::fs::Advice::DontNeed);
         }

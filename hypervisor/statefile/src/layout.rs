@@ -127,7 +127,7 @@ impl Layout {
         (self.data_end - self.data_offset) / PAGE_SIZE
     }
 
-    /// The numbers of the pages of a chunk; `None` for an index that does not exist.
+    /// The range of page numbers that a chunk covers; `None` if the chunk does not exist.
     pub fn pages(&self, chunk: u64) -> Option<Range<u64>> {
         let place = self.place(chunk)?;
         let first = (place.file_offset - self.data_offset) / PAGE_SIZE;

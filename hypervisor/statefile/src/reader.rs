@@ -94,7 +94,8 @@ impl StateFile {
         Self::open_knowing(path, expect, None, Known::default())
     }
 
-    /// Like `open`, with the key for an encrypted file and any tables that are already known.
+    /// Like `open`, but also takes the key for an encrypted file, and any of the file's tables that the caller obtained
+    /// before the file was sealed.
     pub fn open_knowing(
         path: &Path,
         expect: &Expect,
@@ -281,13 +282,14 @@ impl StateFile {
         self.layout.pages(chunk).is_some_and(|pages| self.rounds.has_any(pages))
     }
 
-    /// The last round that wrote a page of a chunk; 0 if no later one did.
+    /// The last pre-copy round that wrote a page of a chunk; 0 if no round after round 0 did.
     pub fn last_round(&self, chunk: u64) -> u32 {
         let newest = self.rounds.among(self.layout.pages(chunk).unwrap_or_default());
         newest.map(|(_, version)| version.round).max().unwrap_or(0)
     }
 
-    /// Groups the newest versions of `pages` into few read requests. Pages that are in no later round are skipped.
+    /// Groups the newest versions of `pages` into few read requests. Pages that no pre-copy round after round 0 wrote
+    /// are skipped.
     pub fn stretches(&self, pages: impl Iterator<Item = u64>) -> Vec<Stretch<'_>> {
         rounds::stretches(pages.filter_map(|page| self.rounds.newest(page)))
     }
@@ -308,8 +310,9 @@ impl StateFile {
         ChunkFailure { chunk: self.layout.chunk_of_page(page).unwrap_or(u64::MAX), error }
     }
 
-    /// Reads pages from later pre-copy rounds. Each page version is paired with the slice that receives it. If the
-    /// pairs are sorted by page number, the pages of one round need few read requests.
+    /// Reads pages that were written again after pre-copy round 0. Each item pairs the stored version of a page with
+    /// the slice to read it into. If the items are sorted by page number, the pages of one round need few read
+    /// requests.
     pub fn read_newest<'a>(
         &'a self,
         pages: impl Iterator<Item = (&'a PageVersion, &'a mut [u8])>,
@@ -339,7 +342,8 @@ pub(crate) fn check_group(
     }
 }
 
-/// Reads the present pages of consecutive chunks that begin at the file offset `start`.
+/// Reads consecutive chunks that begin at the file offset `start`. `presents` has a bitmap for each chunk, of the pages
+/// that the file stores and that must be read.
 pub(crate) fn read_fixed(
     file: &DirectFile,
     start: u64,
@@ -398,8 +402,9 @@ pub(crate) fn cipher(
     header.encryption.map(|encryption| encryption.cipher(key, &header.identity)).transpose()
 }
 
-/// Returns the chunk table. In an encrypted file, its entries are completed from a second table with the other half of
-/// each authentication tag. If `known` matches the sealed checksums, neither table is read.
+/// Returns the chunk table. In an encrypted file, this table holds only the first half of each chunk's authentication
+/// tag, and the second half is read from the table `tags`. If the caller's copy, `known`, matches the recorded
+/// checksums of these tables, it is returned and neither table is read.
 fn read_chunks(
     file: &DirectFile,
     table: &TableRef,

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// State files leave a tenth of the storage free for disks, up to `RESERVE_BYTES_MAX`.
+/// State files leave space free for disks: a tenth of the storage's size, but at most `RESERVE_BYTES_MAX`.
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// How often free space is checked: once for every `reserve / CHECKS_PER_RESERVE` bytes written.
@@ -16,7 +16,7 @@ const CHECKS_PER_RESERVE: u64 = 8;
 /// Keeps the writes to one file from using the free space that is reserved for disks.
 #[derive(Debug)]
 pub struct SpaceReserve {
-    /// The bytes of free space that are reserved for disks, or 0 if the storage does not report its size.
+    /// The bytes of free space that this file must leave for VM disks, or 0 if the storage does not report its size.
     kept: u64,
     /// Bytes written since free space was last checked.
     unseen: AtomicU64,

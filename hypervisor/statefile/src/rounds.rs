@@ -19,7 +19,7 @@ use crate::writer::GAP_PAGES_MAX;
 
 /// Number of threads that read segment headers. A header is small, so the time is mostly I/O latency.
 const READERS: usize = 4;
-/// The minimum number of headers that justifies another thread.
+/// One reader thread is used for every this many segment headers, up to `READERS`.
 const HEADS_PER_READER: usize = 8;
 
 /// A segment (a batch of pages that a later pre-copy round wrote again) whose header has been read and verified.
@@ -30,17 +30,19 @@ pub struct Segment {
     pub pages: Vec<PageVersion>,
 }
 
-/// The segments of later rounds, with an index from each page to its newest version.
+/// The segments (batches of rewritten pages) of the pre-copy rounds after round 0, with an index from each page to its
+/// newest version.
 #[derive(Clone, Debug, Default)]
 pub struct Rounds {
     /// The segments, in insertion order.
     segments: Vec<Segment>,
     table: SegmentTable,
-    /// For each page, the position of its newest version plus one (see `PLACES`), or 0 if it has none.
+    /// For each page, where its newest copy is in `segments`: the position (see `PLACES`) plus one. 0 means that no
+    /// segment contains the page.
     newest: SparsePages,
 }
 
-/// A version's position is encoded as `segment index * PLACES + index within the segment`.
+/// The position of a page's copy in the segments is encoded as `segment index * PLACES + index within the segment`.
 const PLACES: usize = SEGMENT_PAGES_MAX.next_power_of_two();
 
 impl Rounds {
@@ -49,8 +51,8 @@ impl Rounds {
         Self { newest: SparsePages::new(page_count), ..Self::default() }
     }
 
-    /// Adds a segment. Segments may arrive in any order. One that shares a page with another segment of its round
-    /// is rejected, and nothing changes.
+    /// Adds a segment, which is a batch of pages that one pre-copy round wrote again. Segments may arrive in any order.
+    /// One that shares a page with another segment of its round is rejected, and nothing changes.
     pub fn insert(&mut self, segment: Segment) -> Result<(), FormatError> {
         let round = segment.at.round;
         let is_twice = |version: &PageVersion| self.round(version.page) == Some(round);
@@ -86,7 +88,7 @@ impl Rounds {
         &self.table
     }
 
-    /// The page numbers in these segments. The search starts with the most recently inserted segments.
+    /// The numbers of the pages that the segments in `some` contain, starting with the most recently inserted segment.
     pub(crate) fn pages_of(&self, some: &BTreeSet<SegmentRef>) -> impl Iterator<Item = u64> {
         let found = self.segments.iter().rev().filter(|segment| some.contains(&segment.at));
         found.take(some.len()).flat_map(|segment| &segment.pages).map(|version| version.page)
@@ -119,15 +121,16 @@ impl Rounds {
         self.newest.has_any(pages)
     }
 
-    /// For each page of `pages` that a later round wrote, yields its index within the range and its newest version.
-    /// `pages` is the range of one chunk.
+    /// Yields the pages in `pages` that a pre-copy round after round 0 wrote again, each as its index within the range
+    /// and its newest version. `pages` is the range of one chunk.
     pub(crate) fn among(&self, pages: Range<u64>) -> impl Iterator<Item = (usize, &PageVersion)> {
         let pages = if self.has_any(pages.clone()) { pages } else { 0..0 };
         pages.enumerate().filter_map(|(index, page)| Some((index, self.newest(page)?)))
     }
 }
 
-/// Builds the index for a sealed segment table. Reads only the headers of segments that are not in `known`.
+/// Builds the index from each page to its newest version, for the segment table of a sealed file. Reads only the
+/// headers of segments that are not in `known`.
 pub(crate) fn read(
     file: &DirectFile,
     identity: &Identity,
@@ -200,7 +203,8 @@ impl Stretch<'_> {
     }
 }
 
-/// Groups nearby page versions into stretches. Zero pages have no data, and are skipped.
+/// Groups pages that lie close together in the file into stretches, each of which is read with one request. Zero pages
+/// have no data in the file, and are skipped.
 pub(crate) fn stretches<'a>(versions: impl Iterator<Item = &'a PageVersion>) -> Vec<Stretch<'a>> {
     let mut placed: Vec<(u64, &PageVersion)> =
         versions.filter_map(|version| Some((version.offset?, version))).collect();
@@ -251,8 +255,8 @@ pub(crate) fn read_stretch(
     Ok(())
 }
 
-/// Reads and verifies page versions, each into the slice paired with it. Versions that are contiguous in the file
-/// are read with one request.
+/// Reads and verifies pages that pre-copy wrote again after round 0. Each version of a page goes into the slice paired
+/// with it. Versions that are contiguous in the file are read with one request.
 pub(crate) fn read_versions<'a>(
     file: &DirectFile,
     cipher: Option<&Cipher>,

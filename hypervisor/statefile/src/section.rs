@@ -95,7 +95,8 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Builds the record for a payload at `offset`. Fails for a name or a size that readers would reject.
+    /// Builds the section table's record for a section whose payload, `bytes`, is at the file offset `offset`. Fails
+    /// for a name or a size that readers would reject.
     pub(crate) fn of(
         kind: &str,
         version: u32,
@@ -136,16 +137,17 @@ impl Record {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Table {
     pub(crate) devices: Vec<Record>,
-    /// In a file with several pre-copy rounds, the record of the table that locates the rewritten pages (the segment
-    /// table).
+    /// The record of the section that holds the segment table, which locates the pages that later pre-copy rounds
+    /// rewrote. Only a file with several rounds has one.
     pub(crate) rounds: Option<Record>,
-    /// The record of the table with the second half of each chunk's authentication tag, in an encrypted file.
+    /// In an encrypted file, the section that holds the second half of each chunk's authentication tag.
     pub(crate) tags: Option<Record>,
-    /// The record of the table with each chunk's compressed length, in a compressed file.
+    /// In a compressed file, the record that locates the table of the chunks' compressed lengths.
     pub(crate) lengths: Option<Record>,
 }
 
-/// Encodes the section table: the records of the memory, of its later rounds, and then of the devices.
+/// Encodes the section table: the record of the memory, the record of the later pre-copy rounds if there is one, and
+/// then the records of the devices.
 pub(crate) fn encode_table(
     header: &Header,
     rounds: Option<&Record>,
@@ -169,7 +171,8 @@ pub(crate) fn seal(cipher: &Cipher, place: u64, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Encodes the additional records of encrypted and compressed files.
+/// Encodes the section table's optional records. They locate the chunks' authentication tags in an encrypted file, and
+/// the chunks' lengths in a compressed file.
 pub(crate) fn encode_more(tags: Option<&Record>, lengths: Option<&Record>) -> Vec<u8> {
     let mut e = Encoder::default();
     tags.into_iter().for_each(|record| encode_record(&mut e, KIND_MEMORY_TAGS, record));
@@ -182,7 +185,8 @@ fn encode_record(e: &mut Encoder, kind: u32, record: &Record) {
     e.u64(record.checksum).u32(record.name.len() as u32).raw(record.name.as_bytes());
 }
 
-/// The record for the memory at fixed offsets. It duplicates fields of the header.
+/// Builds the section table's record for the guest memory that is stored at fixed offsets in the file. The record
+/// duplicates fields of the header.
 fn memory_record(header: &Header) -> Record {
     Record {
         name: String::new(),

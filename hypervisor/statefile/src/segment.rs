@@ -231,9 +231,9 @@ fn page_checksum(page: u64, bytes: &[u8]) -> u64 {
 /// A segment under construction. The writer of a round copies pages into it in ascending order.
 #[derive(Debug)]
 pub struct SegmentBuffer {
-    /// Space for the longest header, followed by the pages' data.
+    /// The buffer. It begins with enough room for the longest header, and the pages' data follows.
     bytes: AlignedBuf,
-    /// The number (with the `ZERO` flag) and checksum of each page.
+    /// The number and checksum of each page. For an all-zero page, the number has the `ZERO` flag set.
     pages: Vec<(u64, u64)>,
     data_pages: usize,
 }
@@ -296,8 +296,8 @@ impl SegmentBuffer {
         }
     }
 
-    /// Encrypts the pages in place, for writing at the file offset `data`. Returns the second half of each page's
-    /// authentication tag.
+    /// Encrypts the pages in place, for writing at the file offset `data`. The first half of each page's authentication
+    /// tag is stored as the page's checksum, and the second halves are returned.
     fn seal_pages(&mut self, cipher: &Cipher, data: u64) -> Vec<u64> {
         let bytes = self.bytes.as_mut_slice()[HEAD_MAX..].chunks_mut(PAGE);
         let mut places = (data..).step_by(PAGE).zip(bytes);

@@ -46,7 +46,8 @@ impl ChunkTable {
         self.sums().chunks == (table.length, table.checksum)
     }
 
-    /// Whether the second halves of the authentication tags, once encoded, match the length and checksum in `table`.
+    /// Whether the encoded tag table matches the length and checksum in `table`. In an encrypted file, the tag table
+    /// holds the second half of each chunk's authentication tag.
     pub(crate) fn has_tags(&self, table: &TableRef) -> bool {
         self.sums().tags == (table.length, table.checksum)
     }
@@ -83,16 +84,17 @@ impl Deref for ChunkTable {
     }
 }
 
-/// A sorted list of segments without duplicates.
+/// A sorted list of segments, without duplicates. A segment is a batch of pages that a pre-copy round after round 0
+/// wrote again.
 #[derive(Clone, Debug, Default)]
 pub struct SegmentTable(Vec<SegmentRef>);
 
-/// The differences between a reader's segments and those of a sealed file.
+/// The differences between the segments that were read before a file was sealed, and those that the sealed file lists.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Differences {
-    /// Segments that only the reader has.
+    /// The segments that the reader read before the seal, but that the sealed file does not list.
     pub foreign: BTreeSet<SegmentRef>,
-    /// Segments that only the file has.
+    /// Segments that the sealed file has, but that the reader does not know yet.
     pub late: BTreeSet<SegmentRef>,
 }
 
@@ -108,7 +110,8 @@ impl SegmentTable {
         }
     }
 
-    /// Compares with the sealed table. The two usually differ only at the end, so the common prefix is skipped.
+    /// Compares this segment table with `sealed`, the table in the sealed state file. The two usually differ only at
+    /// the end, so their common prefix is skipped.
     pub fn differences(&self, sealed: &Self) -> Differences {
         let same = self.iter().zip(sealed.iter()).take_while(|(one, other)| one == other).count();
         let only = |one: &Self, other: &Self| {

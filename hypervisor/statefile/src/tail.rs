@@ -67,8 +67,8 @@ impl TailFile {
         &self.layout
     }
 
-    /// Reads up to [`GROUP_CHUNKS`] consecutive chunks of one region, and verifies them against the announced
-    /// `entries`. Only their present pages hold data afterwards.
+    /// Reads up to [`GROUP_CHUNKS`] consecutive chunks of one region, and verifies them against `entries`, which the
+    /// file's writer has announced. Afterwards `buffer` is valid only for the pages that those entries mark as present.
     pub fn read_chunks(
         &self,
         first: u64,
@@ -78,7 +78,8 @@ impl TailFile {
         let start = reader::check_group(&self.layout, self.path(), first, entries.len(), buffer)?;
         let mut presents = [0; GROUP_CHUNKS as usize];
         for ((chunk, entry), present) in (first..).zip(entries).zip(&mut presents) {
-            // An announced entry is untrusted, and may name pages beyond the end of a short chunk.
+            // The chunk entries that the file's writer has announced are untrusted, and may name pages beyond the end
+            // of a short chunk.
             let full = self.layout.place(chunk).map_or(0, |place| place.full_bitmap());
             *present = entry.present & full;
         }
@@ -98,8 +99,9 @@ impl TailFile {
         Ok(())
     }
 
-    /// Reads an announced segment into `buffer`, which must hold [`STRETCH_MAX`](crate::STRETCH_MAX) bytes. Verifies
-    /// the header and each page. Returns the segment, and the data of its non-zero pages in order.
+    /// Reads a segment that the file's writer has announced as complete. `buffer` must have room for
+    /// [`STRETCH_MAX`](crate::STRETCH_MAX) bytes. Verifies the header and each page. Returns the segment, and the data
+    /// of its non-zero pages in order.
     pub fn read_segment<'a>(
         &self,
         at: &SegmentRef,

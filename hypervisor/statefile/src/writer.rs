@@ -95,7 +95,7 @@ struct EntryCell {
     present: AtomicU64,
     checksum: AtomicU64,
     tag_rest: AtomicU64,
-    /// The compressed length, or 0.
+    /// The chunk's compressed length, or 0 if it is not compressed.
     packed: AtomicU32,
 }
 
@@ -125,7 +125,8 @@ pub struct StateFileWriter {
     /// In an encrypted file, the section table's entry for the tag table. The tag table holds the second half of each
     /// chunk's authentication tag.
     tags: Option<Record>,
-    /// In a compressed file, the section table's entry for the table of the chunks' compressed lengths.
+    /// In a compressed file, the section table's entry for the length table. The length table holds each chunk's
+    /// compressed length.
     lengths: Option<Record>,
     bytes_written: AtomicU64,
     room: SpaceReserve,
@@ -400,7 +401,7 @@ impl MemoryWriter<'_> {
         chunks.map(|((chunk, place), bytes)| self.write_packed(chunk, place, bytes)).sum()
     }
 
-    /// Like `write_group`, for a scratch copy of the memory, which may be encrypted in place.
+    /// Like `write_group`, but takes a scratch copy of the memory. This function may encrypt the copy in place.
     pub fn write_copy(&self, first_chunk: u64, copy: &mut [u8]) -> Result<u64, StateFileError> {
         match &self.writer.cipher {
             Some(cipher) if !self.writer.is_packed() => {
@@ -457,7 +458,8 @@ impl MemoryWriter<'_> {
         self.write_entries(first_chunk, place, entries, bytes)
     }
 
-    /// Records the chunks' entries, and writes their present pages at the file offset `place`.
+    /// Records the chunk table entries of consecutive chunks, and writes the pages that those entries mark as present.
+    /// `bytes` starts at the file offset `place`.
     fn write_entries(
         &self,
         first_chunk: u64,
@@ -502,7 +504,8 @@ impl MemoryWriter<'_> {
         Ok(segment)
     }
 
-    /// Checks that a group consists of whole chunks of one region, and is not too long. Returns its file offset.
+    /// Checks that the `length` bytes starting at chunk `first` are whole chunks of one region, and span at most
+    /// `GROUP_CHUNKS` chunks. Returns their file offset.
     fn check_group(&self, first: u64, length: u64) -> Result<u64, StateFileError> {
         assert!(self.writer.fixed.is_none(), "after freeze_fixed pages go into segments");
         let layout = &self.writer.layout;

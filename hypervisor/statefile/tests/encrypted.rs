@@ -20,7 +20,8 @@ fn open(sealed: &SealedFile, key: Option<&StateKey>) -> Result<StateFile, StateF
     StateFile::open_knowing(&sealed.path, &expect(sealed), key, Known::default())
 }
 
-/// Two sparse memory regions. The first region has a full chunk and a short one, and both contain the secret.
+/// Two sparse memory regions. The first region has a full chunk and a short one, and each of these chunks contains
+/// `SECRET`.
 fn memories() -> Vec<Vec<u8>> {
     let mut seeds = [0; 70];
     [0, 1, 2, 10, 64, 65].iter().for_each(|page: &usize| seeds[*page] = 9);

@@ -1,4 +1,5 @@
-//! Files with later rounds: the newest version of each page is restored, and corruption is detected.
+//! State files with pre-copy rounds after round 0: the newest version of each page is restored, and corruption is
+//! detected.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
@@ -130,9 +131,9 @@ fn known_segments_are_reused_only_if_they_match_the_sealed_table() {
         segment.at.checksum ^= u64::from(index == 0);
         other.insert(segment).unwrap();
     }
-    // Corrupt a segment header in the file. The reader with `known` has cached that header, so it does not read it
-    // again, and notices nothing. The reader with `other` has cached a checksum that differs from the sealed table, so
-    // it does read the header, and fails.
+    // Corrupt a segment header in the file, then open the file with each of the two caches. The cache `known` has that
+    // header, so the reader does not read it again, and notices nothing. In the cache `other`, the header's checksum
+    // differs from the sealed table, so the reader does read the header, and fails.
     let at = open(&sealed).segments()[0];
     let file = OpenOptions::new().read(true).write(true).open(&sealed.path).unwrap();
     flip(&file, at.offset + 60, 1);
@@ -294,6 +295,6 @@ fn the_golden_file_of_format_2_still_opens() {
     let mut file = StateFile::open(&golden_path(), &Expect { hash, ..expect(&sealed) }).unwrap();
     assert_eq!(read_all(&file).unwrap(), memories);
     assert_eq!(file.take_sections().take("vcpu.0").unwrap().bytes, b"registers");
-    // The bytes of a format never change.
+    // The encoding of a format version must never change, so a newly written file equals the golden file.
     assert!(fs::read(&sealed.path).unwrap() == fs::read(golden_path()).unwrap());
 }

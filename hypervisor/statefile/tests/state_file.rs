@@ -187,7 +187,8 @@ fn verify(path: &Path, expect: &Expect, memories: &[Vec<u8>]) -> Result<(), Stri
     Ok(())
 }
 
-/// Flips a bit, verifies, and flips it back.
+/// Flips one bit of the state file, reads the file, and flips the bit back. Asserts that the read failed, if a change
+/// to that byte must be detected.
 fn flip_is_noticed(sealed: &SealedFile, memories: &[Vec<u8>], at: u64, bit: u32) {
     let intact = StateFile::open(&sealed.path, &expect(sealed)).unwrap();
     let must_fail = covered(&intact, at);

@@ -1,4 +1,5 @@
-//! Builds a GRUB disk like that of `grub-install`, from files, without root or a loop device.
+//! Builds a GRUB disk like that of `grub-install`, from files, without root or a loop device. The disk also holds a
+//! small test loader for GRUB to start, and a text file for GRUB to read.
 //!
 //! ```text
 //! sector 0     boot.img, with the partition table

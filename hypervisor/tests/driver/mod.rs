@@ -55,7 +55,7 @@ impl Driver {
         Self::several(1, slots, slot_bytes).remove(0)
     }
 
-    /// Creates one driver per queue, each with its own slots, in the same guest memory.
+    /// Creates one driver per queue, all in the same guest memory. Each has its own `slots` request slots.
     pub fn several(queues: u64, slots: u16, slot_bytes: u64) -> Vec<Self> {
         let size = (DATA + u64::from(slots) * slot_bytes).next_multiple_of(RAM_STEP);
         let ram = Arc::new(GuestRam::new(queues * size).unwrap());
@@ -83,7 +83,8 @@ impl Driver {
         GuestAddress(self.base + DATA + u64::from(slot) * self.slot_bytes)
     }
 
-    /// Makes a request available. The slot must have no request in flight.
+    /// Adds a request to the queue's available ring, using the buffers of `slot`. The slot must have no request in
+    /// flight.
     pub fn put(&mut self, slot: u16, kind: u32, sector: u64, bytes: u32) {
         let data = self.data(slot).0;
         let flags = if kind == READ { DEVICE_WRITES } else { 0 };

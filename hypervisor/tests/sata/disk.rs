@@ -1,4 +1,4 @@
-//! The registers of the controller, and the commands of a SATA disk.
+//! Tests the registers of the AHCI controller, and the commands of a SATA disk.
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;

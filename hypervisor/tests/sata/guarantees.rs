@@ -31,13 +31,13 @@ fn prepare_writes(hba: &Hba, slots: u64) -> u32 {
     u32::MAX >> (32 - slots)
 }
 
-/// The slots whose data is on the disk.
+/// A mask of the command slots whose writes, as set up by `prepare_writes`, have reached the disk.
 fn written(image: &NamedTempFile) -> u32 {
     let is_written = |slot: &u64| read(image, 8 * slot, 4096) == [*slot as u8 + 1; 4096];
     (0..32).filter(is_written).map(|slot| 1 << slot).sum()
 }
 
-/// Creates a second controller on the same memory and image, and restores `state` into it.
+/// Creates a second AHCI controller on the same memory and disk image, and restores `state` into it.
 fn restored(hba: &Hba, image: &NamedTempFile, state: &AhciV1) -> Hba {
     let next = Hba::on(Arc::clone(&hba.ram));
     next.attach(image.path(), "bus=sata");
@@ -161,7 +161,9 @@ fn storage_error_pauses_the_guest_and_the_command_is_retried_after_a_restore() {
     assert!(hba.gate.is_open());
 }
 
-/// The driver may reuse the buffers of abandoned commands, and an abandoned write must not overwrite a later one.
+/// A driver abandons its pending commands by restarting the port, reinitialising the controller or disabling bus
+/// mastering. They must never run: the driver may reuse their buffers, and an abandoned write could overwrite a later
+/// one.
 #[test]
 fn abandoned_commands_are_never_executed() {
     let stops: [fn(&Hba); 3] = [

@@ -68,7 +68,7 @@ pub struct Hba {
 }
 
 impl Hba {
-    /// Creates a controller on this guest memory. It has a vCPU gate of its own, which is open.
+    /// Creates an AHCI controller that uses this guest memory. It has a vCPU gate of its own, which is open.
     pub fn on(ram: Arc<GuestRam>) -> Self {
         let gate = Arc::new(Gate::new());
         gate.release(Hold::NotStarted);

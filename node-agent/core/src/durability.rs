@@ -28,7 +28,7 @@ impl Saved {
         *durable != Durable { term: durable.term, ..self.0.clone() }
     }
 
-    /// Whether `durable` must be persisted before `action` is executed.
+    /// Whether the VM's durable state has changes that must be persisted before `action` is executed.
     ///
     /// A release is exempt: it kills the VMM first, and persists the raised floor afterwards, before it replies. The
     /// sync takes milliseconds, and another node may be waiting for the VMM's locks.

@@ -22,7 +22,7 @@
 pub enum Dependents {
     None,
     Some,
-    /// The agent's records cannot be read.
+    /// The agent's records of its VMMs cannot be read.
     Unknown,
 }
 
@@ -45,13 +45,13 @@ pub enum Grant {
     /// The leader has never permitted petting the watchdog, or the shared page that carries the grant is corrupt.
     Missing,
     Stale,
-    /// The deadline is further ahead than a grant can last (`pet_ns`), so the grant is invalid.
+    /// The deadline is further in the future than the duration of a watchdog grant (`pet_ns`), so the grant is invalid.
     TooFarAhead,
 }
 
-/// Classifies the watchdog grant by its deadline, after which the grant no longer permits petting. A valid deadline is
-/// the time at which the lease renewal was sent, plus the grant's duration `pet_ns`. A `deadline_ns` of `None` means
-/// that the shared page with the grant is corrupt.
+/// Decides whether the grant, which is the leader's permission to pet the watchdog until a deadline, is still valid. A
+/// valid deadline is the time at which the lease renewal was sent, plus the grant's duration `pet_ns`. A `deadline_ns`
+/// of `None` means that the shared page with the grant is corrupt.
 pub fn grant(deadline_ns: Option<u64>, now_ns: u64, pet_ns: u64) -> Grant {
     match deadline_ns.unwrap_or(0) {
         0 => Grant::Missing,
@@ -61,7 +61,8 @@ pub fn grant(deadline_ns: Option<u64>, now_ns: u64, pet_ns: u64) -> Grant {
     }
 }
 
-/// Whether the watchdog is petted.
+/// The decision to pet the watchdog or not. It is petted under a fresh grant, or if the node has no VMs that may run
+/// only while its lease is valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Petting {
     Granted,

@@ -181,7 +181,8 @@ impl Incarnation {
         }
     }
 
-    /// Whether its guest would resume from this state file, or boot if `hash` is `None`.
+    /// Whether starting this incarnation would resume the guest from the state file with this hash. If `hash` is
+    /// `None`, whether the guest would boot instead.
     pub(crate) fn resumes_from(&self, hash: Option<[u8; 32]>) -> bool {
         // A pending Load may still complete, and the guest would then resume instead of booting.
         self.loaded == hash && (hash.is_some() || self.loading.is_none())

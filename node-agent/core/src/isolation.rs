@@ -22,8 +22,8 @@ use crate::lease::Stamp;
 
 /// A pulse that has not advanced for this long is no longer evidence of a quorum.
 const STALE_NS: u64 = 15_000_000_000;
-/// If two checks are further apart than this, the host was suspended or the agent stalled. The value equals the timeout
-/// for writing a heartbeat to the storage.
+/// If two calls of [`Isolation::look`] are further apart than this, the host was suspended or the agent stalled. The
+/// value equals the timeout for writing a heartbeat to the storage.
 const GAP_NS_MAX: u64 = 5_000_000_000;
 
 /// A leader's timestamp, taken when a quorum confirmed its leadership. Later pulses compare greater.
@@ -47,14 +47,15 @@ pub enum Connectivity {
     CutOff { for_ns: u64 },
 }
 
-/// Detects isolation. The agent calls it periodically with its latest observations.
+/// Detects whether this node is cut off from the controllers. The agent periodically passes its latest observations to
+/// [`Self::look`].
 #[derive(Clone, Debug, Default)]
 pub struct Isolation {
     /// The highest pulse in any other node's heartbeat.
     seen: Option<Pulse>,
     /// When this node first and last saw the pulse advance.
     advancing: Option<(Stamp, Stamp)>,
-    /// The time of the previous check, and the `contact` time that was passed to that check.
+    /// The time of the previous check, and the time of the last reply from a controller as of that check.
     previous: Option<(Stamp, Option<Stamp>)>,
 }
 
@@ -81,17 +82,18 @@ impl Isolation {
             self.restart();
         }
         let Ok(pulse) = pulse else {
-            // A pulse that cannot be read does not count as advancing, and a node without storage cannot hand over
-            // anyway.
+            // The storage does not answer, so start over. A pulse that cannot be read is no evidence of a quorum, and a
+            // node without storage could not hand its VMs over anyway.
             self.restart();
             return Connectivity::Blind;
         };
         if now.since(&looked_at) > GAP_NS_MAX {
-            // The checks were interrupted for a long time, so the age of this pulse is unknown. Ignore it, and let the
-            // next check set a new baseline.
+            // The previous call was long ago, so this pulse may have been written at any time since. Ignore it, and let
+            // the next call record the pulse that later ones are compared with.
             self.seen = None;
         } else if pulse > self.seen {
-            // The first check only sets the baseline.
+            // The first pulse that is read does not count as an advance, because there is no earlier one to compare it
+            // with.
             if self.seen.is_some() {
                 let first = self.advancing.map_or(now, |(first, _)| first);
                 self.advancing = Some((first, now));
@@ -171,7 +173,8 @@ mod tests {
     /// A regression test for a case that the simulator found: the quorum was lost while the host was suspended.
     #[test]
     fn a_pulse_that_advanced_during_a_suspend_is_no_sign_of_a_quorum() {
-        // The heartbeats may have been read just before the suspend, or after it.
+        // The host is suspended between the checks at times 3 and 23. The check at 23 may use heartbeats that were read
+        // just before the suspend (pulse 1), or after it (pulse 9).
         for read_first in [1, 9] {
             let mut isolation = Isolation::default();
             let mut look = |now, pulse| isolation.look(at(now), Some(at(0)), SILENT, pulse);

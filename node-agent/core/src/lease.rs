@@ -133,7 +133,8 @@ impl Lease {
         LeaseAnswer::Granted { deadline_ns: granted.deadline_ns() }
     }
 
-    /// The lease is valid only while neither clock has reached its end.
+    /// The state of the lease at `now`. The lease expires as soon as its length has elapsed on either `CLOCK_BOOTTIME`
+    /// or `CLOCK_MONOTONIC_RAW`.
     pub fn state(&self, now: Stamp) -> LeaseState {
         match self.granted {
             None => LeaseState::NeverGranted,

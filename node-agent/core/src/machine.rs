@@ -109,7 +109,7 @@ impl Machine {
     /// Adopts an incarnation that an earlier agent left. Returns false if its epoch has already been released; the
     /// caller must then finish the release.
     pub fn adopt(&mut self, mut found: Incarnation) -> bool {
-        // Any request that the dead agent sent counts as unanswered.
+        // Any request that the earlier agent process sent to the VMM counts as unanswered.
         found.start_lost |= found.may_have_run;
         found.load_lost |= found.loading.is_some();
         let wanted = found.epoch > self.durable.floor;
@@ -569,7 +569,8 @@ impl Machine {
             AgentCommand::Prepare { .. } => self.current = None,
             AgentCommand::Activate { .. } => {
                 current.phase = current.idle_phase();
-                // The VMM reports that the guest did not run. It may have run only if an earlier start got no reply.
+                // The VMM reports that this start did not run the guest. So the guest can have run only through an
+                // earlier start that got no reply.
                 current.may_have_run = current.start_lost;
             }
             AgentCommand::ClaimBack { .. } if !current.start_lost => current.claiming = None,

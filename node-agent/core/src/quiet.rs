@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-/// The result of a watch so far.
+/// What the watcher has concluded so far about whether the watched node still writes to CephFS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Silence {
     Undecided,
@@ -18,14 +18,15 @@ pub enum Silence {
     Silent,
 }
 
-/// Watches one node's files. Times are milliseconds since the watch began.
+/// Watches one node's heartbeat and claims, to decide whether that node has stopped writing to CephFS. Times are
+/// milliseconds since the watch began.
 #[derive(Debug)]
 pub struct EvictionWatch {
     quiet_ms: u64,
     /// The contents of each file at its first read, by the file's index.
     first: BTreeMap<usize, Vec<u8>>,
-    /// The latest time at which any file was read for the first time. Silence is counted from this time, because that
-    /// file may have changed unnoticed until then.
+    /// When the most recent entry was added to `first`. Until a file is first read, the node may write it unnoticed, so
+    /// the node's silence is counted only from this time.
     since_ms: u64,
     has_changed: bool,
 }
@@ -35,13 +36,14 @@ impl EvictionWatch {
         Self { quiet_ms, first: BTreeMap::new(), since_ms: 0, has_changed: false }
     }
 
-    /// The time limit for the watching node's own test write to CephFS. If the write is slower, Ceph may be stalled, so
-    /// the watched node's silence proves nothing.
+    /// The time limit for this node's own test write to CephFS. If the write is slower, Ceph itself may be stalled, so
+    /// the silence of the node to be evicted proves nothing.
     pub fn prompt_ms(&self) -> u64 {
         self.quiet_ms / 2
     }
 
-    /// Records the result of a read. A missing file counts as empty.
+    /// Records the contents that were read from one of the watched node's files. For a missing file, `content` is
+    /// empty.
     pub fn saw(&mut self, file: usize, content: Vec<u8>, now_ms: u64) {
         match self.first.get(&file) {
             Some(first) => self.has_changed |= *first != content,
@@ -52,8 +54,8 @@ impl EvictionWatch {
         }
     }
 
-    /// Evaluates the watch after one round, which reads the watched node's files and makes one test write to CephFS.
-    /// The round started at `begun_ms`.
+    /// Decides whether the watched node has stopped writing. Call this after each round, in which this node reads that
+    /// node's heartbeat and claims and makes one test write to CephFS. The round started at `begun_ms`.
     pub fn judge(&self, begun_ms: u64, now_ms: u64) -> Silence {
         match () {
             () if self.has_changed => Silence::Alive,

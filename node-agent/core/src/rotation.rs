@@ -15,8 +15,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A node that is not connected to its preferred (*home*) controller probes that controller after this many consecutive
 /// successful requests. The count restarts after a failure or a probe.
 const SUCCESSES_PER_PROBE: u32 = 20;
-/// A renewal's timeout is divided by this to get the timeout for probing the home controller, including the TLS
-/// handshake. A distant or overloaded controller therefore fails the probe.
+/// The timeout for probing the home controller, including the TLS handshake, is a lease renewal's timeout divided by
+/// this. The result is so short that a distant or overloaded controller fails the probe.
 pub const PROBE_TIMEOUT_DIVISOR: u32 = 4;
 
 /// Cycles through the known controllers. It stays with one that replies, tries the next at once after a failure, and
@@ -61,8 +61,8 @@ impl<T: PartialEq> Rotation<T> {
         usize::try_from(self.node.0.checked_rem(self.controllers.len() as u64)?).ok()
     }
 
-    /// Returns this node's preferred (*home*) controller if it is time to try switching back to it. If that probe
-    /// fails, the caller has nothing to report: the node stays with its current controller.
+    /// Returns this node's preferred (*home*) controller if it is time to try renewing the lease through it again. If
+    /// that renewal fails, no further call is needed: the node stays with its current controller.
     pub fn begin_home_probe(&mut self) -> Option<&T> {
         let home = self
             .home()
@@ -71,8 +71,8 @@ impl<T: PartialEq> Rotation<T> {
         self.controllers.get(home)
     }
 
-    /// Switches to this node's preferred (*home*) controller. Call this after a probe has successfully renewed the
-    /// lease through that controller.
+    /// Switches to this node's preferred (*home*) controller. Call this after a trial renewal of the lease through that
+    /// controller has succeeded.
     pub fn pass_home_probe(&mut self) {
         self.next = self.home().unwrap_or(self.next);
     }

@@ -39,7 +39,8 @@ struct World {
     processes: BTreeMap<Epoch, Process>,
     /// The epoch under which the current incarnation was prepared. It names the incarnation's directory.
     home: Epoch,
-    /// The runtime directory: the floor, and what is recorded of the incarnation.
+    /// This field and `record` model what the agent persists in its runtime directory, such as the floor and the
+    /// current incarnation.
     durable: Durable,
     record: Option<Incarnation>,
     /// The release of every epoch at or below this has been acknowledged.
@@ -54,9 +55,9 @@ struct World {
 enum Completion {
     Works,
     Fails,
-    /// The VMM executes it, and the reply is lost.
+    /// The VMM executes the command, and the reply is lost.
     DoneUnanswered,
-    /// The VMM does not execute it, and the reply is lost.
+    /// The VMM does not execute the command, and the reply is lost.
     UndoneUnanswered,
 }
 
@@ -140,7 +141,7 @@ impl World {
         self.record = self.machine.current().cloned();
     }
 
-    /// A new agent has only the persisted records and the VMM's status.
+    /// Simulates a crash and restart of the agent. The new agent has only the persisted records and the VMM's status.
     fn crash(&mut self) {
         self.machine = Machine::new(vm(), self.durable.clone());
         let Some(record) = self.record.clone() else { return };
@@ -620,7 +621,7 @@ fn delayed_seal_from_an_older_task_is_refused() {
         let late = world.machine.admit(&seal(3), HEALTHY);
         assert!(matches!(late, Err(Refusal::OldTask { task: 3, seen: 4, .. })), "{late:?}");
     }
-    // A Seal is admitted from the same task, from a newer task, and without a task (0).
+    // A Seal is admitted from the task of the last Seal (4), from a newer task (5), and without a task (0).
     for task in [4, 5, 0] {
         assert_eq!(world.machine.clone().admit(&seal(task), HEALTHY), Ok(Action::Save), "{task}");
     }

@@ -20,7 +20,8 @@ pub struct FencerConfig {
     /// lost its lease. VMs under the storage arbiter do not need it.
     pub watchdog: bool,
     pub watchdog_device: PathBuf,
-    /// The watchdog's timeout, Twd. The watchdog may choose a different one, which is read back and reported.
+    /// The watchdog's timeout, called Twd in the timing formulas. The device may choose a different timeout, which is
+    /// read back and reported.
     pub watchdog_s: u32,
     /// Whether to accept the kernel's software watchdog. It cannot reset the host if the kernel hangs, so it never
     /// provides a fence proof.
@@ -28,8 +29,8 @@ pub struct FencerConfig {
     /// Whether to trust a watchdog as a fence proof even if `bellwether-fencer drill` has not shown that it resets this
     /// host.
     pub untried_watchdog: bool,
-    /// The pet period, P: how long the fencer may pet the watchdog after the lease renewal that granted it. A grant
-    /// whose deadline is more than P ahead is invalid.
+    /// The pet period, P: for how long after a lease renewal the leader permits the fencer to pet the watchdog. A
+    /// permission whose deadline is more than P ahead is invalid.
     pub pet_ms: u64,
     /// How long a VMM may take to pause its guest after its lease has expired. After that, the VMM is killed.
     pub stop_ms: u64,
@@ -115,8 +116,8 @@ impl FencerConfig {
         Ok(())
     }
 
-    /// The interval between two iterations of the fencer's loop. It is short enough that the fencer sees each watchdog
-    /// grant before the grant expires.
+    /// The interval between two iterations of the fencer's loop. It is short enough that the fencer sees each of the
+    /// agent's permissions to pet the watchdog before that permission expires.
     pub fn tick(&self) -> Duration {
         Duration::from_millis((self.pet_ms / 4).clamp(25, 250))
     }

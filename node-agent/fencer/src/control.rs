@@ -109,7 +109,8 @@ pub fn drill(runtime: &Path, begun: impl FnOnce(u64)) -> Result<(), DrillError> 
         return Err(DrillError::HasVms);
     }
     ask(&directory, Request::Drill)?.ok_or_else(absent)?;
-    // The fencer removes its status file when it starts the drill, so wait for the file to disappear.
+    // The fencer removes its status file when it starts the drill (a test that the watchdog resets the host), so wait
+    // for the file to disappear.
     if !wait_for(REPLY_TIMEOUT_S as u64 * 1000, || Ok(Facts::read(&directory)?.is_none()))? {
         return Err(DrillError::Refused);
     }
@@ -119,8 +120,8 @@ pub fn drill(runtime: &Path, begun: impl FnOnce(u64)) -> Result<(), DrillError> 
     Err(DrillError::DidNotFire(survival_ms(period_ms)))
 }
 
-/// How long after the last pet a drill counts as failed if the host is still up: the watchdog's timeout plus 10 %, plus
-/// time for the reset.
+/// A watchdog drill has failed if the host is still up this long after the last pet: the watchdog's timeout plus 10 %,
+/// plus time for the reset.
 pub const fn survival_ms(period_ms: u64) -> u64 {
     period_ms + period_ms / 10 + 2_000
 }

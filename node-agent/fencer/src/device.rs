@@ -7,7 +7,8 @@
 //!                          \--- write `V`, close ------> (not open), unless it is *nowayout*
 //! ```
 //!
-//! Opening the device arms it, so it is first identified through sysfs.
+//! Twd is the watchdog's timeout. Opening the device arms it, so the fencer identifies the device through sysfs before
+//! it opens it.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -31,7 +32,7 @@ pub struct WatchdogFacts {
     pub device: PathBuf,
     pub identity: String,
     pub firmware_version: u32,
-    /// The timeout, Twd, as read back from the device.
+    /// The watchdog's timeout, as read back from the device. The timing formulas call it Twd.
     pub timeout_ms: u64,
     /// Whether the watchdog can never be disarmed; `None` if the kernel does not say.
     pub nowayout: Option<bool>,
@@ -158,7 +159,7 @@ impl Watchdog {
         Ok(Self { file, facts })
     }
 
-    /// Wraps an open file that accepts the watchdog's writes.
+    /// Treats an open file as the watchdog device. Tests pass a pipe.
     pub fn over(file: File, facts: WatchdogFacts) -> Self {
         Self { file, facts }
     }

@@ -19,10 +19,10 @@ use std::path::Path;
 use bellwether_broker::fs::{Open, replace_durably};
 use serde::{Deserialize, Serialize};
 
-/// The record's name in the state directory, which survives a reboot.
+/// The name of the file that records the last watchdog drill. It is in the state directory, so it survives a reboot.
 const RECORD_FILE: &str = "drill.json";
 
-/// The result of a watchdog's last drill.
+/// The result of the last watchdog drill, which tests whether the watchdog really resets the host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Drill {
@@ -32,16 +32,17 @@ pub enum Drill {
     Failed,
 }
 
-/// The record of a drill, which survives a reboot.
+/// The record of a watchdog drill, which tests whether the watchdog really resets the host. The record survives a
+/// reboot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// The ID of the boot in which the drill began.
+    /// The ID of the host's boot in which the watchdog drill began.
     pub boot_id: String,
-    /// The watchdog's identity. The result does not apply to a different watchdog.
+    /// The identity of the watchdog that the drill tested. The drill's result does not apply to a different watchdog.
     pub identity: String,
     /// The drill's result; `None` while it is in progress.
     pub ended: Option<Drill>,
-    /// Whether the previous drill failed. If so, the result stays "failed" when this drill is interrupted.
+    /// Whether the previous watchdog drill failed. If so, the result stays "failed" when this drill is interrupted.
     #[serde(default)]
     pub follows_failure: bool,
 }
@@ -55,7 +56,7 @@ impl Record {
             .map(drop)
     }
 
-    /// Reads the record. Returns `None` if there was never a drill.
+    /// Reads the record of the last watchdog drill. Returns `None` if there was never a drill.
     pub fn read(directory: &Path) -> io::Result<Option<Self>> {
         match std::fs::read(directory.join(RECORD_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -64,7 +65,8 @@ impl Record {
         }
     }
 
-    /// The drill's result, as judged by a fencer that starts in the boot `boot_id` with the watchdog `identity`.
+    /// The result of the recorded watchdog drill, as judged by a fencer that is starting. `boot_id` is the host's
+    /// current boot, and `identity` identifies its current watchdog.
     fn outcome(&self, boot_id: &str, identity: &str) -> Option<Drill> {
         match self.ended {
             _ if self.identity != identity => None,
@@ -75,7 +77,8 @@ impl Record {
     }
 }
 
-/// Returns the result of this watchdog's last drill. A fencer calls this once at startup.
+/// Returns the result of the last drill, which tests whether this watchdog really resets the host. A fencer calls this
+/// once at startup.
 ///
 /// If the record shows a drill in progress, this stores the drill's result, or removes the record if there is no
 /// result. Otherwise a later ordinary reboot would be mistaken for a reset by the watchdog.

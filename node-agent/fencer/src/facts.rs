@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::device::WatchdogFacts;
 use crate::drill::Drill;
 
-/// The file's name in the fencer's directory.
+/// The name of the file in the fencer's directory that holds its [`Facts`].
 pub const FACTS_FILE: &str = "facts.json";
 
 /// The status of the running fencer.

@@ -102,7 +102,7 @@ pub struct Fencer {
     state_dir: PathBuf,
     /// The status last reported to the agent.
     facts: Option<Facts>,
-    /// During a drill, the time by which the watchdog must have reset this host.
+    /// During a watchdog drill (a test of the reset), the time by which the watchdog must have reset this host.
     drill_ends_ns: Option<u64>,
     seen: Seen,
     _lock: File,
@@ -263,7 +263,8 @@ impl Fencer {
         }
         let follows_failure = self.facts.as_ref().is_some_and(|it| it.drill == Some(Drill::Failed));
         let record = Record { boot_id: boot_id()?, identity, ended: None, follows_failure };
-        // Withdraw the status first: during the drill the cluster must not rely on the watchdog.
+        // Remove the fencer's status file first, because the cluster must not rely on the watchdog while this drill
+        // tests it.
         Facts::remove(&self.directory).map_err(at("remove facts.json from", &self.directory))?;
         if let Err(error) = record.write(&self.state_dir) {
             self.facts.take().map_or(Ok(()), |facts| self.tell(facts))?;
@@ -273,8 +274,8 @@ impl Fencer {
         Ok(period_ms)
     }
 
-    /// Handles a drill in which the host was not reset. The fencer keeps running, and its watchdog provides no fence
-    /// proof.
+    /// Handles a failed watchdog drill: a test in which the watchdog should have reset the host, but did not. The
+    /// fencer keeps running, and its watchdog provides no fence proof.
     fn survive_drill(&mut self) {
         self.drill_ends_ns = None;
         self.pet(u64::MAX);

@@ -6,9 +6,12 @@
 //!   fencer --- facts.json --> agent ----> controller         the time bound that this node guarantees
 //! ```
 //!
-//! It has no async runtime, is locked into memory and scheduled in real time, and does not allocate after startup.
-//! It handles no signals: however it exits, an armed watchdog stays armed. Only `bellwether-fencer stop` can disarm
-//! it, and only while no VM depends on it.
+//! A *grant* is the leader's time-limited permission to pet the watchdog. The agent passes it on in a shared file, the
+//! *grant page*.
+//!
+//! The fencer has no async runtime, is locked into memory and scheduled in real time, and does not allocate after
+//! startup. It handles no signals: however it exits, an armed watchdog stays armed. Only `bellwether-fencer stop` can
+//! disarm it, and only while no VM depends on it.
 //!
 //! | module | what |
 //! |---|---|

@@ -56,8 +56,8 @@ fn run(config: &FencerConfig) -> anyhow::Result<()> {
         fencer.arm(Watchdog::arm(device, config.watchdog_s, config.software_watchdog)?);
     }
     if let Err(error) = fencer.publish(config, real_time) {
-        // Exit only if no earlier fencer's status file remains, and the watchdog can be disarmed. If the watchdog
-        // stayed armed, each restart of the fencer would pet it without supervising any VMM.
+        // Exit only if no earlier fencer's status file remains for the cluster to rely on, and the watchdog can be
+        // disarmed. If the watchdog stayed armed, each restart of the fencer would pet it without supervising any VMM.
         if !fencer.is_believed() && fencer.disarm() {
             return Err(error.into());
         }

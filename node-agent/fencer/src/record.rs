@@ -42,7 +42,7 @@ pub fn parse(json: &[u8]) -> Option<Record> {
     Some(Record { process, jailer, lease, may_have_run })
 }
 
-/// The text between a name and the next comma or the end.
+/// Finds the key `name` in the JSON text, and returns its value: the text up to the next comma or closing brace.
 fn value<'a>(json: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     let at = json.windows(name.len()).position(|window| window == name)?;
     let rest = &json[at + name.len()..];

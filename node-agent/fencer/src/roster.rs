@@ -21,7 +21,8 @@ const RECORD_MAX: usize = 4096;
 /// How many times to read a lease page, which the agent may be writing concurrently.
 const PAGE_TRIES: usize = 3;
 
-/// The directory of the VMMs, and preallocated buffers for reading it.
+/// The directory `vms`, in which the agent keeps the runtime files of its VMMs, and preallocated buffers for reading
+/// it.
 #[derive(Debug)]
 pub struct Roster {
     path: CString,
@@ -77,7 +78,7 @@ impl Roster {
     }
 }
 
-/// One entry of the directory.
+/// Reads the files of one VMM, from its subdirectory `name` of the agent's `vms` directory.
 struct Reader<'a> {
     directory: &'a OwnedFd,
     name: &'a CStr,

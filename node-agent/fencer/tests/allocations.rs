@@ -35,8 +35,8 @@ fn fencer_steps_never_allocate_even_with_overdue_vmms_or_corrupt_files() {
     drop(std::hint::black_box(vec![1]));
     assert_eq!(region.change().allocations, 1, "the allocator counts allocations");
 
-    // Start with a valid grant. Later steps kill a VMM whose lease has expired, and see a corrupt record and a corrupt
-    // grant page.
+    // Start with valid leases, and with permission to pet the watchdog. Later, the fencer must kill a VMM whose lease
+    // has expired, and then read a corrupt `incarnation.json` and a corrupt `fencer/grant`.
     let deadline = now_ns() + 10_000 * MS;
     for vmm in &vmms {
         vmm.page.grant(7, deadline).unwrap();

@@ -1,7 +1,8 @@
-//! Stands in for a compromised VMM or data mover in `tests/escape.rs`, and for the agent as its jailer.
+//! A program that plays a compromised VMM or data mover in `tests/escape.rs`. It also has the agent's `jailer`
+//! subcommand, so it can be its own jailer.
 //!
-//! `intruder vmm` and `intruder mover [PORT]` enter the jail if a jailer started them, and print their protection.
-//! They then make one attempt for each line of input, and answer `ok` or the error.
+//! `intruder vmm` and `intruder mover [PORT]` enter the jail if a jailer started them, and print how they are confined.
+//! They then try the operation that each line of input names, and answer `ok` or the error.
 
 use std::error::Error;
 use std::fs::File;

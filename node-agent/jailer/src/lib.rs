@@ -28,8 +28,8 @@ pub const SUBCOMMAND: &str = "jailer";
 /// The timeout for a jailer to start its child. That takes milliseconds, unless the host is overloaded.
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// Describes the child that a jailer starts. It is sent through a socket, so the key appears in no file or command
-/// line.
+/// Describes the child that a jailer starts. The plan is sent through a socket, so `state_key` appears in no file or
+/// command line.
 #[derive(Serialize, Deserialize)]
 pub struct Plan {
     pub program: PathBuf,

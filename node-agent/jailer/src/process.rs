@@ -26,7 +26,8 @@ use crate::tpm::{self, TpmService};
 /// uids unassigned.
 const UID_BASE: u32 = 0x7000_0000;
 
-/// Runs the plan that [`crate::spawn`] sends.
+/// The jailer's entry point. It receives a [`Plan`] from [`crate::spawn`], and runs the child process that the plan
+/// describes.
 #[allow(clippy::print_stderr, reason = "standard error is the child's log")]
 pub fn main() -> ! {
     let agent = inherited_socket().and_then(|socket| {

@@ -23,8 +23,8 @@ use bellwether_types::{BootId, Epoch, NodeId, VmId};
 const OWN: &str = "00000000-0000-0000-0000-000000000001";
 const OTHER: &str = "00000000-0000-0000-0000-000000000002";
 
-/// The targets of the attempts. The files and sockets are accessible to all users, so that a different uid alone
-/// protects nothing.
+/// The files, sockets and process that the jailed program tries to reach. The files and sockets are accessible to all
+/// users, so that a different uid alone protects nothing.
 struct Host {
     dir: tempfile::TempDir,
     tcp: TcpListener,
@@ -332,8 +332,8 @@ fn a_vmm_gets_one_confined_swtpm_that_ends_with_it() {
     assert!(!swtpm.exists());
 }
 
-/// Inspects the other layers of confinement directly. The intruder's attempts cannot test them, because seccomp refuses
-/// most attempts first.
+/// Inspects the layers of confinement other than seccomp directly. The intruder's escape attempts cannot test those
+/// layers, because seccomp refuses most attempts first.
 fn assert_is_confined(intruder: &Intruder) {
     let process = Path::new("/proc").join(intruder.pid.to_string());
     assert_has_no_privileges(&process, intruder);

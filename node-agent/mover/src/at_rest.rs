@@ -10,7 +10,7 @@ use bellwether_volume::{Source, VolumeError};
 
 use crate::failure::Result;
 
-/// The file's current version; `None` for a block device.
+/// The file's current inode, size and modification time; `None` for a block device.
 pub fn version(file: &Source) -> Result<Option<DiskVersion>> {
     let (operation, path) = ("read the version of", file.path.clone());
     Ok(DiskVersion::of(&file.file).map_err(|source| VolumeError::Io { operation, path, source })?)

@@ -133,7 +133,8 @@ impl Catalog {
         Ok(v1::BackupProgress { freed_bytes: collected.freed_bytes, ..self.result(&doomed, notes) })
     }
 
-    /// The backups that a job would delete if none were pinned.
+    /// The backups that a prune job selects for deletion. They may include backups that are being restored
+    /// (`job.pinned`), which the caller keeps.
     fn select(&self, job: &v1::PruneJob) -> Result<Vec<Manifest>> {
         let listing = self.repository.list()?;
         let mut backups = listing.backups;

@@ -82,8 +82,8 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
     grants
 }
 
-/// Adds the grants that an input needs, and returns whether any were new. The paths in an input are trusted, because
-/// the leader sets them.
+/// Adds the grants that a message to a running data mover needs, and returns whether any were new. The paths in such a
+/// message are trusted, because the leader sets them.
 pub fn extend(grants: &mut Grants, job: &v1::MoverJob, input: &v1::MoverInput) -> bool {
     let Some(mover_input::Kind::Frame(frame)) = &input.kind else { return false };
     let count = |grants: &Grants| grants.files.len() + grants.keys_of.len();

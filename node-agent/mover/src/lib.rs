@@ -42,7 +42,8 @@ pub use self::settings::{Settings, choose_proxy};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a cancelled job may take to clean up in the repository.
 const CANCEL_MAX: Duration = Duration::from_millis(1500);
-/// The capacity of the input queue. It exceeds the number of stages of a backup.
+/// The capacity of a job's input queue. A backup gets one input for each of its stages, and the queue has room for all
+/// of them.
 const QUEUED_INPUTS_MAX: usize = 8;
 
 /// Runs one job. `inputs` carries the messages that follow the job's description. Closing `inputs` cancels the job. The

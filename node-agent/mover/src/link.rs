@@ -19,7 +19,7 @@ pub struct Link {
     pub meter: Arc<Meter>,
     pub started: Instant,
     outputs: mpsc::Sender<v1::MoverOutput>,
-    /// The job is cancelled once the sender is gone.
+    /// The job is cancelled by dropping the sending end of this channel.
     is_wanted: watch::Receiver<()>,
     runtime: Handle,
 }
@@ -38,7 +38,8 @@ impl Link {
         self.is_wanted.has_changed().map(drop).map_err(|_| cancelled())
     }
 
-    /// Blocks until `work` is done or the job is cancelled. `work` must not call the repository.
+    /// Blocks until `work` is done or the job is cancelled. `work` must not access the backup repository, whose calls
+    /// block.
     pub fn wait<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut is_wanted = self.is_wanted.clone();
         self.runtime.block_on(async {

@@ -22,7 +22,7 @@ use crate::vmm;
 /// The capacity of the request queue. The call has at most three requests (`Freeze`, `Cut` and `Resume`), so sending
 /// never waits.
 const REQUESTS_MAX: usize = 3;
-/// How long the VMM may take to end the call, or to say why a read has failed.
+/// How long the VMM may take to end the `TakePoint` call, or to say why a read has failed.
 const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of one read. A VMM that is frozen, or whose storage hangs, must not block a mover indefinitely.
 const READ_MAX: Duration = Duration::from_secs(120);

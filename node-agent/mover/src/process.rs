@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::{Settings, pipe};
 
-/// The agent's hidden subcommand.
+/// The hidden subcommand of `bellwether-agent` that runs a data mover.
 pub const SUBCOMMAND: &str = "mover";
 /// A mover exits at most this long after its input has ended.
 pub const GRACE: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ pub fn main(settings: Settings) -> io::Result<()> {
         let _agent_is_gone = outputs.blocking_send(v1::MoverOutput { kind });
     }
     drop(outputs);
-    // Threads may still wait for a hung mount.
+    // Do not wait for the runtime's threads, because they may be blocked on a hung mount.
     runtime.shutdown_background();
     writer.join().map_err(|_| io::Error::other("the output thread failed"))
 }

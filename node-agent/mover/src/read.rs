@@ -53,7 +53,8 @@ pub fn run(
     Ok(<_>::default())
 }
 
-/// Reads a range, clipped to the end of the file. Zeros are not returned as data.
+/// Reads a range, clipped to the end of the file. If the range is all zeros, the reply has no data, and `zero_until`
+/// gives the offset up to which the file is known to be zero.
 pub fn answer(reader: &Reader, offset: u64, length: u32) -> Result<v1::BackupData> {
     let bytes = reader.bytes();
     if length > READ_BYTES_MAX || offset > bytes {

@@ -29,7 +29,8 @@ pub fn choose_proxy(job: &mut v1::MoverJob, settings: &ProxySettings) {
     let location = job.location.as_ref();
     let server = location.and_then(|it| bellwether_backup::s3_endpoint(&it.s3_url, &it.s3_region));
     let mut proxy = server.and_then(|server| settings.for_destination(&server));
-    // A download can be redirected to any server, so the mover itself applies the proxy's exceptions.
+    // A download can be redirected to any server, so only the mover can decide whether to use the proxy. Give it the
+    // list of destinations that bypass the proxy.
     if let Some(Kind::Fetch(fetch)) = &mut job.kind {
         fetch.proxy_exceptions.clone_from(&settings.except);
         proxy = settings.url.as_ref();

@@ -91,7 +91,8 @@ impl Launched {
     fn hold(mut child: Child, jailed_pid: Option<u32>) -> io::Result<Self> {
         match Process::open(child.id()) {
             Ok(held) => {
-                // A mover that could not enter its jail has exited already.
+                // Opening the jailed process may fail, because a mover that could not enter its jail has already
+                // exited.
                 let jailed = jailed_pid.and_then(|pid| Process::open(pid).ok());
                 Ok(Self { child, held, jailed })
             }
@@ -118,7 +119,8 @@ impl Launched {
 }
 
 impl GrantsFile {
-    /// Grants the files that an input needs. Call this before sending the input to the mover.
+    /// Grants the mover the files that it needs for the message `input`. Call this before sending that message to the
+    /// mover.
     pub async fn extend(&mut self, job: &v1::MoverJob, input: &v1::MoverInput) -> io::Result<()> {
         if !grants::extend(&mut self.grants, job, input) {
             return Ok(());

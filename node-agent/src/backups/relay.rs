@@ -135,7 +135,8 @@ fn cut_sources<'a>(
 
 /// Forwards the mover's outputs, and returns the job's outcome. Fails if the pipe ends before the job does.
 ///
-/// If `files` is given, this also checks, once, which of the files that the backup was made from are still unchanged.
+/// The mover may report the original files from which a backup was made. If `files` is given, that service checks,
+/// once, which of them are still unchanged, and their names are added to a later output.
 async fn relay_outputs(
     mut stdout: ChildStdout,
     outputs: &Outputs,
@@ -167,7 +168,8 @@ async fn relay_outputs(
     }
 }
 
-/// Returns the backup's original files that are unchanged. A file on a storage that does not answer counts as changed.
+/// Returns the names of the backup's files whose originals, from which they were backed up, are unchanged. An original
+/// on a storage that does not answer counts as changed.
 async fn unchanged_files(files: &FilesService, originals: v1::BackupOriginals) -> Vec<String> {
     let mut checks = Vec::new();
     for (name, version) in originals.versions.into_iter().take(ORIGINALS_MAX) {

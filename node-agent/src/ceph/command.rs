@@ -13,9 +13,9 @@ use tokio::process::{Child, Command};
 
 use crate::config::AgentConfig;
 
-/// The timeout of one command, on an ordinary host.
+/// The timeout of one Ceph command. On slow hosts, the agent's `patience` setting multiplies it.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The most active MDS daemons that are asked.
+/// The maximum number of active MDS daemons to query. Having more is an error.
 const DAEMONS_MAX: usize = 32;
 const ERROR_CHARS_MAX: usize = 300;
 
@@ -31,7 +31,7 @@ struct FileSystem {
 
 #[derive(Deserialize)]
 struct MdsMap {
-    /// The ranks that exist.
+    /// The ranks (numbered roles of metadata servers) that this CephFS file system has.
     #[serde(rename = "in")]
     ranks: Vec<i64>,
     info: BTreeMap<String, Daemon>,

@@ -36,7 +36,8 @@ const STALLED: &str = "Ceph is too slow for this node to tell whether the other 
 
 pub(super) fn read(path: &Path) -> Found<Vec<u8>> {
     let mut bytes = Vec::new();
-    // After a plain open, ceph-fuse can serve old content, and a live node would look silent.
+    // `open_undelegated` bypasses the page cache of ceph-fuse. That cache can miss another host's writes to the file,
+    // which would make a live node look silent.
     let file = open_undelegated(path, Open::read());
     match file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -153,9 +154,11 @@ impl<'a> Watch<'a> {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Runs one round of the watch: reads every watched file, and writes to the probe file.
+    /// Runs one round of checking whether the node to be evicted is silent. Reads every watched file, and makes a test
+    /// write to see whether the storage responds to this node.
     async fn round(&mut self) -> Result<Silence, String> {
-        // Time the round from when it was due, so that a delay on this node also counts as a stall.
+        // Time these reads and the write from when they were due, so that a delay on this node counts like a stall of
+        // the storage.
         let begun = self.next_round;
         sleep_until(begun).await;
         let prompt = Duration::from_millis(self.quiet.prompt_ms());

@@ -157,9 +157,9 @@ impl Ceph {
         let known = self.known();
         request.ceph = known.status();
         let Some(access) = &mut request.storage else { return };
-        // So far, `eviction` only means that the mount table shows CephFS, but an eviction also needs the client's ID.
-        // Downgrade all these storages to `locks`; the loop below overwrites the entries of those whose client is
-        // known.
+        // At this point, a storage has the method `eviction` merely because the mount table shows CephFS. But an
+        // eviction also needs the Ceph client's ID. So downgrade all these storages to `locks`; the loop below then
+        // replaces the entry of each storage whose client is known.
         for unknown in access.fencing.iter_mut().filter(|it| it.method == "eviction") {
             unknown.method = "locks".to_owned();
             unknown.reason = "the mount does not give its Ceph client ID".to_owned();
@@ -176,8 +176,8 @@ impl Ceph {
         loop {
             self.refresh_clients().await;
             if let Some((storage, fsid)) = self.default_storage() {
-                // Create the probe file in advance, because watching a lost node before its eviction writes to that
-                // file.
+                // Create the probe file in advance, because a dead client can block changes to its directory. Before
+                // this node evicts a lost node, it writes to the file to test that Ceph works.
                 let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.touch(&storage)).await;
                 let last = self.known().can_evict.clone();
                 if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)

@@ -1,4 +1,4 @@
-//! A test write that shows that Ceph is working. No other client can block it.
+//! A test write that shows that Ceph is working. No other Ceph client can block this write.
 
 use std::fs::{File, Permissions};
 use std::io;
@@ -28,7 +28,8 @@ struct Scratch {
 }
 
 impl Probe {
-    /// Makes a round trip to the MDS, its journal and the OSDs. A call that blocks holds up the later ones.
+    /// Writes to the test file and syncs it, which needs replies from the MDS and the OSDs, and a flush of the MDS's
+    /// journal. Calls run one at a time, so one that blocks holds up the later ones.
     pub async fn write(&self, storage: &Path) -> io::Result<()> {
         self.write_objects(storage, OBJECTS).await
     }

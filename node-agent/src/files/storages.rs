@@ -1,4 +1,4 @@
-//! Recognises and marks storages. These functions block.
+//! Checks and writes the markers that identify a directory as a particular storage. These functions block.
 
 use std::path::{Path, PathBuf};
 

@@ -21,9 +21,10 @@ const THREADS_PER_STORAGE_MAX: usize = 32;
 /// A group of calls that share a limit on threads.
 #[derive(PartialEq, Eq, Hash, Debug)]
 pub(super) enum Lane {
-    /// The checks of one path.
+    /// The calls that check the storage at this path. They run one at a time.
     Check(PathBuf),
-    /// The work on one storage, or on all disks that were given by path.
+    /// The file operations on the storage at this path. With `None`, those on all disks that were given by path rather
+    /// than by storage.
     Work(Option<PathBuf>),
 }
 

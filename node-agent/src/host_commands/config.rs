@@ -23,7 +23,7 @@ const fn default_timeout_s() -> u64 {
     TIMEOUT_S
 }
 
-/// Validates the commands.
+/// Validates `commands` and `reboot_command` in the agent's configuration.
 pub fn check(config: &AgentConfig) -> Result<(), String> {
     let is_argv = |argv: &[String]| {
         argv.first().is_some_and(|it| !it.is_empty()) && !argv.iter().any(|it| it.contains('\0'))

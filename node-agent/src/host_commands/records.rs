@@ -121,8 +121,8 @@ impl Record {
         };
         let (state, error) = match self.ending()? {
             Some(ending) => (ending.state, ending.error),
-            // Another process holds the lock. It may be running an earlier command; this record's command then waits
-            // for the lock, and is reported as running too.
+            // Another process holds the lock, which all commands share. Either it is running this command, or this
+            // command is waiting behind an earlier one. Both cases are reported as running.
             None if lock.is_none() => {
                 return Ok(Some(v1::RunCommandReply {
                     state: "running".into(),

@@ -10,7 +10,8 @@ use crate::process::{self, Process};
 use crate::runtime_dir::{Home, IncarnationRecord, RuntimeError};
 use crate::vmm::{CONNECT_MAX, Vmm};
 
-/// How long one attempt to connect to an adopted VMM may block its owner task.
+/// The timeout for one attempt to connect to an adopted VMM. The attempt blocks the async task that executes the VM's
+/// commands.
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
 
 /// The resources of an incarnation on this host.
@@ -58,8 +59,8 @@ impl Body {
         Ok(Self { home, record, process: None, vmm: None, loaded_file: None })
     }
 
-    /// Adopts an incarnation that an earlier agent left. The process is adopted only if it is the one that was started
-    /// for this directory.
+    /// Adopts an incarnation that an earlier agent left in the directory `home`. A running process is adopted only if
+    /// it is the one that was started for this incarnation.
     pub fn adopt(home: Home, record: IncarnationRecord) -> std::io::Result<Self> {
         let socket = home.socket();
         let jailer = open_recorded(record.jailer_pid, record.jailer_start_ticks)
@@ -157,7 +158,8 @@ impl Body {
         Ok(())
     }
 
-    /// Rebuilds the incarnation from the record. The VMM's status supplies the rest.
+    /// Rebuilds the incarnation from its persisted record, when the agent adopts it. The result is marked `uncertain`,
+    /// so that the agent reads the missing details from the VMM's status.
     pub fn incarnation(&self) -> Incarnation {
         let record = &self.record;
         let mut found = Incarnation::preparing(record.epoch, record.arbiter);

@@ -92,7 +92,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A command for the owner.
+/// A command for the task that manages one VM on this node (the VM's *owner*).
 #[derive(Debug)]
 pub struct Command {
     pub stamped: Stamped,
@@ -137,7 +137,7 @@ impl bellwether_agent_steps::Command for Command {
     }
 }
 
-/// The owner task's reply to a command.
+/// The reply to a command, from the Tokio task that manages the VM in this agent (the *owner task*).
 #[derive(Debug)]
 pub enum Reply {
     Answer(Answer),
@@ -157,6 +157,7 @@ pub enum Reply {
     Removed {
         files: u64,
     },
-    /// The command was admitted. The caller executes it on this connection, outside the owner task.
+    /// The command was admitted, but not executed. The caller executes it over this connection to the VMM, outside the
+    /// VM's owner task.
     Connection(Vmm),
 }

@@ -1,4 +1,4 @@
-//! The owner task's operations on the shared storage.
+//! The operations that the agent's async task for a VM performs on the shared storage.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The resources that a jailed VMM may access. Each grant is written before the command that needs it.
 //!
 //! Only the leader's commands widen the grants. What a VMM says, in a reply or in a state file, can only narrow them.
-//! The file is the only copy, so an agent that adopts the VMM continues from it.
+//! The grants are kept only in the VMM's `grants.json`, so an agent that adopts the VMM continues from that file.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use crate::node::Node;
 /// The longest that the VM's other commands wait while the target of a disk move is examined.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Disks and NICs that the leader has named.
+/// Disks and NICs that a VMM is to be granted, such as those that the leader requests in a hotplug.
 #[derive(Clone, Debug, Default)]
 pub struct Devices {
     pub disks: Vec<DiskSpec>,

@@ -248,8 +248,9 @@ impl Host for VmHost {
 
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
         let mut client = self.connection()?.client();
-        // Withdraw the VMM's permission to connect to the migration's destination. `Details::Connected` normally does
-        // that right after the attempt to connect, but it is refused if the leader has changed meanwhile.
+        // Withdraw the VMM's permission to connect to the migration's destination. The agent normally withdraws it
+        // right after the attempt to connect, with the command `Details::Connected`. But that command is refused if the
+        // leader has changed meanwhile.
         if matches!(verb, Verb::EndPreCopy)
             && let Err(failure) = grants::set_peer(self, None)
         {

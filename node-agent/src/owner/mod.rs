@@ -38,7 +38,7 @@ pub use process::reap;
 
 use crate::{failpoints, wire};
 
-/// The owner of one VM.
+/// The part of the agent that executes the commands for one VM, one at a time.
 pub type Owner = bellwether_agent_steps::Owner<VmHost>;
 
 /// A command for the owner task, with the channel for its reply.
@@ -54,7 +54,8 @@ enum Event {
     Tick,
 }
 
-/// Runs the owner task until the registry is dropped.
+/// Runs the task that owns one VM on this node. It ends when its inbox closes, which happens when the `Registry` of all
+/// owners is dropped.
 pub async fn run(mut owner: Owner, mut inbox: mpsc::Receiver<Message>) {
     let mut tick = interval(owner.host.node.status_interval);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -73,7 +74,8 @@ async fn next(host: &VmHost, inbox: &mut mpsc::Receiver<Message>, tick: &mut Int
     tokio::select! {
         message = inbox.recv() => Event::Message(message),
         () = body::exit_of(host.body.as_ref()) => Event::Exited,
-        // Poll only while there is a VMM. Owner tasks outlive their VMMs, so a node may have many idle ones.
+        // Poll only while there is a VMM. This per-VM task outlives its VMM, so a node may have many such tasks that
+        // are idle.
         _ = tick.tick(), if host.body.is_some() => Event::Tick,
     }
 }

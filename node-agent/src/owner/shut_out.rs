@@ -1,6 +1,7 @@
 //! Shuts a failed runner out of an NFS storage, so that its successor need not wait for the server's lease.
 //!
-//! If the claim cannot be watched, the new VMM waits for the old locks, as it does on any other storage.
+//! The agent first watches the claim, to see that the runner has stopped writing it. If that watch fails, the new VMM
+//! waits for the old locks, as it does on any other storage.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,9 +19,10 @@ use crate::clock;
 use crate::storage::StorageError;
 use crate::vmm::CallError;
 
-/// A claim is watched for at most twice `pause_ms` plus this margin. One `pause_ms` is not enough, because a slow read
-/// restarts the measurement of the holder's silence. The leader's timeout for Prepare covers this whole watch plus
-/// [`CHANGE_MAX`], the timeout for changing the files' owner.
+/// Before the holder of a claim is shut out, the claim is watched to see whether the holder has stopped writing it. The
+/// watch lasts at most twice `pause_ms` plus this margin. One `pause_ms` is not enough, because a slow read restarts
+/// the measurement. The leader's timeout for Prepare covers this whole watch plus [`CHANGE_MAX`], the timeout for
+/// changing the files' owner.
 const WATCH_EXTRA: Duration = Duration::from_secs(2);
 const CHANGE_MAX: Duration = Duration::from_secs(8);
 
@@ -81,16 +83,17 @@ async fn quiet_holder(files: &Files, ours: Epoch, pause_ms: u32) -> Result<Optio
         let applies = ownership::applies(&storages, &claim, &writable);
         applies.map_err(|source| StorageError::Io { operation: "examine", path: claim, source })
     };
-    // If these files cannot be fenced by ownership, do not watch the claim. The new VMM then locks whole files, so it
-    // has to wait for the old runner's locks anyway.
+    // Watching the claim only serves to shut the old runner out by ownership, so skip it if these files do not support
+    // that. The new VMM then locks whole files, which conflicts with the old runner's locks, so it has to wait for
+    // those anyway.
     if !on_storage(&files.claim, applies).await? {
         return Ok(None);
     }
     watch_holder(ours, pause_ms, || look(&files.root, &files.claim)).await
 }
 
-/// Reads the claim repeatedly with `look`, and returns the holder's epoch if the holder does not write for long enough.
-/// `pause_ms` is used if the claim records no pause promise.
+/// Reads the claim repeatedly with `look`. Returns the holder's epoch if the claim stays unchanged for the duration of
+/// the holder's pause promise, or for `pause_ms` if the claim records no promise.
 async fn watch_holder<F>(
     ours: Epoch,
     pause_ms: u32,
@@ -114,8 +117,8 @@ where
 }
 
 /// Reads the claim and, if it has a holder, also makes a test write to the storage. If the storage is stalling the
-/// holder's writes, it stalls the test write too. The caller therefore does not mistake a stalled storage for a dead
-/// holder.
+/// holder's writes, it stalls the test write too, and this call is slow. The caller can therefore tell a stalled
+/// storage from a dead holder.
 async fn look(root: &Path, claim: &Path) -> Result<Option<ObservedClaim>, Failure> {
     let (root, path) = (root.to_owned(), claim.to_owned());
     let look = move || {
@@ -136,8 +139,9 @@ mod tests {
 
     use super::*;
 
-    /// Watches a simulated holder of epoch 3. Successive reads of its claim return `serials`, and then repeat the last
-    /// one.
+    /// Runs `watch_holder` as epoch `ours` on a simulated claim that epoch 3 holds. Successive reads of the claim
+    /// return the serial numbers in `serials`, and then repeat the last one. `None` stands for a claim without a
+    /// holder.
     async fn watched(ours: u64, serials: &[Option<u64>]) -> Option<Epoch> {
         let promise = Some(PausePromise { pause_ms: 200, beyond_lease_ms: 0 });
         let mut serials = serials.iter().chain(serials.last().into_iter().cycle());

@@ -29,7 +29,8 @@ pub(super) struct Start<'a> {
 }
 
 impl<'a> Start<'a> {
-    /// Refuses a VM that uses one of the cluster's own files, whether or not its VMM will be jailed.
+    /// Refuses a VM that uses one of the cluster's own files, such as a key or a claim. This applies whether or not its
+    /// VMM will be jailed.
     pub(super) async fn check(
         node: &Node,
         vm: VmId,
@@ -40,8 +41,8 @@ impl<'a> Start<'a> {
         let (own, storage, cpu) = (node.own_files.clone(), prepare.storage.clone(), prepare.cpu);
         let mut after_hotplug = prepare.after_hotplug.clone();
         let look = move || {
-            // If the pending hotplug adds one of the cluster's own files as a disk, drop that disk instead of failing.
-            // A pending change must not keep the VM from running.
+            // If the pending hotplug adds one of the cluster's own files (such as a key or a claim) as a disk, drop
+            // that disk instead of failing. A pending change must not keep the VM from running.
             after_hotplug.disks.retain(|disk| own.check("disk", &disk.path, &storage).is_ok());
             moves::confirm(&storage, vm, spec.disks.iter().map(|disk| disk.path.as_path()))?;
             let limits = jail::limits(&spec, &storage, cpu);
@@ -51,8 +52,8 @@ impl<'a> Start<'a> {
         };
         let (problems, spec, after_hotplug, limits, notice) =
             on_storage(&prepare.storage, look).await?;
-        // Apply the notice of a cluster recovery, if the storage has one. The recovery may have replaced the leader
-        // that sent this command; if so, that leader's later commands are refused.
+        // If the storage has a notice that the cluster was recovered from a lost quorum, apply it. The recovery may
+        // have replaced the leader that sent this command; if so, that leader's later commands are refused.
         let applied = notice.map(|notice| notice::apply_notice(node, &notice)).transpose();
         applied.map_err(|error| Failure::failed(Code::Unavailable, error))?;
         let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);

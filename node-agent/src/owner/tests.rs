@@ -1,4 +1,4 @@
-//! Tests of the owner task for cases that occur only when the kernel is slow.
+//! Tests of a VM's owner task, which executes the VM's commands, for cases that occur only when the kernel is slow.
 
 use std::process::{Command as Spawn, Stdio};
 use std::sync::Arc;

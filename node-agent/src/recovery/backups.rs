@@ -17,8 +17,8 @@ pub fn backup_dir(storage: &Path) -> PathBuf {
     storage.join("configuration")
 }
 
-/// Writes a backup, and deletes the surplus ones. The file is named after `at_ms` (Unix milliseconds). If necessary,
-/// the number is raised so that the name sorts after those of all existing backups.
+/// Writes a configuration backup, and deletes the older ones that need not be kept. The file's name is the time `at_ms`
+/// (Unix milliseconds), raised if necessary so that the name sorts after those of all existing backups.
 pub fn store(storage: &Path, at_ms: u64, data: &[u8]) -> Result<PathBuf, StorageError> {
     let dir = backup_dir(storage);
     make_dir(&dir)?;

@@ -40,7 +40,7 @@ fn save(home: &Home, record: &Record) {
     let (path, scratch) = (path(home), home.dir().join(".hardware.pb.tmp"));
     if let Err(error) = replace_with(&path, &scratch, 0o666, &record.encode_to_vec()) {
         tracing::warn!(path = %path.display(), %error, "cannot record the VM's hardware");
-        // Having no record is safer than having an outdated one.
+        // Remove the previous hardware record, because a missing record is safer than an outdated one.
         let _ = std::fs::remove_file(&path);
     }
 }
@@ -98,7 +98,7 @@ pub fn note_moving(home: &Home, request: &v1::MirrorDiskRequest) {
     }
 }
 
-/// Records that the VMM has switched or aborted a disk move.
+/// Records the end of a disk move: the VMM has switched to the new file, or has aborted the move.
 pub fn note_moved(home: &Home, request: &v1::MirrorDiskRequest) {
     if request.verb() == Verb::Copy {
         return;

@@ -74,7 +74,7 @@ pub fn committed(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedDiskMove>, 
     names_in(&directory)?.iter().filter(is_done).map(read).collect()
 }
 
-/// Removes the records of a VM that is being deleted.
+/// Removes the disk move records of a VM that is being deleted.
 pub fn remove(storage: &Path, vm: VmId) -> Result<(), StorageError> {
     let path = directory(storage, vm);
     let removed = unless_absent(std::fs::remove_dir_all(&path));

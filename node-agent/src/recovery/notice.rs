@@ -52,7 +52,8 @@ impl Notice {
     }
 }
 
-/// Applies and persists a notice, if it is newer than the known one. Returns the term of the newest recovery.
+/// Applies and persists the notice of a recovery from a lost quorum, if it is newer than the known one. Returns the
+/// Raft term of the newest recovery.
 pub fn apply_notice(node: &Node, notice: &Notice) -> Result<u64, String> {
     if node.terms.record_recovery(notice) {
         tracing::warn!(
@@ -67,7 +68,7 @@ pub fn apply_notice(node: &Node, notice: &Notice) -> Result<u64, String> {
     Ok(node.terms.recovery_term())
 }
 
-/// Loads the notice that an earlier agent persisted.
+/// Loads the notice of the cluster's last recovery, if an earlier agent process saved one in the data directory.
 pub fn recall(node: &Node) -> Result<(), crate::runtime_dir::RuntimeError> {
     let Some(notice) = Notice::read(&node.own_files.data_dir.join(FILE)) else { return Ok(()) };
     node.terms.record_recovery(&notice);
@@ -98,7 +99,7 @@ pub fn read_shared(storage: &Path) -> Option<Notice> {
     Notice::read(&shared_path(storage))
 }
 
-/// Writes the notice to the storage, unless the storage already has this notice or a newer one.
+/// Writes the recovery notice to the shared storage, unless the storage already has this notice or a newer one.
 pub fn publish(storage: &Path, notice: &Notice) -> Result<(), StorageError> {
     match read_shared(storage) {
         Some(known) if known.term >= notice.term => Ok(()),
@@ -106,8 +107,8 @@ pub fn publish(storage: &Path, notice: &Notice) -> Result<(), StorageError> {
     }
 }
 
-/// Polls the storage for a recovery notice for as long as the agent runs. `storage` is used until a controller has
-/// named the cluster's storage.
+/// For as long as the agent runs, polls the storage for the notice that announces a recovery from a lost quorum. The
+/// path `storage` is used until a controller has named the cluster's storage.
 pub async fn watch(node: Arc<Node>, storage: PathBuf) {
     loop {
         let (node, known) = (Arc::clone(&node), storage.clone());

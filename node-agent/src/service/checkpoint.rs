@@ -1,5 +1,5 @@
-//! Takes checkpoints, and reverts a VM's disks to one. The VM's owner task admits the command. The VMM does the
-//! work, and is polled for progress outside the owner task (ADR 0023).
+//! Takes checkpoints, and reverts a VM's disks to one. The agent's async task for the VM (`crate::owner`) admits the
+//! command. The VMM does the work, and is polled for progress outside that task (ADR 0023).
 
 use std::path::Path;
 use std::time::Duration;
@@ -51,8 +51,9 @@ impl AgentService {
             let text = format!("`{}` is not a state file of VM {vm}", file.display());
             return Err(Status::invalid_argument(text));
         }
-        // The name of the checkpoint's state file contains the epoch of the runner that took the checkpoint. The name
-        // `file` contains the epoch of the restore instead.
+        // The source and the target have different epochs in their names. The checkpoint's state file (`from`) is named
+        // after the epoch of the runner that took the checkpoint, and the target (`file`) after the epoch of the
+        // restore.
         let from = storage::checkpoint_dir(storage, vm, checkpoint)
             .join(format!("{vm}.{epoch}.{checkpoint}.state"));
         let vmm = self.connection(order, AgentCommand::Revert, Details::Plain).await?;

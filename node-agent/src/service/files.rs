@@ -45,7 +45,8 @@ pub async fn accept(request: v1::AcceptSavedDiskRequest, cluster: ClusterId) -> 
             Some(version) => {
                 version.accept_for(&state_file).map_err(|error| failed(&state_file, error))
             }
-            // Nothing to record for a block device: a restore does not check the versions of block devices.
+            // Nothing to record for a block device: it has no modification time, so a restore does not check whether it
+            // has changed.
             None => Ok(()),
         }
     })

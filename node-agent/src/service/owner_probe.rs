@@ -73,7 +73,7 @@ impl AgentService {
         Ok(())
     }
 
-    /// Changes the owner of the probe file. Returns the problem, or an empty string.
+    /// Changes the owner of the probe file. Returns why that failed, or an empty string on success.
     pub(super) async fn change_probe(
         &self,
         request: v1::OwnerProbeRequest,

@@ -1,5 +1,6 @@
-//! Pre-copy on the source and destination of a migration. The VM's owner task admits the command. The long-running
-//! work happens outside that task, so that other commands for the VM are not blocked (ADR 0013).
+//! Pre-copy on the source and destination of a migration. Each VM has one async task that executes its commands, the
+//! *owner task*. That task admits a pre-copy command, but the long-running work happens outside it, so that other
+//! commands for the VM are not blocked (ADR 0013).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::{migration, storage};
 
 /// The timeout for beginning a pre-copy. A VM that was just restored must first load all its memory.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
-/// The timeout for an acknowledgement, for which the VMM only records a number.
+/// The timeout for telling the source's VMM how many pre-copy pieces the destination has read. The VMM only records
+/// that count.
 const ACKNOWLEDGE_MAX: Duration = Duration::from_secs(10);
 /// The timeout for one prefetch command to read its pieces of the state file. It allows for a slow storage.
 const LOAD_MAX: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_types::vm::VmSpec;
 
-/// With this many hung tests, every further one fails at once.
+/// While this many readiness tests are hung, every new test fails at once.
 const HUNG_MAX: usize = 64;
 
 pub static TESTS: Tests = Tests(Mutex::new(Vec::new()));

@@ -94,7 +94,7 @@ pub enum VmmError {
     Unreachable(String),
     /// The connection broke during the call.
     Lost(String),
-    /// The call timed out, or a release of the epoch cancelled the wait.
+    /// The call timed out, or the agent stopped waiting for it because it was told to release the VM's epoch.
     NoAnswer(String),
 }
 

@@ -113,9 +113,10 @@ impl<H: Host> Owner<H> {
             self.host.show_epoch(epoch);
             return Ok(());
         }
-        // Wait for a new renewal, even if the node has a valid lease. The guest may run only once the leader has
-        // granted this very epoch. The renewal must also be sent after `may_have_run` was recorded. From that moment
-        // the fencer refuses to disarm, so the watchdog that the renewal reports stays armed.
+        // Wait for a new renewal, even if the node has a valid lease, because the guest may run only once the leader
+        // has granted this very epoch. The renewal must also be sent after `may_have_run` was recorded. From that
+        // moment the fencer refuses to disarm the watchdog, so a watchdog that the renewal reports as armed stays
+        // armed.
         let wait = self.host.allow(GRANT_MAX);
         if self.host.await_grant(epoch, wait).await {
             return Ok(());
@@ -143,8 +144,9 @@ impl<H: Host> Owner<H> {
     /// reported afterwards.
     async fn hand_over(&mut self, order: &Stamped) -> Result<Answer, Failure> {
         let sealed = self.machine.current().and_then(|current| current.sealed.as_ref());
-        // If the sealed state was sent over the network, it has no file yet. The VMM then writes one first, which takes
-        // as long as a save, and that file becomes the sealed state.
+        // If the sealed state was sent over the network, it has no file yet. The VMM then writes one before it hands
+        // the VM over, and that file becomes the sealed state. Writing it takes as long as a save, so allow that much
+        // time.
         let is_direct = sealed.is_some_and(|sealed| sealed.file.is_direct());
         self.host.ask(order, Verb::HandOver, if is_direct { SAVE_MAX } else { WRITE_MAX }).await?;
         if is_direct {

@@ -1,4 +1,4 @@
-//! The I/O that the owner of a VM needs.
+//! The I/O that is needed by a VM's `Owner`, the part of the agent that executes the commands for that VM.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -67,7 +67,7 @@ pub trait Host {
     async fn save_floor(&self, durable: &Durable) -> Result<(), String>;
     /// Writes the VMM's record for a later agent, if it has changed.
     fn save_record(&mut self, current: &Incarnation) -> Result<(), String>;
-    /// The state file from which the guest is restored. It is part of the record.
+    /// The state file from which the guest is restored. [`Self::save_record`] stores this path in the VMM's record.
     fn loaded_file(&self) -> Option<&Path>;
     fn set_loaded_file(&mut self, path: &Path);
 

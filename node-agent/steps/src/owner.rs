@@ -1,4 +1,4 @@
-//! The owner of one VM on a node: it admits a command, executes it, and records the result.
+//! [`Owner`] handles the commands for one VM on a node: it admits each command, executes it, and records the result.
 
 use bellwether_agent_core::{
     Action, AgentCommand, Durable, Machine, Observation, Outcome, Phase, Saved, Stamped, VmmReport,
@@ -11,7 +11,7 @@ use crate::{Code, Command, Done, Failure, Host, Status, Witnessed};
 /// After this many consecutive unanswered status calls, a VMM is reported as unknown.
 const SILENCE_MAX: u32 = 4;
 
-/// The owner of one VM, which executes one command at a time.
+/// Holds the agent's state for one VM, and executes that VM's commands one at a time.
 ///
 /// The caller must also call [`Self::poll_vmm`] at intervals, and [`exited`](Self::exited) when the VMM has exited.
 /// After each of those calls it must call [`publish`](Self::publish).
@@ -62,7 +62,8 @@ impl<H: Host> Owner<H> {
     }
 
     /// Cancels an admitted command that cannot begin. If the command is a Prepare that replaces an old VMM, the old VMM
-    /// is still removed, because the state machine has already forgotten it. That VMM never ran a guest or has exited.
+    /// is still removed, because the state machine has already forgotten it. That VMM has either exited or never run a
+    /// guest.
     async fn cancel_admitted(&mut self, order: &Stamped) {
         let outcome = match order.order {
             AgentCommand::Prepare { .. } => {
@@ -73,7 +74,7 @@ impl<H: Host> Owner<H> {
         self.machine.complete(order, &outcome);
     }
 
-    /// Applies a command's result to the state machine, and persists it before the reply.
+    /// Applies a command's result to the state machine, and persists the new state before the command is answered.
     async fn settle(
         &mut self,
         order: &Stamped,
@@ -93,7 +94,7 @@ impl<H: Host> Owner<H> {
                 if let Some(given_up) = self.maybe_give_up(order, &failure).await {
                     return Err(given_up);
                 }
-                // Read the VMM's status instead of guessing what it did.
+                // A command that failed may still have taken effect, so read the VMM's status instead of guessing.
                 self.poll_vmm().await;
                 self.note_record();
                 match self.machine.started_before(order) {
@@ -142,7 +143,7 @@ impl<H: Host> Owner<H> {
         self.note_record();
     }
 
-    /// Publishes the current observation.
+    /// Updates the VM's status that the agent reports to the controllers.
     pub fn publish(&self) {
         self.host.publish(self.observation());
     }

@@ -321,7 +321,8 @@ impl Lab {
         *self.controller.members.lock().unwrap() = (1..).zip(api_ports).map(member).collect();
     }
 
-    /// Serves a second controller that knows the registration. Returns its API port, and the messages that it receives.
+    /// Starts a second mock controller, with which the agent already counts as registered. Returns its API port, and
+    /// the messages that it receives.
     pub async fn second_controller(&self) -> (u16, watch::Receiver<Received>) {
         let (received, receiver) =
             watch::channel(Received { renewals: 0, ..self.received.borrow().clone() });
@@ -348,7 +349,7 @@ impl Lab {
         channel(self.agent_addr, &files(&self.ca, Role::Controller, 1, "c1"))
     }
 
-    /// A client of the agent's port with another certificate.
+    /// A client of the agent's port that presents a certificate with the role `role`.
     pub fn client_of(&self, role: Role) -> AgentClient<Channel> {
         agent_client(self.agent_addr, &files(&self.ca, role, 0, "other"))
     }

@@ -1,4 +1,5 @@
-//! Conversions of the VM, disk and NIC specifications whose structs still have only the fields of the first release.
+//! Conversions for the first release's forms of the VM, disk and NIC specifications. These structs lack all fields that
+//! were added later.
 
 use bellwether_types::{DiskSpec, NicSpec, VmSpec, vm};
 

@@ -31,7 +31,8 @@ pub async fn run(agent: This) {
     let shift = Rc::new(Shift::default());
     loop {
         watch.agent.world.sleep(watch.agent.host(), PERIOD).await;
-        // A node that has never registered cannot be cut off.
+        // A node learns of the shared storage when it registers. Until then it can neither write heartbeats nor detect
+        // that it is cut off.
         if !watch.agent.session.borrow().knows_storage {
             continue;
         }

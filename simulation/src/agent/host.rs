@@ -436,9 +436,10 @@ impl Host for VmHost {
         self.call(call, nanos(at_most), Some(order)).await.map(drop)
     }
 
-    /// Forwards a disk move or a pre-copy to the VMM. This waits for a pre-copy to end, whereas the product's per-VM
-    /// task hands the connection to the caller and continues. A prefetch command is checked but not executed, because
-    /// no invariant depends on it.
+    /// Forwards a disk move or a pre-copy to the VMM. The simulated agent waits for a pre-copy to end, whereas the real
+    /// agent's task for the VM hands its VMM connection to the caller and continues.
+    ///
+    /// A prefetch command is checked but not executed, because no invariant depends on it.
     async fn pass_on(&self, order: &AgentCommand) -> Result<Done<CommandReply>, Failure> {
         if let Details::MoveDisk { to, verb } = order.details.clone() {
             let call = self.call(VmmCall::MoveDisk { to, verb }, CHANGE_MAX, Some(&order.stamped));

@@ -42,7 +42,7 @@ pub struct Agent {
     terms: RefCell<Terms>,
     session: RefCell<NodeSession>,
     pub board: RefCell<BTreeMap<VmId, Observation>>,
-    /// Signalled when an observation changes or a renewal is needed.
+    /// Wakes the lease renewal loop early, when the observed state of a VMM changes or a renewal is needed.
     hurry: Signal,
     answers: Signal,
     owners: RefCell<BTreeMap<VmId, Handle>>,
@@ -70,11 +70,11 @@ struct NodeSession {
     pages: BTreeMap<VmId, Epoch>,
 }
 
-/// The channel to a VM's owner task.
+/// The channel to the async task that executes one VM's commands.
 #[derive(Clone)]
 pub struct Handle {
     inbox: Queue<Message>,
-    /// The term and epoch of the last accepted release.
+    /// The term and epoch of the last accepted `Release` command.
     pub released: Rc<RefCell<(u64, Epoch)>>,
     pub releases: Signal,
 }
@@ -155,7 +155,7 @@ fn listen(agent: &This) {
     agent.world.net.listen(Address::Agent(agent.node), agent.process, Rc::new(handler));
 }
 
-/// Passes a command to the owner task of the VM that it names.
+/// Queues a command for the async task that executes all commands of the command's VM.
 async fn take(this: This, order: AgentCommand, responder: Responder) {
     if let Err(refusal) = order.stamped.check_boot(order.vm, this.boot) {
         return responder.answer(Err(this.refuse(refusal)));
@@ -347,7 +347,7 @@ impl Agent {
         }
     }
 
-    // --- the session ---
+    // --- the node's session with the controllers ---
 
     pub fn admission_state(&self) -> AdmissionState {
         let (session, now) = (self.session.borrow(), self.stamp());
@@ -392,7 +392,7 @@ impl Agent {
         });
     }
 
-    /// Handles a renewal reply: extends the lease and writes the pages of the granted VMs.
+    /// Handles a renewal reply: extends the lease, and updates the lease page of each VM that the reply grants.
     fn answered(&self, nonce: u64, lease_ms: u64, grants: BTreeMap<VmId, Epoch>) -> LeaseAnswer {
         let mut session = self.session.borrow_mut();
         let answer = session.lease.answer(nonce, lease_ms);

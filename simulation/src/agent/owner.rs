@@ -1,4 +1,5 @@
-//! The async task that executes the commands for one VM on one node, and reports their guarantees to the oracle.
+//! The async task that executes the commands for one VM on one node. It tells the oracle what each reply guarantees,
+//! for example that the VMM is gone.
 
 use std::rc::Rc;
 
@@ -78,8 +79,8 @@ impl VmHost {
         let starts = matches!(order.stamped.order, What::Activate { .. } | What::ClaimBack { .. });
         let gone = match result {
             Ok(CommandReply::Released { .. }) => true,
-            // ABORTED is a guarantee only for a command that starts a guest. Otherwise it is an ordinary refusal
-            // (`agent.proto`).
+            // ABORTED guarantees that this epoch will never run here, but only in reply to a command that starts a
+            // guest. Otherwise it is an ordinary refusal (`agent.proto`).
             Err(status) => status.code == Code::Aborted && starts,
             _ => false,
         };

@@ -13,7 +13,8 @@ use crate::net::Address;
 use crate::sync::first;
 use crate::wire::{Api, ApiCall, ApiReply, Request, Response};
 
-/// The timeout for one controller, after which the next is tried.
+/// The lower and upper limits of the timeout for one controller's reply. After the timeout, the next controller is
+/// tried.
 const ANSWER_MIN: Nanos = 500 * MS;
 const ANSWER_MAX: Nanos = 2 * SECOND;
 /// The delay before registering again at a controller's request.

@@ -1,4 +1,5 @@
-//! Shuts an earlier runner out of the storage, if the product's `QuietWatch` finds that it has stopped writing.
+//! Shuts an earlier runner out of the storage if that runner has stopped writing its claim. That is decided by
+//! `QuietWatch`, as in the real agent.
 
 use bellwether_lease::promise::{Holder, QuietWatch};
 use bellwether_types::{Epoch, VmId};

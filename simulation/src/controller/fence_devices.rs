@@ -18,8 +18,8 @@ use crate::world::Shared;
 
 /// The name of the simulated fence agent.
 const DEVICE: &str = "fence_sim";
-/// The timeout for an `off`. `STATUS_MAX` limits one `status`, and `CONFIRM_MS` the wait for a host to be reported as
-/// off.
+/// The timeout for an `off`. `STATUS_MAX` is the timeout for one `status`. `CONFIRM_MS` limits the wait for a host to
+/// be reported as off.
 const OFF_MAX: Nanos = 40 * SECOND;
 const STATUS_MAX: Nanos = 10 * SECOND;
 const CONFIRM_MS: u64 = 5_000;
@@ -126,7 +126,7 @@ impl Switch {
         Ok(self.world.kernel.is_up(HostId(self.node.0)))
     }
 
-    /// Runs `off`, then polls `status` as the core directs.
+    /// Requests a power-off, then polls the power status until `switch_step` decides that the host is off or still on.
     async fn off(&self) -> Result<(), String> {
         self.request_power_off().await?;
         let done = self.world.kernel.monotonic(self.asker);
@@ -179,7 +179,8 @@ impl Switch {
         self.world.say("switch", format!("n{} is powered off", self.node));
         self.world.switched_off.borrow_mut().insert(self.node);
         faults::power_off(&self.world, self.node.0);
-        // An `off` in progress cannot be cancelled, so it may take effect after the faults have ended.
+        // A power-off in progress cannot be cancelled, so it may take effect after the scenario's faults have ended. In
+        // that case, power the host on again.
         if self.world.healed.get() {
             let (there, node) = (Rc::clone(&self.world), self.node.0);
             self.world.kernel.after(POWER_ON_DELAY, move |_| faults::power_on(&there, node));

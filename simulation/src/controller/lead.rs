@@ -28,7 +28,7 @@ pub struct Leadership {
     pub term: u64,
 }
 
-/// Leads whenever this controller is the leader.
+/// Runs the leader's work during each term in which this controller is the leader.
 pub async fn run(this: This) {
     loop {
         let raft = this.raft.clone();

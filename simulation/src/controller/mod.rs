@@ -189,7 +189,7 @@ impl Controller {
         self.raft.state()
     }
 
-    /// The node's boot ID as this controller knows it. The nil ID matches no agent.
+    /// The node's boot ID as this controller knows it. If it knows none, returns the nil ID, which matches no agent.
     fn boot_of(&self, node: NodeId) -> BootId {
         let known = self.state().nodes.get(&node).and_then(|node| node.boot_id);
         known.unwrap_or(BootId::from_uuid(uuid::Uuid::nil()))
@@ -310,7 +310,7 @@ impl Controller {
         Ok(ApiReply::Shown { vm, index: self.raft.applied() })
     }
 
-    /// Handles an agent's message by following the core's instructions until there is a reply.
+    /// Handles an agent's message: performs each step that `Contact::next` asks for, until that returns the reply.
     async fn take(&self, mut contact: Contact) -> Result<Next, Status> {
         loop {
             let now = self.now_ms();

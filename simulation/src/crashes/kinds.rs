@@ -1,4 +1,4 @@
-//! The crash tests of each kind of task. Adding a kind is a compile error until it is listed here or in
+//! Crash injection tests for each kind of task. A new kind of task causes a compile error until it is listed here or in
 //! `work/kinds.rs`.
 
 use std::rc::Rc;
@@ -41,11 +41,11 @@ macro_rules! in_file {
 /// How the crash tests start a task of one kind.
 #[derive(Clone, Copy)]
 enum How {
-    /// The task is started by a scenario file. Every such file gets its own crash test, so the case for this kind only
-    /// checks that the file does start a task of this kind.
+    /// The task is started by a scenario file. Every such file already gets its own crash test, so the test for this
+    /// task kind only checks that the file does start such a task.
     File(&'static str),
-    /// The task is started by requests that scenario files cannot express. They act on a running VM, and crashes are
-    /// injected only during the last request.
+    /// The task is started by these requests, which scenario files cannot express. The requests act on a running VM,
+    /// and crashes are injected only during the last one.
     Requests(&'static [fn(VmId) -> Change]),
     Rotation,
     /// The task is long work. Each of its operations, such as a clone, has its own crash test (`work/kinds.rs`).
@@ -162,7 +162,8 @@ impl How {
     ) -> Option<Case> {
         let latest = |vms: &[&str]| calm(Cluster { is_latest: true, ..Cluster::of(3, vms) });
         let (script, crashes) = match self {
-            // Ignore a parse error here, because the file's own crash test reports it.
+            // Ignore a parse error here. Each scenario file is also run as a crash test of its own, which reports the
+            // error.
             Self::File(text) => (Script::parse(text).ok()?, &[][..]),
             Self::Requests(_) => (latest(&["web"]), ALL),
             Self::Rotation => (latest(&[]), LEADER),
@@ -203,8 +204,8 @@ async fn rotate(world: Shared) {
     rotation::rotate_once(&world).await;
 }
 
-/// The crash test of one operation. If the operation is meant to survive a change of leader, it must succeed unless it
-/// is cancelled.
+/// Builds the crash test of one operation. An operation that is meant to survive a change of leader must succeed,
+/// unless the operation is cancelled.
 fn work_case(name: String, operation: Operation, version: u32, keeps_running: bool) -> Case {
     Case::new(name, WORK, move |at| {
         let mut script = calm(Cluster::of(3, &[]));

@@ -38,7 +38,8 @@ pub enum Crash {
     LeaderAfterCommit,
     Agents,
     Power(u64),
-    /// The work is cancelled just before the commit. With `kills_leader`, the leader is killed instead of committing.
+    /// The work is cancelled just before the leader commits a step. With `kills_leader`, the leader is then killed
+    /// before it can commit that step.
     Cancel {
         kills_leader: bool,
     },
@@ -63,8 +64,8 @@ pub(crate) const WORK: &[Crash] = &[
     Crash::Cancel { kills_leader: false },
     Crash::Cancel { kills_leader: true },
 ];
-/// The crashes for tasks that call agents. The power cuts hit n1 and n3, because the scenarios migrate VMs between
-/// those two nodes.
+/// The kinds of crash to inject into tasks that call agents. The power cuts hit n1 and n3, because the scenarios
+/// migrate VMs between those two nodes.
 const ALL: &[Crash] = &[
     Crash::LeaderBeforeCommit,
     Crash::LeaderAfterCommit,
@@ -163,7 +164,8 @@ fn sweep_with(crashes: &[Crash], play: &dyn Fn(At) -> Played) -> Sweep {
     sweep
 }
 
-/// Runs the script once. `plan` adds further requests, and `is_done` is an extra check of the final state.
+/// Runs the script once. `plan` is called before the run, and can schedule requests in addition to the script's.
+/// `is_done` is an extra check of the final state.
 fn play_in(
     world: Shared,
     script: &Script,
@@ -214,7 +216,8 @@ pub(crate) fn due(
     Some((crash, if is_at_once { 0 } else { SOON }))
 }
 
-/// `None` if the change is not a step of an operation.
+/// The name under which the crash tests list this change as a step. `None` if the change is not a step of an operation,
+/// such as a task or a maintenance.
 fn step_name(state: &State, change: &Change) -> Option<String> {
     Some(match change {
         Change::BeginTask(request)
@@ -242,8 +245,9 @@ fn step_name(state: &State, change: &Change) -> Option<String> {
     })
 }
 
-/// The step name for a commit of an operation that does not record its steps in a task. Use this only for the leader's
-/// own commits: when a client sends the same change, it is part of the scenario's setup.
+/// Names a commit as a step at which a test can inject a crash. It covers the operations that do not record their steps
+/// in a task. Use this only for the leader's own commits: the same change from a client is part of the scenario's
+/// setup.
 fn own_step_name(change: &Change) -> Option<String> {
     match change {
         Change::Catalog(change) => Some(variant(change)),

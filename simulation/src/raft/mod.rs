@@ -115,7 +115,7 @@ pub struct Disk {
     /// Whether the last commit was only partly written. A checksum reveals that, so the previous commit is used.
     torn: bool,
     synced: Image,
-    /// Commits in progress, oldest first.
+    /// The disk transactions that have not been synced yet, oldest first.
     under_way: BTreeMap<u64, Image>,
     next: u64,
     busy_until: Nanos,
@@ -367,7 +367,8 @@ impl Raft {
             disk.synced = image;
             drop(disk);
             raft.core.borrow_mut().synced = end;
-            // The disk keeps working while the process is paused, but `then` must wait until the process resumes.
+            // The disk keeps working while the process is paused, but the callback `then` must not run until the
+            // process resumes. So spawn it as a task of that process.
             let process = raft.process;
             kernel.spawn(process, async move { then(&raft) });
         });

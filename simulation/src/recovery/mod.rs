@@ -37,14 +37,15 @@ pub struct QuorumLoss {
 /// The state of a world's recovery.
 #[derive(Default)]
 pub struct Recovery {
-    /// Whether this run has a recovery. Only then do agents watch the storage for one, so other runs are unaffected.
+    /// Whether this run has a recovery from a lost quorum. Only then do agents check the storage for a recovery's
+    /// notice, so other runs are unaffected.
     pub is_planned: bool,
     /// The surviving controller, once it has been recovered.
     survivor: Option<u64>,
     /// The controllers that cannot start at present.
     down: Vec<u64>,
-    /// The term in the notice that the recovery has left on the storage. `known` has the recovery term that each agent
-    /// has recorded.
+    /// The term of the recovered controller, as published in the recovery notice on the storage; 0 if there is no
+    /// notice. `known` holds, for each node, the term of the latest recovery that its agent has recorded.
     on_storage: u64,
     known: BTreeMap<NodeId, u64>,
     /// The specification that each VMM was built from.
@@ -60,8 +61,8 @@ impl Recovery {
         self.survivor == Some(controller)
     }
 
-    /// Whether the lost controllers have returned and run beside the recovered one. They may then still accept an
-    /// administrator's requests.
+    /// Whether the lost controllers have returned, and run beside the controller from which the cluster was recovered.
+    /// In that state the lost controllers may still accept an administrator's requests.
     pub fn has_two_clusters(&self) -> bool {
         self.survivor.is_some() && self.down.is_empty()
     }
@@ -75,7 +76,8 @@ impl Recovery {
 pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
     let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "quorum loss"));
     (scenario.cluster.controllers, scenario.cluster.is_latest) = (3, true);
-    // Remove disk moves and maintenances, because their checks need the whole log.
+    // The recovery may lose the end of the Raft log. Remove disk moves and maintenances, because their checks need the
+    // whole log.
     scenario.events.retain(|it| {
         !matches!(it.event, Event::Request(Request::MoveDisk { .. } | Request::Maintain(_)))
     });
@@ -158,8 +160,8 @@ fn recover(world: &Shared, id: u64, image: &Image) {
 }
 
 impl World {
-    /// Records a log entry that a controller has applied. Returns true if that controller is one of those lost with the
-    /// quorum, whose logs do not count.
+    /// Records a log entry that a controller has applied. Returns true if that controller was lost when the cluster
+    /// lost its quorum. The caller then does not check the entry.
     pub(crate) fn is_lost_entry(&self, applied: &Applied<'_>) -> bool {
         let mut recovery = self.recovery.borrow_mut();
         if !recovery.is_planned {

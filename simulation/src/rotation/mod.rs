@@ -90,8 +90,8 @@ impl Identities {
         }
     }
 
-    /// Checks the invariants after every write. Members that are down are checked too, because they must be able to
-    /// rejoin.
+    /// Checks the invariants of a CA rotation, after every write to a member's identity. Members that are down are
+    /// checked too, because they must be able to rejoin.
     fn check(&self) -> Result<(), String> {
         let all = || self.members.iter().map(|(id, it)| (id, &it.identity));
         for ((role, id), own) in all() {
@@ -138,7 +138,8 @@ pub fn run(seed: u64) -> Run {
     // Keep only a third of the faults. Each phase waits for every member, so with all the faults few phases would end.
     scenario.events.retain(|it| match it.event {
         Event::Fault(_) => rng.below(3) == 0,
-        // Drop `confirm-down` requests: without the fault that took it down, the node could be up.
+        // Drop `confirm-down` requests. The fault that took the node down may have been dropped, and the node would
+        // then still be up.
         Event::Request(Request::ConfirmDown { .. }) => false,
         Event::Request(_) => true,
     });
@@ -187,7 +188,8 @@ async fn administer(world: Shared) {
     }
 }
 
-/// Generates a random request. Some deliberately come in a phase that must refuse them.
+/// Generates a random request to begin, finish or cancel a CA rotation. Some requests deliberately come in a phase of
+/// the rotation that must refuse them.
 fn request(world: &World, state: &State, rng: &mut Rng) -> Option<(&'static str, ApiCall)> {
     if !world.founded.get() || state.version < version::MAINTENANCE {
         return None;

@@ -41,7 +41,7 @@ impl fmt::Display for ParseError {
 
 impl std::error::Error for ParseError {}
 
-/// The names that a line may use.
+/// The nodes, controllers and VMs that a line of a scenario file may name.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     nodes: u64,

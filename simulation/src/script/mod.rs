@@ -41,10 +41,10 @@ pub struct Script {
     pub recorded: Option<Recorded>,
 }
 
-/// The part of a file after the `log` line.
+/// The log that a scenario file has recorded: everything after the line that says `log`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recorded {
-    /// The number of the line that says `log`.
+    /// The line number, in the scenario file, of the keyword `log` that begins this part.
     pub line: usize,
     pub lines: Vec<String>,
 }
@@ -56,10 +56,11 @@ pub struct Played {
     pub log: Vec<String>,
     /// The same log as structured lines.
     pub entries: Vec<Line>,
-    /// The invariant that the run violated, if any. That is a bug in the product or the simulator, never in the file.
+    /// The invariant that the run violated, if any. A violation is a bug in the product or the simulator, never in the
+    /// scenario file.
     pub broken: Option<String>,
     pub unmet: Vec<Unmet>,
-    /// The first line in which the recorded log differs.
+    /// The first difference between the log that is recorded in the file and this run's log.
     pub differs: Option<Difference>,
     pub trace_hash: u64,
     pub virtual_ms: u64,
@@ -94,11 +95,11 @@ impl Script {
         lines::parse(text)
     }
 
-    /// Runs the scenario, and compares the result with the file.
+    /// Runs the scenario, and compares the result with the script's expectations and its recorded decision log.
     pub fn play(&self) -> Played {
         let mut scenario = self.scenario.clone();
-        // Do not let agents switch to their preferred controller if release 0.1 recorded the log. Switching shifts the
-        // timing of messages, which would change the recorded placements.
+        // If release 0.1 recorded this scenario's expected log, do not let agents switch to their home controller.
+        // Switching shifts the timing of messages, which would change the recorded placements.
         scenario.cluster.tries_home &=
             !self.recorded.as_ref().is_some_and(|it| released::is_released_log(&it.lines));
         self.judge(&run_caught(&scenario))

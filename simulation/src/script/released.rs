@@ -1,10 +1,11 @@
 //! Keeps scenario files that were written for release 0.1 working, although the log has been reworded.
 //!
-//! `expect log` also matches each line as release 0.1 would have worded it. If that release recorded a file's log, the
-//! times and the wording are not compared. Each VM must still run on the recorded nodes, in the recorded order.
+//! `expect log` also matches each line as release 0.1 would have worded it. If a scenario file contains a log that
+//! release 0.1 recorded, that log's times and wording are not compared. Each VM must still run on the recorded nodes,
+//! in the recorded order.
 
-/// One phrase a line: `|CURRENT| <= |RELEASED|`. `{}` stands for any text without parentheses, and `$` for the end
-/// of the line.
+/// Maps phrases of the current log to their wording in release 0.1, one per line: `|CURRENT| <= |RELEASED|`. `{}`
+/// stands for any text without parentheses, and `$` for the end of the line.
 const PHRASES: &str = include_str!("released-wording.txt");
 
 /// Whether release 0.1 recorded this log. The first line of such a log names the leader.

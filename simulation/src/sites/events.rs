@@ -1,4 +1,4 @@
-//! The clusters, faults and requests of a seed.
+//! Generates the clusters, faults and requests of a two-site run from a random seed.
 
 use std::rc::Rc;
 
@@ -55,7 +55,7 @@ pub fn cluster(rng: &mut Rng, has_witness: bool) -> Cluster {
     cluster
 }
 
-/// Each event with its time and its site.
+/// Generates random events. Returns each with its time in milliseconds and the index of its site.
 pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
     let mut events = Vec::new();
     for _ in 0..rng.within(3, 8) {
@@ -101,7 +101,8 @@ pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
             _ => {}
         }
     }
-    // Add some VMs just before a failover, so that the failover happens during their first copy.
+    // Try to add a VM to the replication just before each failover, so that the failover happens during that VM's first
+    // copy.
     let failovers = events.iter().filter(|(.., event)| matches!(event, Event::Failover));
     let mut times =
         Vec::from_iter(failovers.map(|(at_ms, ..)| at_ms.saturating_sub(rng.below(1_000))));

@@ -1,4 +1,5 @@
-//! A switchover and a failover as tasks. They run the product's steps, but omit the product's checks and reports.
+//! A switchover and a failover as tasks. They run the same steps as the real controller, but omit its checks and
+//! reports.
 
 use std::future::pending;
 use std::sync::Arc;

@@ -64,8 +64,8 @@ pub fn takes_part(seed: u64) -> bool {
     seed.is_multiple_of(16)
 }
 
-/// Runs the two sites of a seed. Only [`GROUP`] is counted for coverage, so that these runs cannot hide a case that the
-/// single-site runs miss.
+/// Runs the two-site simulation of a seed. Only the two-site cases ([`GROUP`]) count towards coverage. Otherwise these
+/// runs could hide that the single-site runs miss one of the other cases.
 pub fn run(seed: u64) -> Run {
     let mut rng = Rng::of(seed, "sites");
     let has_witness = rng.below(2) == 0;

@@ -88,7 +88,8 @@ impl Oracle {
             _ => return,
         };
         site.note(case);
-        // Skip replications with automatic failover, because for those the witness would confirm that the old site is
+        // Record a takeover during the other site's outage, because that site must not run its old guests when it
+        // returns. Leave out replications with automatic failover: their witness would confirm that the old site is
         // still the owner.
         if is_new && own.automatic.is_none() && pair.sites[1 - index].was_down.get() {
             self.taken_in_outage.insert(own.generation);
@@ -120,8 +121,8 @@ impl Oracle {
         }
     }
 
-    /// Checks that a switchover has transferred every disk record, unless an operator has since forced the source to
-    /// take the VM back.
+    /// Checks that a switchover has transferred every record that the guest wrote to its disk, unless an operator has
+    /// since forced the source to take the VM back.
     fn check_copy(
         &self,
         pair: &Pair,
@@ -138,8 +139,8 @@ impl Oracle {
         }
     }
 
-    /// Checks that a guest no longer runs once a guest of a newer generation has started. An operator's forced action
-    /// can excuse that.
+    /// Checks that a guest no longer runs once a guest of a newer generation has started. The two may overlap only if
+    /// an operator forced a change of the owner site.
     fn check_writer(&self, pair: &Pair, index: usize) -> Result<(), String> {
         let (old, new) = (self.seen[index].guest, self.seen[1 - index].guest);
         let excuses = |generation: &u64| {

@@ -31,8 +31,8 @@ pub struct Pair {
     pub rng: RefCell<Rng>,
     /// Every recovery point that was read, oldest first. Messages and commands refer to a point by its index.
     pub points: RefCell<Vec<Point>>,
-    /// For the oracle: the generations that an operator has forced. `has_confirmed` says whether an operator has
-    /// confirmed a site's ownership.
+    /// For the oracle: the generations that began with a failover forced by an operator. The next field,
+    /// `has_confirmed`, says whether an operator has confirmed a site's ownership.
     pub forced: RefCell<BTreeSet<u64>>,
     pub has_confirmed: Cell<bool>,
 }
@@ -64,7 +64,8 @@ pub struct Files {
 /// A recovery point.
 pub type Point = BTreeMap<VmId, PointVm>;
 
-/// A VM in a recovery point. The highest record number stands for the contents of the VM's disk.
+/// A VM in a recovery point. The simulated guest writes numbered records to its disk, so `top`, the highest of those
+/// numbers, stands for the disk's contents.
 #[derive(Clone)]
 pub struct PointVm {
     pub vm: Vm,
@@ -165,7 +166,8 @@ impl Site {
         for PointVm { vm, top, .. } in own.vms.keys().filter_map(|id| point.get(id)) {
             let record = DiskRecord { number: *top, epoch: vm.epoch, by: ProcId::default() };
             self.world.storage.server(|server| server.disks.insert(disk_path(vm.id), vec![record]));
-            // Reset the oracle's record: a failover discards whatever this site wrote after the recovery point.
+            // Reset the last write that the oracle counts as acknowledged: a failover discards whatever this site wrote
+            // after the recovery point.
             self.world.oracle.borrow_mut().acknowledged(vm.id, *top);
         }
     }

@@ -8,8 +8,8 @@ use super::{IoError, Lock, Server, Storage};
 use crate::kernel::HostId;
 
 impl Storage {
-    /// Checks that `host` can write to the storage, and reads the heartbeat and claims of `node`. The result is empty
-    /// if that node's Ceph client is unresponsive.
+    /// Checks that `host` can write to the storage, and returns the contents of the heartbeat and the claims of `node`.
+    /// Returns an empty list if that node's Ceph client is unresponsive.
     pub async fn watch_node(
         &self,
         host: HostId,
@@ -44,7 +44,7 @@ impl Server {
             if lock.is_by_owner {
                 self.shut_out.push((path, lock));
             } else {
-                // The lock's holder has made no pause promise, so treat the lock as revoked.
+                // The lock's holder has made no pause promise, so record its locks as revoked rather than as shut out.
                 self.expelled.insert(lock.process);
             }
         }

@@ -23,7 +23,8 @@ impl Storage {
         .await
     }
 
-    /// Gives a file a new owner. This does not affect a process that has locked the whole file.
+    /// Gives a file a new owner, which shuts out a lock holder that uses fencing by ownership. A process that has
+    /// locked the whole file keeps its lock and is not shut out.
     pub async fn change_owner(&self, host: HostId, path: String) -> Result<(), IoError> {
         self.ask(host, move |server| {
             server.check()?;
@@ -42,8 +43,8 @@ impl Server {
         self.shut_out.iter().any(|(_, lock)| lock.process == process)
     }
 
-    /// Returns the host of a lock on `path` that was taken under an earlier owner of the file, if it conflicts with
-    /// `ours`. It conflicts only if `ours` locks the whole file.
+    /// Looks for a lock on `path` that was taken under an earlier owner of the file and conflicts with `ours`. Returns
+    /// the host that holds that lock. There is a conflict only if `ours` covers the whole file.
     pub(super) fn earlier_owner_in_the_way(&self, path: &str, ours: &Lock) -> Option<HostId> {
         let found = self.shut_out.iter().find(|(of, _)| of == path && !ours.is_by_owner);
         found.map(|(_, lock)| lock.host)

@@ -21,11 +21,12 @@ pub(super) struct DiskFile {
 #[derive(Clone)]
 struct Moving {
     to: String,
-    /// The stamps that identify two locks: the one on the target, and the one on the claim when the target was locked.
+    /// The IDs of two locks: the lock on the target file `to`, and the claim lock that the VMM held when it locked that
+    /// file.
     stamps: (u64, u64),
     copied_at: Nanos,
-    /// Whether the guest's writes are blocked. They stay blocked after a command only if that command reported the copy
-    /// as ready.
+    /// Whether the guest's writes are blocked. A `Copy` command blocks them to finish copying the disk, and leaves them
+    /// blocked only if it reports the copy as ready.
     is_held: bool,
 }
 

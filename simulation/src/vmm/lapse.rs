@@ -11,7 +11,7 @@ use crate::storage::IoError;
 use crate::wire::{Code, Status, claim_path};
 
 impl Vmm {
-    /// The epoch of the locks, whether they are held or were released. It is 0 until they are first taken.
+    /// The epoch under which this VMM last took its locks, even if it has released them since. 0 if it never took them.
     pub(super) fn epoch(&self) -> Epoch {
         let state = self.state.borrow();
         let held = state.locks.as_ref().map(|locks| locks.epoch);
@@ -100,7 +100,8 @@ impl Vmm {
     }
 }
 
-/// Makes the driver reacquire the locks when the lease is valid again.
+/// Starts reacquiring the VM's locks, unless the VMM is busy with another operation. Call this when the lease is valid
+/// again.
 pub(super) fn resume(this: &This) {
     if this.state.borrow().unlocked.is_some() && !this.driver_busy.replace(true) {
         let driver = Rc::clone(this);

@@ -72,9 +72,9 @@ struct State {
     memory_mib: u64,
     holds: BTreeSet<Hold>,
     locks: Option<Locks>,
-    /// The epoch of the released locks.
+    /// While the locks are released, the epoch under which they were held and are to be reacquired.
     unlocked: Option<Epoch>,
-    /// Why the guest is paused, if the agent needs to know.
+    /// The reason for the guest's pause that the VMM's status reports to the agent; empty if there is none to report.
     reason: &'static str,
     nonce: u64,
     /// The pause time of the VMM's pause promise, or 0 if the VMM does not use fencing by ownership.
@@ -83,9 +83,11 @@ struct State {
     has_promised: bool,
     /// When the VMM's last successful write to the claim began.
     written_ns: Nanos,
-    /// Whether the server has refused a write under these locks.
+    /// Whether the storage server has refused a write since this VMM last took its locks, which means that they are
+    /// revoked.
     is_revoked: bool,
-    /// The number of the last record whose write was acknowledged. This number stands for the guest's memory.
+    /// The number of the last disk record whose write was acknowledged. The simulated guest's memory consists only of
+    /// this number.
     counter: u64,
     /// A flush has failed: nothing is acknowledged any more.
     broken: bool,
@@ -95,7 +97,7 @@ struct State {
     memory_complete: bool,
     consume: bool,
     sealed: Option<(StateFileRef, u64)>,
-    /// The generation number of a pre-copy over the network, and the VMM that received that pre-copy.
+    /// For a pre-copy over the network: the number of the save that it prepares, and the VMM that received it.
     peer: Option<(u64, ProcId)>,
 }
 
@@ -118,7 +120,7 @@ struct Vmm {
 
 type This = Rc<Vmm>;
 
-/// Starts a VMM process without a machine.
+/// Starts a VMM process in which no VM has been created yet.
 pub fn start(world: &Shared, fact: Fact) -> ProcId {
     let (kernel, node, home) = (&world.kernel, fact.node, fact.home);
     let name = world.committed(|state| state.vms.get(&fact.vm).map(|vm| vm.spec.name.clone()));
@@ -198,7 +200,7 @@ fn listen(vmm: &This) {
     vmm.world.net.listen(Address::Vmm(vmm.process), vmm.process, Rc::new(handler));
 }
 
-/// The driver: one command at a time.
+/// Models the VMM's driver, which executes the queued commands one at a time.
 async fn drive(this: This) {
     loop {
         let (call, responder) = this.driver.pop().await;
@@ -518,7 +520,7 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
-    /// Closes the vCPU gate, waits for the guest's pending I/O, and releases the locks.
+    /// Closes the vCPU gate, and waits for the guest's pending I/O.
     async fn settle(&self) {
         self.set_hold(Hold::NotStarted, true);
         self.drain().await;

@@ -1,4 +1,5 @@
-//! The model of each kind of work: the resource that it uses, and its steps in the order of the product's job.
+//! The model of each kind of long work: the resource that it uses, and its steps in the order in which the real
+//! controller runs them.
 
 use bellwether_core::tasks::work::Operation;
 
@@ -18,7 +19,8 @@ pub enum Uses {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
-    /// A step that commits no command. `Final` is a step after which the work cannot be undone.
+    /// A step that is only recorded, and changes nothing else in the replicated state. `Final` is the same, but after
+    /// it the work cannot be undone.
     Note,
     Final,
     /// A step that records a new volume.
@@ -58,7 +60,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         Verify => job(Repository, &[Copy]),
         Prune => job(Repository, &[Copy]),
         DeleteBackup => job(Repository, &[Copy]),
-        // The two-site runs (`crate::sites`) execute the real steps of these two operations.
+        // The next two operations are only modelled here. The two-site runs (`crate::sites`) execute their real steps.
         Switchover => job(Vm, &[Note, Wait, Copy]),
         SiteFailover => job(Vm, &[Copy, Final, Copy]),
         RecoveryTest => job(Nothing, &[Note, Volume, Copy, Provision]),

@@ -1,4 +1,4 @@
-//! The long-running work of one period of leadership: the product's supervisor, and the modelled jobs.
+//! A simulated leader's long work. The real [`supervise`] resumes orphaned tasks, and their jobs are modelled.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

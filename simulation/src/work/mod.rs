@@ -1,7 +1,8 @@
-//! Long-running work under faults. Every 32nd seed gets this as an extra run.
+//! Simulates long work, such as clones and backups, under faults. This is an extra run for every 32nd seed.
 //!
 //! An administrator requests work of every kind during the seed's faults, cancels some of it, disconnects from some of
-//! it, and kills leaders. The product's code begins, resumes and ends the tasks. Only the jobs themselves are modelled.
+//! it, and kills leaders. The product's code begins, resumes and ends the tasks. Only the jobs that carry out the tasks
+//! are modelled.
 
 mod kinds;
 mod lead;
@@ -38,7 +39,7 @@ pub const CASES: &[&str] = &[
     "done at version 2",
 ];
 
-/// The stopped VMs that the work operates on.
+/// The stopped VMs that the simulated long work operates on.
 const VMS: [&str; 2] = ["left", "right"];
 
 /// The state of a world's long-running work.
@@ -72,7 +73,8 @@ pub fn takes_part(seed: u64) -> bool {
     seed % 32 == 22
 }
 
-/// Runs the work of a seed. The text of a violation begins with [`GROUP`].
+/// Runs the random scenario of `seed`, with an administrator who requests long work during its faults. If an invariant
+/// is violated, the message begins with [`GROUP`].
 pub fn run(seed: u64) -> Run {
     let mut scenario = Scenario::random(seed);
     let is_old = !scenario.cluster.is_latest && scenario.cluster.ownership_nodes == 0;
@@ -96,8 +98,8 @@ pub(crate) fn world(scenario: &mut Scenario, version: u32, failure_permille: u32
     world
 }
 
-/// Asks the leader for work on one of [`VMS`]. A new VM is named after the current number of VMs, so that names
-/// sometimes collide.
+/// Asks the leader for work on one of [`VMS`]. If the work creates a VM, its name is `made-N`, where N is the current
+/// number of VMs. Concurrent requests therefore sometimes ask for the same name, which is intended.
 pub(crate) fn request(
     world: &World,
     operation: Operation,
@@ -134,7 +136,8 @@ async fn administer(world: Shared, version: u32) {
             0 => faults::inject(&world, &Fault::KillLeader { for_ms: rng.within(200, 3_000) }),
             1..=6 => cancel(&world, |count| rng.index(count)).await,
             7..=9 => {
-                // `disconnect` spawns a task in the leader's process, because the product's code has to run there.
+                // Simulate the loss of the last request's client. `disconnect` spawns a task for that, because the
+                // product's code has to run in the leader's process.
                 if let Some((task, lead)) = last.take().zip(world.work_lead()) {
                     lead.disconnect(task);
                 }

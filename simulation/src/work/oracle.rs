@@ -37,7 +37,8 @@ pub fn applied(world: &World, it: &Applied<'_>) {
     }
 }
 
-/// The case for the coverage table, or the violation.
+/// The result of a check. `Ok` may name a case to count in the simulator's coverage table. `Err` describes a violated
+/// invariant.
 type Checked = Result<Option<&'static str>, String>;
 
 fn require(holds: bool, id: TaskId, violation: &str) -> Result<(), String> {

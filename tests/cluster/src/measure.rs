@@ -13,7 +13,7 @@ use crate::process::{pids, processes_of};
 
 /// The size of one write, as an efficient writer of large files would choose it.
 const BLOCK: usize = 4 << 20;
-/// How often the CPU time is counted at most. A count is repeated if a process starts or exits during it.
+/// The most attempts to sum the processes' CPU time. The sum is taken again if a process starts or exits meanwhile.
 const COUNTS_MAX: usize = 10;
 
 /// The nearest-rank percentile of sorted values, with `part` between 0 and 1.
@@ -83,7 +83,7 @@ impl Stat {
     }
 
     fn parse(pid: u32, text: &str) -> Option<Self> {
-        // A program's name may have spaces and brackets in it.
+        // The program's name is in parentheses and may itself contain spaces and parentheses, so split at the last `)`.
         let (_, behind) = text.rsplit_once(')')?;
         let field = |number: usize| behind.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
         let parent = u32::try_from(field(4)?).ok()?;
@@ -119,8 +119,8 @@ fn write_and_read(path: &Path, mib: usize) -> Result<Plain> {
         .truncate(true)
         .custom_flags(flags)
         .open(path)?;
-    // Use a buffer for bulk I/O. With small pages, throughput varies by a factor of two, depending on where the pages
-    // are in physical memory.
+    // `for_bulk` asks for huge pages. With small pages, throughput varies by a factor of two, depending on where the
+    // pages are in physical memory.
     let mut buffer = AlignedBuf::for_bulk(BLOCK);
     let block = buffer.as_mut_slice();
     block.fill(0x5a);

@@ -1,8 +1,8 @@
 //! Detects stalls of the machine itself, during which nothing ran on any CPU.
 //!
-//! A machine that is itself a VM gets no CPU when its host is busy, or when it has used up its quota for a period.
-//! A test cannot tell that from a fault in what it measures without a monitor: a top-priority thread on each CPU
-//! wakes every two milliseconds. If all of them wake late together, the machine stalled.
+//! A machine that is itself a VM gets no CPU when its host is busy, or when it has used up its quota for a period. To a
+//! test, such a stall looks like a fault of the program that it measures. To tell the two apart, a top-priority thread
+//! on each CPU wakes every two milliseconds. If all of them wake late together, the machine stalled.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +14,8 @@ use bellwether_schedule::be_on_time;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// The interval at which the monitor threads wake. If this machine is a VM and its vCPUs sleep only briefly, its host
-/// polls for them instead of idling. More frequent wake-ups would therefore use up this machine's CPU quota.
+/// busy-waits for their next wake-up, which costs CPU time. More frequent wake-ups would therefore use up this
+/// machine's CPU quota.
 const WAKE_INTERVAL: Duration = Duration::from_millis(2);
 /// The shortest delay that counts as a stall. Ordinary scheduling delays are shorter.
 const SHORTEST: Duration = Duration::from_millis(1);
@@ -24,7 +25,7 @@ const PRIORITY: u8 = 98;
 /// A time from one moment to another.
 type Span = (Instant, Instant);
 
-/// Watches the machine until it is dropped.
+/// Records the stalls of this machine. Dropping it stops the monitor threads.
 pub struct Stalls {
     late: Vec<Arc<Mutex<Vec<Span>>>>,
     has_ended: Arc<AtomicBool>,

@@ -10,12 +10,12 @@ use bellwether_cluster_tests::backup::{
 use bellwether_cluster_tests::journal::Journal;
 use bellwether_cluster_tests::{Cases, Options};
 
-/// The most that an incremental backup should read or store: the kernel, a few changed blocks, and the journal's
-/// blocks.
+/// The most that an incremental backup should read or store: the test guest's kernel, a few changed blocks, and the
+/// blocks of the journal that the guest writes to its disk.
 const FEW_BYTES: u64 = 3 << 20;
-/// The limit that replaces [`FEW_BYTES`] after a crash. The backup then also reads every 4 MiB region that is marked as
-/// changed: one for the guest's journal, and at most two for the last change. With so few regions marked, changed-block
-/// tracking never switches to larger regions.
+/// The most that an incremental backup should read after a crash. Besides [`FEW_BYTES`], it then reads every 4 MiB
+/// region that is marked as changed: one for the guest's journal, and at most two for the guest's last `change`
+/// command. With so few regions marked, changed-block tracking never switches to larger regions.
 const AFTER_A_CRASH_BYTES: u64 = FEW_BYTES + 3 * (4 << 20);
 
 #[tokio::test]

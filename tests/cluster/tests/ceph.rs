@@ -17,7 +17,8 @@ use rustix::process::{Pid, Signal, getuid, kill_process};
 
 use crate::validate::{validate, verdict_of};
 
-/// Ceph's directory. It is set only inside the namespaces.
+/// The environment variable that names Ceph's directory. It is set only when the test has restarted itself in
+/// namespaces of its own.
 const DIR_ENV: &str = "BELLWETHER_TEST_CEPH";
 const TEST: &str = "ceph::with_servers_hosts_on_cephfs_are_evicted_and_readmitted";
 /// The directory of the test's own CephFS mount. Each agent sees its node's mount at the same path.

@@ -17,8 +17,8 @@ use futures::future::try_join_all;
 
 const SOON: Duration = Duration::from_secs(60);
 const SWAPS: usize = 10;
-/// The name with which the test reruns itself in its own network namespace. It needs one because its VMs have NICs on a
-/// bridge.
+/// The name with which the test reruns itself in its own network namespace. The test needs that namespace because its
+/// VMs have NICs on a bridge.
 const TEST: &str = "vms_swap_nodes_concurrently_and_a_node_is_drained";
 
 #[test]

@@ -21,7 +21,7 @@ async fn vm_reverts_to_its_checkpoints_whichever_process_dies() -> Result<()> {
     let mut cluster = Cluster::start(options).await?;
     let guest = cluster.guest(VM)?;
     let disk = guest.disk.clone().context("the guest has a disk")?;
-    // Add data after the journal, so that copying the disk takes some time.
+    // Append data after the test guest's on-disk journal, so that copying the disk takes some time.
     std::fs::OpenOptions::new().append(true).open(&disk)?.write_all(&vec![7; 24 << 20])?;
     let watch = cluster.run(&guest).await?;
     let one = take(&cluster, &watch, "one").await?;

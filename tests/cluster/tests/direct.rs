@@ -75,8 +75,8 @@ async fn no_address(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Kills the destination in two migrations. In the first, it has replied but the source has not connected yet. In the
-/// second, the last pre-copy round has ended.
+/// Kills the destination's VMM in two migrations: first when it is listening but the source has not connected yet, and
+/// then after the last pre-copy round.
 async fn killed_destination(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let (home, to) = (cluster.home_of(VM).await?, other_node(cluster).await?);
     for point in ["agent.pre-copy.before", "task.migrate.pre-copy.after"] {

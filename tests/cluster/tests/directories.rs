@@ -25,7 +25,8 @@ async fn with_servers_users_log_in_through_directories() -> Result<()> {
     cluster.finish()
 }
 
-/// Writes `server.pem` and `server-key.pem` for the spare address, and returns the path of the certificate.
+/// Writes a self-signed `server.pem` and its `server-key.pem` for `Cluster::spare_address`, an IP address that no node
+/// has. Returns the path of the certificate.
 pub fn write_certificate(cluster: &Cluster) -> Result<String> {
     let made = rcgen::generate_simple_self_signed(vec![cluster.spare_address(0).ip().to_string()])?;
     write(cluster, "server-key.pem", &made.signing_key.serialize_pem())?;

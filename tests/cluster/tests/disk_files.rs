@@ -73,8 +73,8 @@ impl Setup {
         }
         fs::remove_file(hard)?;
 
-        // The symlink pointed to an unused file when it was added to the VM `other`. Now redirect it to the disk of the
-        // VM `web`.
+        // Add the symlink to the VM `other` while it points to an unused file. Then redirect it to the disk of the VM
+        // `web`.
         fs::remove_file(&soft)?;
         symlink(empty_disk(cluster, "other.raw")?, &soft)?;
         bell.text(&["vm", "disk", "add", "other", &option(&soft)]).await?;

@@ -1,5 +1,5 @@
-//! Moves a guest's second disk between two storages. The disk must keep every journal record, even if any process is
-//! killed at any step.
+//! Moves a guest's second disk between two storages. The disk must keep every journal record that the test guest has
+//! written to it, even if any process is killed at any step.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
@@ -57,7 +57,7 @@ async fn disk_move_to_another_storage_loses_no_write_in_any_crash() -> Result<()
 async fn run(cluster: &Cluster) -> Result<Watch> {
     let (mut spec, first) = (cluster.guest(VM)?.spec(), cluster.storage().join("first.raw"));
     std::fs::write(&first, [0; 4096])?;
-    // Leave space after the journal.
+    // Enlarge the disk, so that the guest's journal never reaches its last bytes.
     std::fs::File::options().write(true).open(&spec.disks[0].path)?.set_len(5 << 20)?;
     let path = first.display().to_string();
     spec.disks.insert(0, v1::Disk { path, read_only: true, ..spec.disks[0].clone() });

@@ -35,7 +35,7 @@ async fn cut_off(cluster: &Cluster) -> Result<(usize, Hold)> {
     Ok((home, cluster.failpoints()?.hold(&format!("agent.renew.node{home}"))?))
 }
 
-/// Checks that the VM runs on another node than `not`, and that the guest has kept its memory.
+/// Checks that the VM has left the node whose number is in `not`, and that the guest has kept its memory.
 async fn check_resumed_elsewhere(
     cluster: &Cluster,
     watch: &Watch,

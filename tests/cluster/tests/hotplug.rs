@@ -92,7 +92,8 @@ async fn comes_and_goes(cluster: &Cluster, watch: &Watch, path: &Path) -> Result
     reads_it_whole(cluster, path, watch.acknowledged()).await
 }
 
-/// Gives the disk to another VM, and checks that this VM finds every acknowledged journal record.
+/// Gives the disk to a second VM, and checks that the second guest finds every journal record that the first one
+/// acknowledged.
 async fn reads_it_whole(cluster: &Cluster, path: &Path, acknowledged: u64) -> Result<()> {
     let mut reader = cluster.guest("reader")?;
     reader.disk = Some(path.to_owned());

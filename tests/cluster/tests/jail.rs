@@ -50,7 +50,7 @@ async fn vmm(cluster: &Cluster) -> Result<Found> {
     Ok(found.remove(0))
 }
 
-/// The line of `bell node show` that begins with `state`, once the node has reported it.
+/// Waits until the value of the `Jail` line in `bell node show` begins with `state`, and returns that value.
 async fn jail_line(cluster: &Cluster, node: usize, state: &str) -> Result<String> {
     wait_for("the node's report", SOON, async || {
         let shown = cluster.bell().text(&["node", "show", &format!("node{node}")]).await?;
@@ -106,7 +106,8 @@ async fn own_files(cluster: &Cluster, watch: &Watch) -> Result<()> {
     bell.refused(&["vm", "start", "other", "--on", "node1"], REFUSED, &[OWN_FILES]).await?;
     cluster.remove("other").await?;
 
-    // A disk file can be replaced by a symlink in the same way, so cloning a stopped VM must check the file again too.
+    // Like the initrd above, a disk file can be replaced by a symlink after the VM was created. So cloning a stopped VM
+    // must check the file again.
     let disk = storage.join("swapped.raw");
     fs::write(&disk, [0; 4096])?;
     let option = format!("path={},format=raw", text(&disk));

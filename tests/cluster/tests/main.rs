@@ -1,4 +1,4 @@
-//! All cluster tests in one program, because each separate program would take as long to link.
+//! All cluster tests in one program. As separate programs, each would take as long to link as this one does.
 #![forbid(unsafe_code)]
 
 mod apply;

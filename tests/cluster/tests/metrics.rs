@@ -164,7 +164,8 @@ async fn returns(prometheus: SocketAddr, expression: &str, value: &str) -> Resul
     .await
 }
 
-/// Writes the shipped configuration with this cluster's addresses, and with shorter times.
+/// Writes the Prometheus configuration and alert rules that Bellwether ships, with this cluster's addresses, and with
+/// shorter intervals and alert delays.
 fn configure(cluster: &Cluster, dir: &Path, token: &str) -> Result<()> {
     let mut scrape = SCRAPE.replace("15s", "2s");
     for (number, node) in (1..).zip(cluster.nodes()) {

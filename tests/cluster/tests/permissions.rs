@@ -234,7 +234,8 @@ async fn try_all(web: &Rest, who: &str, token: Option<&str>) -> Result<()> {
                 false if token.is_none() => PermissionResult::NeedsLogin,
                 false => PermissionResult::Forbidden,
             };
-        // Skip the login RPCs for callers with a token, because so many failed logins would be throttled.
+        // Skip the login RPCs for callers with a token. Each call is a failed login, and repeating it for every caller
+        // would trigger the login throttle.
         if ["Login", "FinishOidcLogin"].contains(&name) && token.is_some() {
             continue;
         }

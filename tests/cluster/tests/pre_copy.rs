@@ -80,8 +80,8 @@ async fn pre_copy_setting_selects_give_up_finish_slow_down_or_never() -> Result<
     let home = cluster.home_of(VM).await?;
     let to = cluster.other_than(&[home])?;
 
-    // These dry runs must not sample the dirty rate. Check that before the first migration: after one, there would be
-    // no sample in any case while the memory is still loading.
+    // These dry runs must not sample the dirty rate. Check that before the first migration. After a migration, the VMM
+    // refuses to sample while the memory is still loading, so the check could pass for the wrong reason.
     for (rule, node) in [("finish", home), ("never", to)] {
         cluster.bell().text(&["vm", "set", VM, "--pre-copy", rule]).await?;
         let name = format!("node{node}");

@@ -44,7 +44,7 @@ async fn exits_as_removed(cluster: &mut Cluster, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// Restores onto node 2, whose controller was removed.
+/// Restores the cluster's configuration from a backup onto node 2, whose controller was removed.
 async fn restore(cluster: &mut Cluster, key: &Path) -> Result<()> {
     let (dir, node) = (cluster.node(2).controller_dir(), &cluster.nodes()[1]);
     std::fs::remove_dir_all(&dir)?;

@@ -78,7 +78,8 @@ async fn removed_leader_gives_up_leadership_and_exits() -> Result<()> {
     let log = std::fs::read_to_string(cluster.node(leader).log("controller"))?;
     ensure!(log.contains("this controller was removed from the cluster"), "{log}");
 
-    // Both remaining controllers are needed for a quorum.
+    // Both remaining controllers are needed for a quorum. So once the follower is killed, removing the leader must
+    // fail.
     let silent = cluster.leader().await?;
     let other = left.iter().find(|id| **id != silent as u64).context("nobody else is left")?;
     cluster.node(usize::try_from(*other)?).kill_controller();

@@ -254,8 +254,8 @@ async fn a_busy_port_and_a_bad_certificate_are_warnings() -> Result<()> {
     cluster.finish()
 }
 
-/// The permissions of the token that generated requests use. With none of them can a request make the cluster use a
-/// URL, an address or a path from the generated input.
+/// The permissions of the token with which the generated requests are sent. None of them lets a request make the
+/// cluster use a URL, an address or a path from the generated input.
 const GENERATED_INPUT_PERMISSIONS: &[&str] = &[
     "audit.view",
     "backup.view",
@@ -266,8 +266,8 @@ const GENERATED_INPUT_PERMISSIONS: &[&str] = &[
     "vm.migrate",
     "vm.view",
 ];
-/// The operations for which no requests are generated. Each of them accepts a URL or paths without needing a further
-/// permission, or would end the test's own login, or never returns.
+/// The operations for which no requests are generated. Some accept a URL or paths without needing a further permission,
+/// so the cluster could use generated ones. The others would end the test's own login, or never return.
 const LEFT_OUT: &str = "^(BeginOidcLogin|WhatIf|RevokeToken|Logout|WatchCluster)$";
 /// The schemathesis checks to run. `positive_data_acceptance` is left out, because the schema cannot say which names
 /// are valid.

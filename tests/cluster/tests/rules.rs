@@ -77,7 +77,8 @@ async fn too_many_restarts(cluster: &Cluster) -> Result<()> {
         })
         .await?;
     }
-    // Until the leader has decided, the VM briefly shows as failed because its VMM was killed.
+    // Wait for the reason as well as the state. The VM also shows as failed briefly after its VMM is killed, before the
+    // leader has decided whether to restart it.
     wait_for("frail to be given up", SOON, async || {
         let vm = cluster.admin().vm("frail").await?;
         let given_up = vm.state == "failed" && vm.reason.contains("restarted 1 times");

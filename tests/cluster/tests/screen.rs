@@ -43,7 +43,7 @@ pub fn echo_disk(cluster: &Cluster) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Decodes the text that [`ECHO`] has drawn from the pixels of the top row.
+/// Reads the pixels of the screen's top row, and decodes the text that [`ECHO`] has drawn there.
 fn echoed(row: impl ExactSizeIterator<Item = bool>) -> String {
     let scale = (row.len() / 320).max(1);
     let bits = Vec::from_iter(row.step_by(scale));

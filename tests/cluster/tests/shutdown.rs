@@ -75,7 +75,7 @@ async fn leading_host(cluster: &mut Cluster) -> Result<()> {
     cluster.admin().settled("web", &["running"], SOON).await.map(drop)
 }
 
-/// Runs the command of `bellwether-leave.service`, which powers nothing off.
+/// Runs `bellwether-agent leave`, as `bellwether-leave.service` does when a host shuts down. The host stays powered on.
 async fn leave(cluster: &Cluster, host: usize) -> Result<()> {
     let node = &cluster.nodes()[host - 1];
     let mut command = tokio::process::Command::new(&cluster.binaries().agent);

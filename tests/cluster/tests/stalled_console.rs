@@ -1,5 +1,5 @@
-//! Console input that a guest does not read must not delay commands, on any connection between the client and the
-//! guest.
+//! Console input that a guest does not read backs up on every connection between the client and the guest. That must
+//! not delay commands.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

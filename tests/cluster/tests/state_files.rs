@@ -234,8 +234,8 @@ async fn flipped_memory(cluster: &Cluster) -> Result<()> {
         *line == bellwether_cluster_tests::lines::Line::Filled
     };
     watch.await_line_since(0, "the guest to fill its memory", SOON, filled).await?;
-    // Turn pre-copy off, so that all memory is loaded on demand. Pages that later pre-copy rounds have written are
-    // instead read at the start of the restore, so damage to them would be found at once.
+    // Turn pre-copy off, so that all memory is loaded on demand. With pre-copy, the pages that later rounds wrote would
+    // be read at the start of the restore, so damage to them would be found at once.
     cluster.bell().text(&["vm", "set", "gamma", "--pre-copy", "never"]).await?;
     let path = save(cluster, "gamma").await?;
     let file = open(&path)?;

@@ -17,7 +17,8 @@ use serde_json::Value;
 
 /// A leader reaches one of these failpoints after each commit of a task.
 const STEPS: [&str; 3] = ["task.begun", "task.step", "task.committed"];
-/// The size of a test disk. It is large enough that a restore writes each disk separately.
+/// The size of a test disk. It is large enough that a restore runs a separate job for each disk, instead of one job for
+/// all small files.
 const DISK_BYTES: usize = 16 << 20;
 
 /// A site with the image `base`, and the stopped VM `web` with two disks from it.

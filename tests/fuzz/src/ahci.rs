@@ -119,7 +119,7 @@ impl Controller {
         is_accepted
     }
 
-    /// Checks that a reset recovers the controller, and restores the disks' initial contents.
+    /// Checks that the controller works again after a reset. Then writes the initial contents back to the disks.
     fn finish(&mut self) {
         self.settle();
         if !self.has_cd {

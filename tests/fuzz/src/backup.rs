@@ -107,8 +107,8 @@ impl Target for Backups {
         let reader = self.repository.reader(&other.files[0]).unwrap();
         assert_eq!(reader.read_at(0, 10).unwrap(), b"bellwether");
         let _may_be_absent = fs::remove_dir_all(self.directory.path().join("condemned"));
-        // Count every index object as accepted. A failed check does not show that the parser rejected it, because a
-        // well-formed index also fails if it contradicts the pack file that it describes.
+        // Count every input that is used as an index object as accepted. If `check` fails, that does not show that the
+        // parser rejected the index: a well-formed index also fails if it contradicts the pack file that it describes.
         is_accepted || is_index
     }
 }

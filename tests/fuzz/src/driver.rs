@@ -246,7 +246,8 @@ impl<'a> Driver<'a> {
     }
 
     /// Lets the device work until it is idle. `doorbells` lists one queue to notify for each of the device's threads.
-    /// `finish_pass` must wait for a lock that those threads hold while they work.
+    /// `finish_pass` must block until those threads have finished their current work, by taking a lock that they hold
+    /// while they work.
     pub fn run(&self, doorbells: &[usize], finish_pass: impl FnOnce()) {
         self.host.gate.release(Hold::NotStarted);
         let deadline = Instant::now() + HANG;

@@ -62,7 +62,8 @@ impl Variables {
         self.flash.wake();
     }
 
-    /// Restores a saved state with the input's edits. Returns whether it was accepted.
+    /// Saves the device's state, edits the bytes as the fuzz input directs, and restores the result. Returns whether
+    /// the device accepted a changed state.
     fn restore(&self, input: &mut Input<'_>) -> bool {
         let before = self.flash.save();
         let mut section = encode(None, &before).unwrap();

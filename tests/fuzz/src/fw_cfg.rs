@@ -53,7 +53,7 @@ impl Firmware {
     }
 }
 
-/// Writes to the model of the watched memory.
+/// Writes to `memory`, the model of guest RAM from `WATCHED` to its end. Bytes outside that range are ignored.
 fn write(memory: &mut [u8], address: u64, bytes: &[u8]) {
     let (start, end) =
         (address.clamp(WATCHED, RAM), address.saturating_add(bytes.len() as u64).min(RAM));

@@ -10,7 +10,7 @@ const BELOW_U32_MAX: u8 = 0xfd;
 const BELOW_U64_MAX: u8 = 0xfe;
 const POWER_OF_TWO: u8 = 0xff;
 
-/// A seed stores a file sparsely, as separate runs of data. This many consecutive zeros end a run.
+/// A seed input of the fuzzer stores a file sparsely, as separate runs of data. This many consecutive zeros end a run.
 const GAP_BYTES: usize = 48;
 
 pub struct Input<'a>(pub &'a [u8]);
@@ -56,7 +56,8 @@ impl<'a> Input<'a> {
         self.take(count as usize)
     }
 
-    /// Reads the rest as a sparse file, so that mutations hit headers and tables rather than padding.
+    /// Builds a sparse file from the rest of the input: a length, and then pieces of data with their offsets. All other
+    /// bytes are zero, so the fuzzer's mutations hit headers and tables rather than padding.
     pub fn file(&mut self, bytes_max: usize) -> Vec<u8> {
         let mut file = vec![0; self.below(bytes_max)];
         while !self.0.is_empty() {
@@ -120,7 +121,7 @@ impl Seed {
     }
 }
 
-/// Copies `bytes` into `file` at the offset `at`, and drops whatever does not fit.
+/// Copies `bytes` into `file` at the offset `at`. Copies nothing unless all of the bytes fit.
 pub fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
     if let Some(place) = file.get_mut(at..).and_then(|rest| rest.get_mut(..bytes.len())) {
         place.copy_from_slice(bytes);

@@ -52,7 +52,7 @@ pub trait Target {
     fn seeds(&self) -> Vec<Vec<u8>>;
 
     /// Runs one input, and panics if the product violates an invariant. Returns whether the product accepted the input.
-    /// Every seed must be accepted.
+    /// It must accept every input that [`Self::seeds`] returns.
     fn run(&mut self, input: &[u8]) -> bool;
 }
 

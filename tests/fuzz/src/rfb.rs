@@ -16,7 +16,7 @@ const ENCODINGS: u64 = 1;
 const REQUEST: u64 = 2;
 const SHOW: u64 = 3;
 const RECONNECT: u64 = 4;
-/// Sends arbitrary bytes to a separate server, starting with the handshake.
+/// The kind of step that sends arbitrary bytes, from the handshake on, to a new RFB server instead of the session's.
 const BYTES: u64 = 5;
 const STEPS_MAX: usize = 12;
 const SIDE_MAX: usize = 90;

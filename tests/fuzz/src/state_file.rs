@@ -83,8 +83,8 @@ impl StateFiles {
     }
 }
 
-/// Writes a valid state file with two regions and three chunks. An encrypted file gets only one chunk, because
-/// encrypted pages are not sparse.
+/// Writes a valid state file with two regions and three chunks. Encrypted pages are not sparse, so an encrypted file
+/// gets data in only one chunk, to keep it small.
 fn written(directory: &Path, form: Form<'_>) -> Vec<u8> {
     let identity = Identity {
         vm_id: VmId::from_uuid(uuid::Uuid::from_u128(7)),

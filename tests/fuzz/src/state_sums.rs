@@ -9,7 +9,7 @@ use crate::input::put;
 const PAGE: usize = 4096;
 /// The offset of the sealed header slot.
 const HEADER: usize = PAGE;
-/// The maximum number of rows that are corrected in a table.
+/// The maximum number of rows in each of the file's tables whose checksums are recomputed.
 const ROWS_MAX: usize = 16;
 /// The cap on numbers read from the file, so that their sums cannot overflow. Any larger offset or length would be
 /// outside the file anyway.
@@ -48,7 +48,8 @@ impl File<'_> {
         self.set(at + 16, xxh3_64(self.bytes(self.long(at), self.long(at + 8))));
     }
 
-    /// Returns each record of the section table, as its kind and the position of its reference.
+    /// Returns two numbers for each record of the section table: its kind, and the position in the file of its
+    /// reference (the section's offset, length and checksum).
     fn records(&self) -> Vec<(usize, usize)> {
         let start = self.long(HEADER + 96);
         let starts = std::iter::successors(Some(start), |at| Some(at + 36 + self.short(at + 32)));

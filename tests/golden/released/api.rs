@@ -50,7 +50,8 @@ fn method_facts(method: &MethodDescriptor) -> Vec<String> {
     facts
 }
 
-/// Each value of a document with its path, apart from prose and the release's number.
+/// Adds each value of a JSON document to `facts`, with its path. Skips descriptions, summaries, titles and the
+/// release's version number.
 fn add_json_facts(path: &str, value: &Value, facts: &mut Facts) {
     match value {
         Value::Object(object) => {

@@ -18,8 +18,8 @@ fn entries(help: &str) -> Vec<String> {
             entries.push(format!("{text} "));
             is_open = true;
         } else if let Some(entry) = entries.last_mut().filter(|_| is_open) {
-            // The first two consecutive spaces separate an entry's names and value from its description. Add that
-            // separator if the entry has none yet.
+            // In a help entry, the first two consecutive spaces separate the syntax, such as `-o, --output <FORMAT>`,
+            // from the description. Add that separator if the entry has none yet.
             let gap = if entry.contains("  ") { "" } else { " " };
             entry.push_str(&format!("{gap}{text} "));
         }
@@ -45,7 +45,8 @@ fn facts(command: &str, help: &str) -> Facts {
         }
         let listed = |key| note(text, key).into_iter().flat_map(|list| list.split(", "));
         names.extend(listed("alias").chain(listed("aliases")).map(String::from));
-        // Drop the brackets, so that a required `<NAME>` may become an optional `[NAME]` without changing the fact.
+        // Drop the brackets, so that a required `<NAME>` that has become an optional `[NAME]` still compares as
+        // unchanged.
         let mut details = vec![format!("takes `{}`", value.replace(['<', '>', '[', ']'], ""))];
         details.extend(listed("possible values").map(|it| format!("accepts {it}")));
         details.extend(note(text, "env").map(|it| format!("reads {it}")));
@@ -71,7 +72,8 @@ fn required(help: &str) -> usize {
     count
 }
 
-/// Asks a program of this build for its help. The test program is in `deps`, below the others.
+/// Builds the command that asks a program of this build for its help. The programs are in the parent of `deps`, the
+/// directory of this test's executable.
 fn help_command(command: &str) -> Command {
     let mut words = command.split(' ');
     let own = std::env::current_exe().unwrap();
@@ -81,10 +83,10 @@ fn help_command(command: &str) -> Command {
     program
 }
 
-/// Help entries for the released options that our help omits, but that the program accepts.
+/// Builds help entries for the options of the earlier release that this build accepts but omits from its help.
 ///
-/// The error for a missing value names the option that the program took it for, such as `--ttl <TIME>`. An alias gets
-/// the entry of that option, so its value and default are compared too.
+/// Each such option is passed without a value. The program's error then names the option that it recognised, such as
+/// `--ttl <TIME>`. An alias gets the help entry of the recognised option, so its value and default are compared too.
 fn hidden_options(command: &str, released_help: &str, our_help: &str) -> String {
     let ours = entries(our_help);
     let hidden = |released: &String| {

@@ -52,7 +52,7 @@ impl Cluster {
         IdentityFiles::load_at(&self.path(directory), then).unwrap()
     }
 
-    /// Decrypts and checks all of a state file. Returns the pages of memory in it.
+    /// Decrypts and checks all of a state file. Returns the number of non-zero memory pages in it.
     fn read_state_file(&self, path: &Path, vm: &Vm, file: &StateFileRef) -> u32 {
         let key = StateKey::new(*self.identity("controller").ca().unwrap().state_key());
         let expect = Expect { vm_id: vm.id, epoch: file.epoch, generation: None, hash: file.hash };

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::fabric::{Fabric, Network, mac, mac_text};
 
-/// The name and number of Ceph's port on the storage network.
+/// The name of Ceph's switch port on the storage network, and the host number in its MAC address.
 const PORT: (&str, u8) = ("ceph", 101);
 
 /// What the hosts mount as the cluster's storage.
@@ -71,7 +71,7 @@ impl Ceph {
         Ok(ceph)
     }
 
-    /// Runs a subcommand of the script in the daemons' namespaces, and returns its output.
+    /// Runs a subcommand of `ceph.sh` in the namespaces of the Ceph daemons, and returns its output.
     pub fn order(&self, verb: &str, arguments: &[&str]) -> Result<String> {
         let namespaces = format!("/proc/{}/ns", self.process.id());
         let output = Command::new("nsenter")

@@ -48,7 +48,7 @@ struct State {
 }
 
 impl Channel {
-    /// Listens for the machine, which connects whenever it is powered on.
+    /// Listens on `socket` for the emulated host, which connects each time it is powered on.
     pub fn listen(host: &str, socket: &Path, recipients: Recipients) -> Result<Self> {
         let listener = UnixListener::bind(socket)
             .with_context(|| format!("listen on {}", socket.display()))?;

@@ -82,8 +82,8 @@ pub fn proof_outlook(lab: &mut Lab, node: &str, proof: &str) -> Result<Value> {
     Ok(found.cloned().unwrap_or_default())
 }
 
-/// Waits until `bell node show` gives one of these fencing methods for each storage of a node. Unless the method is
-/// `locks`, the fencing of the node's VMs must not depend on the NFS server's lease.
+/// Waits until `bell node show` gives one of these fencing methods for each storage of a node. Unless `methods`
+/// includes `locks`, it also waits until no failover of the node's VMs would depend on the NFS server's lease.
 pub fn await_fencing(lab: &mut Lab, node: &str, methods: &[&str], limit: Duration) -> Result<()> {
     let from = any_well(lab)?;
     let lab = &*lab;
@@ -127,7 +127,7 @@ pub fn set_switch(lab: &Lab, host: &str, manner: Option<SwitchMode>) -> Result<(
     lab.nodes().into_iter().try_for_each(set)
 }
 
-/// Configures a fence agent on every controller that can revoke a node's access to the NFS server.
+/// Configures every controller with a fence agent that can revoke a node's access to the NFS server.
 pub fn obey(lab: &Lab) -> Result<()> {
     let output = lab.exec_ok(STORAGE, &["/usr/lib/lab/sshd"], COMMAND)?;
     let at = output.find("storage ssh-").context("the server's key is missing")?;
@@ -221,7 +221,8 @@ pub fn tasks(lab: &mut Lab) -> Result<Vec<Value>> {
     Ok(tasks.as_array().cloned().unwrap_or_default())
 }
 
-/// The size of a lab VM's journal in sectors. It wraps around after a few minutes.
+/// The size in sectors of the journal of records that a lab VM's guest writes to its disk. The journal wraps around
+/// after a few minutes.
 const JOURNAL_SECTORS: u64 = 4096;
 
 /// The script that sets up SAN LUNs in the hosts.
@@ -238,7 +239,8 @@ fn create_lun(lab: &Lab, name: &str, paths: &str) -> Result<String> {
     Ok(format!("/dev/disk/by-id/scsi-{name}"))
 }
 
-/// Runs an action of the LUN script on a host. Fails if the action's check fails.
+/// Runs `lun ACTION NAME` on a host; that script manages the lab's iSCSI LUNs. Fails if the script does, for example if
+/// the action `refuses` finds that the LUN accepts writes.
 pub fn on_lun(lab: &Lab, action: &str, name: &str, host: &str) -> Result<()> {
     lab.exec_ok(host, &[LUN, action, name], COMMAND).map(drop)
 }
@@ -305,7 +307,7 @@ pub fn remove_second_storage(lab: &mut Lab) -> Result<()> {
     }
     let from = any_well(lab)?;
     let lab = &*lab;
-    // The files of deleted disks are removed in the background.
+    // Retry, because the files of deleted disks are removed in the background and may still be on the storage.
     retry("the removal of the second storage", COMMAND, || {
         if bell(lab, &from, &["storage", "list"])?.contains(SECOND_PATH) {
             bell(lab, &from, &["storage", "remove", SECOND])?;
@@ -326,7 +328,7 @@ fn exported_disk(lab: &mut Lab, name: &str) -> Result<String> {
     Ok(path.replace(STORAGE_PATH, EXPORT).replace(SECOND_PATH, &format!("{EXPORT}/{SECOND}")))
 }
 
-/// Reads a VM's journal on the storage host.
+/// Reads the journal that a VM's test guest writes to its disk. The read runs on the storage host.
 pub fn read_journal(lab: &mut Lab, name: &str) -> Result<Vec<u8>> {
     let bytes = JOURNAL_SECTORS * 512;
     let read = format!("head -c {bytes} {} | base64 -w0", exported_disk(lab, name)?);

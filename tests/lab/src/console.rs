@@ -1,4 +1,4 @@
-//! A host's serial console. Its output goes to the timeline and to any attached viewers.
+//! A host's serial console. Its output goes to the lab's log, the [`Timeline`], and to any attached viewers.
 
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -29,7 +29,7 @@ struct Ends {
 }
 
 impl Console {
-    /// Listens for the machine, which connects whenever it is powered on.
+    /// Listens on `socket` for the console of an emulated host. The host connects whenever it is powered on.
     pub fn listen(host: &str, socket: &Path, timeline: &Timeline) -> Result<Self> {
         let listener = UnixListener::bind(socket)
             .with_context(|| format!("listen on {}", socket.display()))?;

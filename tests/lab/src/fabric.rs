@@ -1,13 +1,13 @@
 //! The lab's networks. Each is one switch with a port per host. A port is a socket of QEMU's stream network backend,
-//! which sends each frame after its length. This needs no privileges or host devices, and each link can be cut in each
-//! direction.
+//! which prefixes each frame with its length. This needs no privileges or host devices, and each link can be cut in
+//! each direction.
 //!
 //! ```text
 //! host --socket--> reader --(cut out?)--> by address --(cut in?)--> queue --> writer --socket--> host
 //! ```
 //!
-//! A port outlives its machine and waits for the next one. A host that reads nothing (it is frozen) fills its own
-//! queue, and further frames are dropped, as in any switch.
+//! When a host's QEMU exits, its port stays and waits for the next QEMU. A host that reads nothing (it is frozen) fills
+//! its own queue, and further frames are dropped, as in any switch.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read, Write};

@@ -23,7 +23,7 @@ pub struct Journal {
     pub faults: Vec<Fault>,
 }
 
-/// An inconsistency in the journal.
+/// An inconsistency in the journal that the test guest has written to its disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// A sector that holds neither zeros nor the record that belongs there.

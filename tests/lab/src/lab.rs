@@ -29,8 +29,8 @@ pub const NODES_MAX: u8 = 5;
 /// The timeout from power-on to the lab agent's `Hello`. Four hosts that boot at once need half a minute on two idle
 /// cores, and five minutes on a heavily loaded machine.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(600);
-/// The time limit of the program that makes a host hang. The lab agent needs some limit, but in practice only a reset
-/// ends that program.
+/// The timeout of the busy loop that hangs a host. Every command for the lab agent needs a timeout, but in practice the
+/// loop runs until the host is reset.
 const HANG_LIMIT: Duration = Duration::from_secs(3600);
 /// The timeout for setting the clock of a host that is still booting.
 const CLOCK_LIMIT: Duration = Duration::from_secs(60);
@@ -307,7 +307,8 @@ impl Lab {
         channel.begin(&["sh", "-c", busy], HANG_LIMIT)
     }
 
-    /// Freezes a host. With CephFS, freezing the storage host stops Ceph's daemons.
+    /// Suspends a host with SIGSTOP. With CephFS, suspending the storage host sends the signal to Ceph's daemons
+    /// instead.
     pub fn freeze(&mut self, host: &str) -> Result<()> {
         if host == STORAGE && self.ceph.is_some() {
             return self.run_ceph_script("freeze", &[]);

@@ -39,9 +39,9 @@ pub struct Notice {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientRequest {
-    /// A command as in the lab's own shell.
+    /// Runs a command line as if it were typed into the lab's own shell.
     Command { line: String },
-    /// A program in a host.
+    /// Runs a program in one of the lab's hosts.
     Exec { host: String, argv: Vec<String> },
     /// Attaches to a host's serial console. The socket carries the reply first, and then the console's bytes.
     Console { host: String },

@@ -31,7 +31,7 @@ pub struct Spec {
     pub role: Role,
     pub memory_mib: u32,
     pub cpus: u32,
-    /// The size of its own disk.
+    /// The size of the machine's own disk, without `extra_disks`.
     pub disk_mib: u64,
     /// Further disks, from `/dev/vdd` on: test programs, or guests' images. The host's writes to them are discarded.
     pub extra_disks: Vec<ExtraDisk>,
@@ -51,7 +51,7 @@ impl Spec {
     pub fn of(role: Role, name: &str, index: u8) -> Self {
         let (memory_mib, cpus, disk_mib) = match role {
             Role::Storage => (448, 1, 1024),
-            // The scenario `dr` keeps a Debian guest and its memory on this disk.
+            // A node has a 2 GiB disk, because the scenario `dr` stores a Debian guest and that guest's memory on it.
             Role::Node => (768, 1, 2048),
             // Use only one CPU. With two, each emulated by its own QEMU thread, the host's guests die of triple faults
             // (docs/dev/lab.md).

@@ -28,7 +28,7 @@ struct Arguments {
     /// Directory with vmlinux, initrd and root.ext4.
     #[arg(long, env = "BELLWETHER_LAB_IMAGE", hide = true)]
     image: Option<PathBuf>,
-    /// The file with our programs.
+    /// The file system image with our programs, which the hosts mount over Debian.
     #[arg(long, env = "BELLWETHER_LAB_LAYER", hide = true)]
     layer: Option<PathBuf>,
     /// The script that makes the Debian guests' images.
@@ -110,9 +110,9 @@ enum Command {
     /// Run test programs in a host of their own.
     #[command(hide = true)]
     Tests {
-        /// A file system with all that they need, under its names on this machine.
+        /// A disk image with the test programs and the files that they need, at the same paths as on this machine.
         disk: PathBuf,
-        /// JSON: an array of `name`, `directory`, `path`.
+        /// A JSON file that lists the test programs, each with its `name`, working `directory`, `path` and `tests`.
         list: PathBuf,
     },
     /// List the hosts of the running lab, with their power state and cut links.

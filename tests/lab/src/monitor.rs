@@ -28,7 +28,8 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Follows the machine that was just switched on, until it is switched off.
+    /// Connects to the QMP socket of a machine that was just switched on. A thread then records the machine's events
+    /// until it is switched off.
     pub fn follow(&self, host: &str, socket: &Path, timeline: &Timeline) -> Result<()> {
         let mut stream = connect(socket)?;
         stream.write_all(b"{\"execute\":\"qmp_capabilities\"}\n").context("talk to QEMU")?;
@@ -64,7 +65,7 @@ impl Monitor {
         writeln!(stream, "{order}").context("talk to QEMU")
     }
 
-    /// The times at which its watchdog has fired, by the lab's clock.
+    /// The times at which the machine's watchdog has fired, by the lab's clock.
     pub fn fired(&self) -> Vec<Duration> {
         self.fired.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -10,7 +10,8 @@ use crate::lab::{Lab, Plan};
 
 const HOST: &str = "tests";
 /// A script that mounts the test programs' files at the same paths as on the build machine, because tests find their
-/// build artifacts by absolute path. Whatever the tests write goes to the same disk, and is visible only to this host.
+/// build artifacts by absolute path. The files are on an extra disk. Whatever the tests write under those paths goes to
+/// that disk, and is visible only to this lab host.
 const PREPARE: &str = "
     set -e
     mkdir /tests
@@ -31,7 +32,7 @@ const LONGEST: Duration = Duration::from_secs(1800);
 /// The prefix with which tests report that a guest lost data or ran twice.
 const BROKEN_PROMISE: &str = "broken promise: ";
 
-/// Some tests of a program that cargo has built.
+/// A test program that cargo has built, and which of its tests to run.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Program {
     pub name: String,

@@ -8,8 +8,8 @@ use serde_json::Value;
 use crate::cluster::{any_well, retry};
 use crate::lab::{Lab, STORAGE};
 
-/// The directory in a host with `released/` and `current/`. It exists if `tests/lab/hosts/layer.sh` was given the
-/// released programs.
+/// The directory on each lab host that holds `released/` and `current/`, the programs of the two releases. It exists
+/// only if `tests/lab/hosts/layer.sh` was given the released programs.
 const RELEASES: &str = "/usr/lib/lab/releases";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 

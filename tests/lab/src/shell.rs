@@ -25,7 +25,7 @@ Anything else is a step of a scenario: power off node2, cut storage node1, … (
 
 const COMMAND: Duration = Duration::from_secs(120);
 
-/// Runs commands until `down`, or until all senders are gone.
+/// Runs the commands that arrive on `requests`. Returns after the command `down`, or when the channel is closed.
 pub fn serve(lab: &mut Lab, requests: &Receiver<Request>) -> Result<()> {
     let mut runner = Runner::new(lab);
     while let Ok(Request { line, answer }) = requests.recv() {
@@ -43,7 +43,7 @@ pub fn serve(lab: &mut Lab, requests: &Receiver<Request>) -> Result<()> {
     Ok(())
 }
 
-/// Reads commands from standard input. The end of the input counts as `down`.
+/// Reads commands from standard input. At the end of the input, it sends the command `down`.
 pub fn read_input(requests: &Sender<Request>) {
     let requests = requests.clone();
     thread::spawn(move || {

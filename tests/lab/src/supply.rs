@@ -91,10 +91,10 @@ impl Supply {
 pub enum SwitchMode {
     #[default]
     Works,
-    /// It reports the host as off without doing anything.
+    /// The fence device reports the host as off, but leaves its power unchanged.
     Lies,
     Fails,
-    /// It never replies.
+    /// The device never replies.
     Hangs,
 }
 

@@ -42,7 +42,8 @@ impl Timeline {
         &self.inner.path
     }
 
-    /// When the lab started, in milliseconds since 1970 on the clock from which its hosts are set.
+    /// When the lab started, in milliseconds since 1970. The lab sets its hosts' clocks from [`Self::wall_ms`], which
+    /// counts on from this time.
     pub fn began_ms(&self) -> u64 {
         self.inner.began_ms
     }

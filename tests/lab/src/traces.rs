@@ -1,5 +1,5 @@
-//! The files that a running lab keeps on this machine, and their removal when it exits or is interrupted. Its
-//! machines exit with the process.
+//! Tracks the files that a running lab keeps on this machine, and removes them when the lab exits or is interrupted.
+//! The emulated hosts need no cleanup, because they exit with the lab's process.
 
 use std::fs;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ impl Traces {
         }
     }
 
-    /// From now on Ctrl-C, a hangup and SIGTERM remove everything and end this process.
+    /// From now on, Ctrl-C, SIGHUP and SIGTERM remove all recorded files and directories, and end this process.
     pub fn remove_at_signals(&self) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let traces = self.clone();

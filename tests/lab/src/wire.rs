@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The port's name on both sides.
+/// The name of the serial port between the lab and its agent. Both ends use this name.
 pub const PORT_NAME: &str = "lab.agent";
 
 /// The size limit for a message.
@@ -29,7 +29,8 @@ pub enum FromHost {
         id: u64,
         outcome: Outcome,
     },
-    /// A fence agent's request to a host's fence device; answered with `Power`, or never.
+    /// A fence agent's request to a host's fence device. The lab replies with `ToHost::Power`, unless the device does
+    /// not answer.
     Power {
         id: u64,
         host: String,
@@ -46,7 +47,7 @@ pub enum FromHost {
 /// The result of a program.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Its exit status, or 128 plus the signal; 124 if it timed out.
+    /// The program's exit status, or 128 plus the number of the signal that killed it; 124 if it timed out.
     pub code: i32,
     pub stdout: String,
     pub stderr: String,

@@ -58,7 +58,7 @@ pub enum Flaw {
     ActivateNamesNoFile,
     /// The leader accepts the watchdog as a fence proof one tick too early.
     WaitTooShort,
-    /// A new leader does not count its wait from its election.
+    /// A new leader accepts the watchdog as a fence proof at once, instead of starting the wait for it at its election.
     WaitIgnoresElection,
     /// The lease counts from the arrival of the grant, not from the request's timestamp.
     LeaseFromArrival,
@@ -66,11 +66,11 @@ pub enum Flaw {
     SilenceIsReboot,
     /// A start with an unknown outcome is treated as failed.
     UnknownIsFailed,
-    /// A leader that cannot know whether `Activate` was sent to the attempt assumes that it was not sent.
+    /// A leader that cannot know whether the destination was sent `Activate` wrongly assumes that it was not.
     TakenBackAfterActivate,
     /// The old runner is reported as released before its process has exited.
     ReleasedTooEarly,
-    /// A failover loads the state file from which the lost runner had already resumed, although that file is stale.
+    /// A failover wrongly loads a stale state file: the one from which the lost runner had already resumed.
     ConsumedFileAgain,
     /// The source resumes by itself when it does not learn the outcome of its seal.
     SourceResumes,
@@ -78,7 +78,7 @@ pub enum Flaw {
     NoHandoverRecord,
     /// The handover record is not erased when the guest next runs.
     RecordKept,
-    /// A handover is cancelled without erasing its record.
+    /// A handover is cancelled, but the handover record stays in the claim.
     CancelledWithRecord,
     /// A handover is cancelled, although the leader may already have been told that the guest is sealed.
     CancelledAfterPromise,

@@ -56,7 +56,7 @@ pub const HANDOVER: Config = Config {
     tidy: true,
 };
 
-/// Leases, the watchdog and the leader's wait.
+/// Checks leases, the watchdog, and how long the leader waits before it accepts the watchdog as a fence proof.
 pub const LEASE: Config = Config {
     name: "lease",
     arbiter: Arbiter::Lease,

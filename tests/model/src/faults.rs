@@ -3,8 +3,10 @@
 //! ```text
 //!   running --HandOver--> sealed --HandOverRecord--> recorded --Exit--> gone, locks free
 //!      ^                    |                           |
-//!      +------ Cancel ------+----- Cancel (erases) -----+      never after a seal was promised
+//!      +------ Cancel ------+----- Cancel (erases) -----+
 //! ```
+//!
+//! `Cancel` is not allowed once the leader may have been told that the guest is sealed.
 
 use crate::action::VmmAct;
 use crate::agents::seal;

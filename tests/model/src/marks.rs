@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! marks {
     ($($name:ident: $text:literal,)*) => {
-        /// An event that is counted.
+        /// An event that the model checker counts, to show that its exploration has covered that event.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Mark { $($name,)* }
 
@@ -52,7 +52,7 @@ marks! {
     StuckUntilReset: "only the watchdog ends a guest that does not stop",
 }
 
-/// The counters of one exploration.
+/// Counts how often each [`Mark`] has occurred in one exploration of the model.
 #[derive(Debug)]
 pub struct Marks(Vec<AtomicU64>);
 

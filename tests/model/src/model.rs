@@ -289,9 +289,9 @@ fn has_one_writer(model: &Protocol, s: &State) -> bool {
     })
 }
 
-/// Whether every guest that writes is named in the replicated state as the runner, revoked or not. If so, no other
-/// runner was committed without a fence proof, and no proof was false. Only an operator's assertion may be false, and
-/// the locks cover that case.
+/// Whether the replicated state names the VMM of every writing guest as its VM's runner, revoked or not. If so, no
+/// other runner was committed without a fence proof, and no proof was false. The exception is a runner that an operator
+/// has asserted to be down: that assertion may be false, and the locks then prevent a second writer.
 fn writers_are_named(model: &Protocol, s: &State) -> bool {
     s.vms.iter().all(|vm| {
         model.node_ids().all(|node| {

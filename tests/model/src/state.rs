@@ -22,9 +22,9 @@ pub struct State {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Node {
     pub boot: Boot,
-    /// Replicated: the boot that registered last.
+    /// The boot in which the node last registered, according to the replicated state.
     pub known_boot: Boot,
-    /// Replicated: the node is silent. It may still be running its VMs.
+    /// Whether the replicated state marks the node as silent. The node may still be running its VMs.
     pub unknown: bool,
     pub renewal: Renewal,
     /// Ticks since the node requested the newest lease that it has received. `None` once the watchdog's time limit has
@@ -39,7 +39,7 @@ pub struct Node {
 pub enum Renewal {
     #[default]
     None,
-    /// Sent `age` ticks ago.
+    /// The node sent the request `age` ticks ago.
     Asked { age: u8 },
     /// The leader's reply is in flight. It names the epoch of each VM that the node may run.
     Granted { age: u8, names: [Option<Epoch>; VMS_MAX] },
@@ -97,7 +97,8 @@ pub enum Step {
     TakeOver(Attempt),
     Seal(Option<Attempt>),
     Load(Attempt),
-    /// Only the leader that committed this step knows `is_activate_sent`.
+    /// The field `is_activate_sent` is not replicated. Only the leader that committed this step knows whether it has
+    /// sent `Activate`.
     Resume {
         attempt: Attempt,
         from: Runner,
@@ -145,7 +146,7 @@ pub struct Agent {
 pub enum Phase {
     /// The VMM is prepared. It may already hold the locks, and may have loaded a state file.
     Idle,
-    /// It has received a start, and will take the locks and run.
+    /// The VMM has received the command to start, and will take the locks and run the guest.
     Starting,
     Running,
     Sealed,
@@ -218,9 +219,11 @@ pub struct Claim {
 /// The state files on the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Files {
-    /// A bit for each epoch whose file looks sealed.
+    /// A bit for each epoch whose state file has a sealed header. That can include a file whose seal failed after the
+    /// header was written.
     sealed: u8,
-    /// The file that holds the VM's current state: no guest has run since it was sealed.
+    /// The epoch of the file that holds the VM's current state, which means that no guest has run since the file was
+    /// sealed.
     pub fresh: Option<Epoch>,
     /// The epoch whose state went over the network instead of into a file, and the attempt that received it.
     pub sent: Option<(Epoch, Attempt)>,

@@ -24,7 +24,8 @@ impl Protocol {
             self.tidy_orders(vm, &boots);
             self.tidy_agents(vm);
             if !handovers {
-                // Only a handover reads the field `promised`, so its value matters nowhere else.
+                // Only a handover reads the field `promised`, and this configuration has no handovers. So clear the
+                // field.
                 let vmms = vm.agents.iter_mut().filter_map(|agent| agent.vmm.as_mut());
                 vmms.for_each(|vmm| vmm.promised = false);
             }
@@ -50,10 +51,12 @@ impl Protocol {
         });
     }
 
-    /// Simplifies the agents in two steps. First, it removes each VMM that has ended and may have run, and raises the
-    /// agent's floor to that VMM's epoch. No command of that epoch would be executed anyway. Second, it removes the
-    /// commands that each floor forbids, and resets the floor. The reset is safe because only `Prepare` creates a VMM,
-    /// and no `Prepare` is sent twice under one epoch.
+    /// Simplifies the agents' state in two steps.
+    ///
+    /// 1. Removes each VMM that has ended and may have run, and raises its agent's floor to the VMM's epoch. This
+    ///    changes no behaviour, because the agent would execute no further command of that epoch.
+    /// 2. Removes the commands that each floor forbids, and resets the floor. The reset is safe because only `Prepare`
+    ///    creates a VMM, and no `Prepare` is sent twice under one epoch.
     fn tidy_agents(&self, vm: &mut Vm) {
         if self.config.has(Flaw::CommandsWithoutBoot) || self.config.has(Flaw::FloorNotDurable) {
             return;
@@ -112,8 +115,8 @@ impl Protocol {
     }
 }
 
-/// Removes a node's lease unless a guest is running or starting there. A lease reply that is in flight keeps only its
-/// entries for such guests.
+/// Removes a node's lease unless a guest is running or starting there. If a lease reply is in flight to the node, this
+/// removes from it every epoch under which no guest is running or starting there.
 fn tidy_lease(s: &mut State, id: NodeId) {
     let begun = |vm: &Vm| {
         vm.vmm(id).filter(|vmm| !matches!(vmm.phase, Phase::Idle | Phase::Ended)).map(|it| it.epoch)
@@ -210,7 +213,8 @@ fn renumber_boots(s: &mut State, node: NodeId) {
     }
 }
 
-/// Visits the boots of a node that the replicated state refers to. Commands refer only to the current boot.
+/// Visits each reference that the replicated state has to a boot of `node`. Commands are not visited, because they
+/// refer only to the current boot.
 fn each_boot(s: &mut State, node: NodeId, mut visit: impl FnMut(&mut Boot)) {
     let mut runner = |runner: &mut Runner| {
         if runner.node == node {

@@ -2,8 +2,8 @@
 //! output and timer still work.
 
 const SECTOR: usize = 512;
-/// Large enough for the loader to print for seven minutes. A disk also needs at least 504 KiB, which is one cylinder,
-/// or the firmware cannot read it.
+/// The size of the test disk. It has enough sectors for the boot loader to keep printing them for seven minutes. A disk
+/// also needs at least 504 KiB, which is one cylinder, or the firmware cannot read it.
 const DISK_BYTES: usize = 4 << 20;
 const AT_DRIVE: u8 = 0xf0;
 const AT_PACKET: u8 = 0xd0;

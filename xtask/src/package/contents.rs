@@ -11,9 +11,9 @@
 pub enum Source {
     /// A program of the workspace.
     Program(&'static str),
-    /// A file of the repository.
+    /// A file in the source tree.
     File(&'static str),
-    /// A script of the repository.
+    /// A script from the source tree, which is installed as an executable file.
     Script(&'static str),
     /// The manual page of a program: the program's name, and the number of the manual section.
     Manual(&'static str, u8),

@@ -46,7 +46,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Writes a file into the tree.
+    /// Writes a file into the package's staging tree.
     pub fn file(&self, at: &str, bytes: &[u8], mode: u32) -> Result<()> {
         let path = self.path(at);
         self.directory(at.rsplit_once('/').map_or("", |(above, _)| above))?;

@@ -33,7 +33,7 @@ pub struct Args {
     /// Pack the debug build, which is quicker to make and has failpoints: for the lab
     #[arg(long)]
     debug: bool,
-    /// Install the packages into a scratch directory, and verify the units; lintian if it is there
+    /// Install the packages into a scratch directory, and verify the systemd units; also run lintian if it is installed
     #[arg(long)]
     check: bool,
     /// Print the paths of the packages as one JSON object on standard output

@@ -20,7 +20,7 @@ struct Part(&'static str, Machine, Work);
 enum Machine {
     Any,
     WithKvm,
-    /// The part replaces tests that need KVM.
+    /// Only a machine without KVM. There, this part of the suite replaces the tests that need KVM.
     WithoutKvm,
 }
 
@@ -144,8 +144,8 @@ impl Work {
     fn run(&self) -> Result<()> {
         match self {
             Tests(scope) => {
-                // Parts need cargo-nextest, because `cargo test` has no filter expressions by which to divide the
-                // tests.
+                // Running the suite in parts needs cargo-nextest, because `cargo test` has no filter expressions by
+                // which to divide the tests.
                 setup::ensure_cargo_tool(setup::NEXTEST)?;
                 super::only(*scope)
             }
@@ -227,7 +227,7 @@ mod tests {
         })
     }
 
-    /// The arguments of all command lines that begin with `command`.
+    /// The arguments of all `xtask` command lines in `PARTS` that begin with `command`.
     fn words_after(command: &str) -> BTreeSet<&'static str> {
         let rests = lines().filter_map(|line| line.strip_prefix(command));
         rests.flat_map(|rest| rest.trim_start_matches("--storage ceph ").split(' ')).collect()

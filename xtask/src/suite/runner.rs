@@ -133,7 +133,7 @@ fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
     nextest.arg("--config-file").arg(root().join("xtask/nextest.toml"));
     nextest.args(["--filterset", &scope.filter()]);
     if selection.contains(&"--ignored") {
-        // The scope may contain no ignored tests.
+        // Do not fail if the selected part of the suite has no ignored tests.
         nextest.arg("--no-tests=pass");
     }
     nextest.arg("--").args(selection);

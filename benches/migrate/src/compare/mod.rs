@@ -36,14 +36,14 @@ pub enum Contender {
     Network,
     /// QEMU with its default settings
     QemuDefault,
-    /// QEMU with a downtime limit of 10 ms and no bandwidth limit
+    /// QEMU as in qemu-tuned, but over mutual TLS
     QemuTuned,
-    /// The same over mutual TLS
+    /// QEMU with the settings of qemu-tuned, over mutual TLS
     QemuTls,
 }
 
 impl Contender {
-    /// The contender's key in the JSON output.
+    /// The key of this migration method in the JSON output.
     fn key(self) -> &'static str {
         match self {
             Self::Storage => "storage",
@@ -58,16 +58,17 @@ impl Contender {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Comparison with QEMU")]
 pub struct Plan {
-    /// Migrations of each contender for each size and dirty rate; 0 skips the comparison
+    /// How many times each migration method is measured for each size and dirty rate; 0 skips the comparison
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub turns: usize,
-    /// The most turns that QEMU with its default settings takes; its bandwidth limit makes them long
+    /// The most migrations of QEMU with its default settings, for each size and dirty rate; its bandwidth limit makes
+    /// them slow
     #[arg(long, value_name = "N", default_value_t = 1)]
     qemu_default_turns: usize,
     /// Dirty rates in MiB/s
     #[arg(long, value_name = "RATE,..", value_delimiter = ',', default_value = "50")]
     dirty_mib_s: Vec<u64>,
-    /// The contenders
+    /// The migration methods (contenders) to compare
     #[arg(
         long,
         value_name = "NAME,..",

@@ -16,7 +16,8 @@ use crate::workload::{ANSWER_TIME, Workload};
 
 const ADDRESS: &str = "127.0.0.1";
 const TUNED_DOWNTIME_LIMIT_MS: u64 = 10;
-/// The bandwidth limit of the tuned settings: far above what a loopback connection carries.
+/// QEMU's migration bandwidth limit with `Settings::Tuned` and `Settings::Tls`. It is far above what a loopback
+/// connection carries.
 const TUNED_BYTES_PER_S: u64 = 1 << 40;
 /// The cipher that Bellwether uses for migrations over the network. It is faster than GnuTLS's default, AES-256-GCM.
 const TLS_PRIORITY: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
@@ -28,7 +29,7 @@ const TIME_LIMIT_PER_GIB: Duration = Duration::from_secs(40);
 pub enum Settings {
     Default,
     Tuned,
-    /// The tuned settings, over mutual TLS.
+    /// Like `Tuned`, which sets a short downtime limit and a very high bandwidth limit, but over mutual TLS.
     Tls,
 }
 
@@ -60,7 +61,7 @@ impl QemuVm {
         Ok(Self { guest, directory, process, started: 0 })
     }
 
-    /// Starts a process that waits for the guest, and returns it with its URI.
+    /// Starts a QEMU process that waits for an incoming migration. Returns the process and the URI on which it listens.
     async fn start_destination(&mut self, settings: Settings) -> Result<(Process, String)> {
         self.started += 1;
         let files = self.directory.join(self.started.to_string());

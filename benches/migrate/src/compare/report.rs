@@ -23,7 +23,7 @@ const METRICS: [(&str, Metric); 8] = [
     ("dirtied_mib_s", |it| it.dirtied_mib_s),
 ];
 
-/// The highest acceptable ratio of two medians.
+/// A performance goal: the highest acceptable ratio of our median to the peer's median, for one metric.
 struct Goal {
     key: &'static str,
     metric: Metric,
@@ -128,7 +128,8 @@ impl Cell {
         })
     }
 
-    /// The measured ratio for each goal. A goal is skipped unless both of its contenders have completed a migration.
+    /// For each of the `GOALS`, the median of its metric for Bellwether divided by the median for QEMU. A goal is
+    /// skipped unless both of the setups that it compares have completed a migration.
     fn ratios(&self) -> impl Iterator<Item = (&'static Goal, f64)> {
         GOALS.iter().filter_map(|goal| {
             let of = |contender| Some(median(self.results.get(&contender)?.values(goal.metric)));
@@ -143,7 +144,7 @@ impl Results {
         self.migrations.iter().map(metric).collect()
     }
 
-    /// The median of each measurement that the contender itself reports.
+    /// The median of each measurement that the benchmarked hypervisor reports about its own migrations.
     fn measures(&self) -> BTreeMap<&str, f64> {
         let all = || self.migrations.iter().map(|it| &it.measures);
         let keys: BTreeSet<&str> = all().flat_map(BTreeMap::keys).map(String::as_str).collect();

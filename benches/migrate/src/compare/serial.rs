@@ -45,7 +45,7 @@ pub struct Serial {
 }
 
 impl Serial {
-    /// Returns once output is being read.
+    /// Starts the thread that reads the serial port, and returns once that thread has attached to the port.
     pub async fn attach(channel: Channel) -> Result<Self> {
         let (input, commands) = mpsc::channel(1);
         let (output, lines) = watch::channel(Vec::new());
@@ -66,7 +66,7 @@ impl Serial {
         self.lines.borrow().len()
     }
 
-    /// The lines after the first `mark`, with their arrival times counted from `origin`.
+    /// Skips the first `mark` lines of the output, and returns the rest with their arrival times counted from `origin`.
     pub fn samples(&self, mark: usize, origin: Instant) -> Vec<Sample> {
         let sample = |received: &Received| Sample {
             arrived_ms: received.at.duration_since(origin).as_secs_f64() * 1e3,

@@ -12,7 +12,7 @@ const BATCH_MS: f64 = 3.0;
 /// destination VMM.
 const WINDOW_MS: f64 = 50.0;
 
-/// One line of output.
+/// The timestamps of one line of the guest's output.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
     /// The line's arrival time, by the host's clock.
@@ -21,25 +21,30 @@ pub struct Sample {
     pub guest_ms: Option<f64>,
 }
 
-/// The gaps in the guest's output during one migration. Each includes up to one tick interval.
+/// The gaps in the guest's output during one migration. The guest prints only at intervals (ticks), so each gap can
+/// exceed the real pause by up to one interval.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Silence {
-    /// The longest silence within [`WINDOW_MS`] of the switchover.
+    /// The longest gap in the guest's output within [`WINDOW_MS`] of the switch from the source VMM to the destination
+    /// VMM.
     pub downtime_ms: f64,
-    /// The time from the source's last line to the destination's first.
+    /// The time from the guest's last line of output on the source to its first line on the destination.
     pub switchover_ms: f64,
-    /// Like `switchover_ms`, but from the raw arrival times, without the correction for batching.
+    /// Like `switchover_ms`, but from the times at which the lines arrived. It is not corrected for the delay that the
+    /// buffering of the guest's output adds.
     pub arrival_gap_ms: f64,
     /// The longest gap in the guest's output during the whole migration.
     pub longest_ms: f64,
-    /// The longest gap between two ticks within `WINDOW_MS` of the switchover, by the guest's clock.
+    /// The longest gap between two ticks (lines with the guest's time), by the guest's clock. Only ticks within
+    /// `WINDOW_MS` of the switch from the source to the destination count.
     pub guest_clock_gap_ms: f64,
     /// How far the guest's clock fell behind the host's. `guest_clock_gap_ms` is too short by this amount.
     pub guest_clock_lag_ms: f64,
 }
 
 impl Silence {
-    /// Measures the gaps in the output. Returns `None` unless both sides printed a tick.
+    /// Measures the gaps in the guest's serial output during a migration. Returns `None` unless the guest printed a
+    /// `tick` line both at the source and at the destination.
     pub fn between(source: &[Sample], destination: &[Sample]) -> Option<Self> {
         let offsets = [clock_offset_ms(source)?, clock_offset_ms(destination)?];
         let (before, after) = (written_ms(source, offsets[0]), written_ms(destination, offsets[1]));
@@ -63,14 +68,15 @@ impl Silence {
     }
 }
 
-/// The host's clock minus the guest's clock, estimated from the tick that arrived with the least delay.
+/// The host's clock minus the guest's clock. It is estimated from the timestamped output line that arrived with the
+/// least delay.
 fn clock_offset_ms(samples: &[Sample]) -> Option<f64> {
     samples.iter().filter_map(|it| Some(it.arrived_ms - it.guest_ms?)).min_by(f64::total_cmp)
 }
 
 /// Estimates when each line was written, by the host's clock. A guest can be paused between reading its clock and
-/// printing, so a tick's own time may be too early. Therefore no estimate is earlier than the start of the line's
-/// batch.
+/// printing, so the time in a tick may be too early. But a line is buffered for at most `BATCH_MS`, so no estimate is
+/// earlier than that long before the line arrived.
 fn written_ms(samples: &[Sample], offset_ms: f64) -> Vec<f64> {
     let place = |latest: &mut f64, sample: &Sample| {
         let by_guest = sample.guest_ms.map_or(f64::MIN, |ms| ms + offset_ms);
@@ -88,8 +94,8 @@ fn longest<'a>(pairs: impl Iterator<Item = &'a [f64]>) -> f64 {
 mod tests {
     use super::*;
 
-    /// Makes `count` ticks that are written 2 ms apart and arrive in pairs. The first is written at `from_ms` by the
-    /// host's clock.
+    /// Makes `count` samples of the guest's `tick` lines, which are written 2 ms apart and arrive in pairs. The first
+    /// is written at `from_ms` by the host's clock. The guest's clock is `clock_lag_ms` behind the host's.
     fn ticks(from_ms: f64, count: u32, clock_lag_ms: f64) -> Vec<Sample> {
         let tick = |number: u32| Sample {
             arrived_ms: from_ms + f64::from(number / 2 * 4 + 3),

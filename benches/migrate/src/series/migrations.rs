@@ -23,12 +23,13 @@ struct Migration {
     downtime_ms: f64,
     /// The downtime, minus the time for which the whole host stalled.
     without_stalls_ms: f64,
-    /// The longest pause that ended at the destination: the migration's own pause, or a later wait for memory to load.
+    /// The longest pause after which the guest continued on the destination. It is either the migration's own pause, or
+    /// a later wait for memory to load.
     switchover_ms: f64,
     total_s: f64,
     /// The CPU time that both hosts and the controllers used until the state file was gone. Their usual CPU use without
-    /// a migration is not subtracted, because part of it is the guest's, which stops while the guest is paused or
-    /// waiting.
+    /// a migration is not subtracted, because it includes the guest's CPU use, and a guest uses no CPU while it is
+    /// paused or waiting.
     cpu_time_s: f64,
     /// The guest's actual dirty rate, which is lower than requested if its CPU is too slow.
     dirtied_mib_s: f64,
@@ -189,8 +190,8 @@ fn parts(measures: &BTreeMap<String, u64>) -> String {
     format!("[{}, {rounds} rounds]", PARTS.iter().map(part).collect::<Vec<_>>().join(", "))
 }
 
-/// Waits until the guest has reported the migration's pause, and has printed a tick on the destination. Returns all its
-/// pauses since `mark`.
+/// Waits until the guest has reported the migration's pause, and has printed a tick line on the destination. Returns
+/// all pauses that the guest has reported after its first `mark` lines of output.
 async fn pauses_of_move(watch: &Watch, mark: usize, source: Option<usize>) -> Result<Vec<Pause>> {
     wait_for("the guest's ticks after the migration", MIGRATION_TIMEOUT, async || {
         let record = watch.record();

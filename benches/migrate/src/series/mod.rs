@@ -52,7 +52,7 @@ struct Run<'a> {
     stalls: Option<Stalls>,
     moves: usize,
     baseline_moves: usize,
-    /// None if guests fill all their memory.
+    /// How much of its memory each guest uses; `None` if it fills all of it.
     in_use_mib: Option<u64>,
     cells: Cells,
 }

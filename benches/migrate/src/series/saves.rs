@@ -46,7 +46,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Measures saves of a running guest, and restores up to the guest's first instruction.
+    /// Measures the speed of saving a running guest, and the time that each restore takes until the guest's first
+    /// instruction.
     pub(super) async fn save_and_restore(
         &mut self,
         watch: &Watch,

@@ -25,7 +25,8 @@ pub struct Host {
     pub dark: Arc<AtomicBool>,
 }
 
-/// The VM and epoch that a command is for. Its boot ID and term have passed the same checks as in a real agent.
+/// The VM and epoch that a command is for. The command's boot ID and term have passed the same checks as in a real
+/// agent.
 struct CommandTarget {
     vm: VmId,
     epoch: Epoch,

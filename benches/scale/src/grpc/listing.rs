@@ -57,7 +57,7 @@ pub async fn measure(vms: usize, keep: bool) -> Result<Value> {
 }
 
 impl Bench {
-    /// Creates the VMs in pools, starts some, and leaves their number in `self.vms`.
+    /// Creates the VMs in pools, and starts some of them. Sets `self.vms` to the number that were started.
     async fn fill_for_listing(&mut self) -> Result<()> {
         let (admin, pool) =
             (self.cluster.admin(), |index: usize| format!("pool-{}", index % POOLS));

@@ -98,7 +98,7 @@ struct Mark {
 /// The time and CPU time that a phase took.
 struct Used {
     ms: f64,
-    /// `None` if the leader changed during the phase.
+    /// The leader's CPU time; `None` if the leader changed during this phase of the benchmark.
     leader_cpu_ms: Option<f64>,
     group_cpu_ms: f64,
 }
@@ -147,7 +147,7 @@ impl Bench {
         .await
     }
 
-    /// Marks the start of a phase.
+    /// Records the time, the leader and the controllers' resource use at the start of a phase of the benchmark.
     async fn mark(&mut self) -> Result<Mark> {
         let leader = self.cluster.leader().await?;
         self.leader_changes += u64::from(leader != self.leader);
@@ -161,7 +161,7 @@ impl Bench {
         pids.map(|pid| Usage::of(pid.context("a controller is not running")?)).collect()
     }
 
-    /// The resource use since a mark.
+    /// The time and the controllers' CPU time that a phase has taken so far. `mark` was recorded at the phase's start.
     async fn since(&mut self, mark: &Mark) -> Result<Used> {
         let ms = milliseconds(mark.at);
         let now = self.mark().await?;

@@ -113,7 +113,7 @@ fn free_name(all: &Contexts, cluster: &str) -> String {
     names.find(|name| !all.contexts.contains_key(name)).unwrap_or_default()
 }
 
-/// Refuses a name that is unsuitable for a directory, or that belongs to a context with a certificate.
+/// Refuses a context name that is unsuitable as a file name, or that already belongs to a context with a certificate.
 fn check_context_name(all: &Contexts, name: &str) -> Result<(), Failure> {
     let is_plain = name.len() <= 100
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())

@@ -72,7 +72,7 @@ fn with_fingerprint(
     wanted: CaPin,
 ) -> Result<CertificateDer<'static>, Failure> {
     // A fingerprint identifies a key, so several certificates may match. Take the last one as the CA. The server is
-    // then accepted only if that key signed its certificate, or is its own key.
+    // then accepted only if that key signed the server's certificate, or is the server's own key.
     chain.into_iter().rfind(|it| CaPin::of(it).is_ok_and(|pin| pin == wanted)).ok_or_else(|| {
         Failure::new(Exit::Forbidden, "cannot log in: no certificate of the server has this fingerprint")
             .remedy("check the address and the fingerprint; if the server has the operator's own certificate, use --ca-file")

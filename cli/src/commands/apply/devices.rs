@@ -284,9 +284,9 @@ impl Devices {
     }
 }
 
-/// Disks that have no name in the applied file are matched with the VM's disks by position. This fails if that is
-/// unsafe, because an entry may have been removed from or inserted into the middle of the list. `unnamed` has each
-/// unnamed entry, with the existing disk at its position.
+/// Fails if it is unsafe to match the unnamed disks of the applied file with the VM's disks by position. It is unsafe
+/// if an entry may have been removed from or inserted into the middle of the list. `unnamed` has each unnamed entry,
+/// with the existing disk at its position.
 fn check_unambiguous(
     unnamed: &[(&v1::NewDisk, Option<&v1::Volume>)],
     detached: &[&v1::Volume],
@@ -300,8 +300,8 @@ fn check_unambiguous(
         };
         paired.len() < unnamed.len() && resized.any(is_displaced)
     } else {
-        // A name that ends in a number looks generated. If an operator had chosen a disk's name, the applied file would
-        // list the disk by that name.
+        // A name that ends in a number looks generated. An unnamed entry probably refers to such a disk, because the
+        // applied file would list a disk by name if an operator had chosen that name.
         let is_numbered = |disk: &v1::Volume| {
             disk.name.rsplit_once('-').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
         };
@@ -351,8 +351,8 @@ mod tests {
     use super::super::file::from_text;
     use super::*;
 
-    /// The changes needed to give a VM these NICs. The VM has NICs with default MAC addresses on the networks `a` and
-    /// `b`.
+    /// The changes needed to give a VM the NICs in `nics`. Before the changes, the VM has NICs with default MAC
+    /// addresses on the networks `a` and `b`.
     fn changes(nics: &str) -> Vec<String> {
         let network = |name: &str| v1::Network {
             name: name.into(),

@@ -21,7 +21,7 @@ struct File {
     backup_policies: Vec<PolicyEntry>,
 }
 
-/// The `state` of a network or a policy.
+/// The `state` key of a network or a backup policy in the file: whether that object should exist.
 #[derive(Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[serde(rename_all = "lowercase")]
 pub enum Presence {

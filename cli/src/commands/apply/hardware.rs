@@ -15,7 +15,8 @@ pub fn is_implied(draft: &Draft, bus: &str) -> bool {
     [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()].contains(&bus) && !is_listed
 }
 
-/// The hardware changes that the file requires. `is` is `None` for a VM that does not exist yet.
+/// The hardware changes that the applied file requires. The parameter `is` holds the VM's current specification, or
+/// `None` if the VM does not exist yet.
 pub fn changes(
     draft: &Draft,
     is: Option<&v1::VmSpec>,
@@ -31,8 +32,8 @@ pub fn changes(
         Failure::new(Exit::Conflict, error.to_string()).remedy("upgrade `bell`")
     })?;
     let wanted = &draft.spec.options.hardware;
-    // The machine type cannot change. A `pc-1` VM is not a conflict merely because the applied file no longer has a
-    // setting that needs `pc-1`.
+    // The machine type cannot change, so asking for another one is a conflict. The exception is an existing `pc-1` VM
+    // whose applied file names no machine type, and merely no longer has a setting that needs `pc-1`.
     if wanted.machine != has.machine && (draft.machine.is_some() || wanted.is_pc()) {
         let (old, new) = (has.machine, wanted.machine);
         let message = format!("its machine type cannot change from {old} to {new}");

@@ -1,4 +1,4 @@
-//! Networks with their firewall rules and port forwards.
+//! The networks in a file for `bell apply`, with their firewall rules and port forwards.
 
 use bellwether_proto::v1;
 use bellwether_types::network::{Cidr, FirewallRule};

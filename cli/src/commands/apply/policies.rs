@@ -1,4 +1,4 @@
-//! Backup policies.
+//! The backup policies in a file for `bell apply`.
 
 use std::collections::BTreeSet;
 
@@ -103,8 +103,8 @@ fn step(
         no_freeze: entry.no_freeze,
         ..is.clone()
     };
-    // The policy may list a deleted VM by name. If the file creates a new VM of that name, the policy does not cover it
-    // yet.
+    // The policy may still list the name of a deleted VM. If the applied file creates a new VM of that name, the policy
+    // does not cover the new VM until the policy is set again.
     let uncovered = entry
         .vms
         .iter()

@@ -172,7 +172,7 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
         file[key] = value;
     }
     remove_defaults(&mut file);
-    // Add the tags after the defaults were removed, because a tag with an empty value must be kept.
+    // Add the tags only now. `remove_defaults` drops empty values, but a tag with an empty value must be kept.
     file["tags"] = json!(tags);
     file
 }

@@ -177,8 +177,8 @@ fn access_key(setting: impl Fn(&str) -> Option<String>) -> Result<(String, Strin
     Ok((required(KEY_ID)?, required(SECRET_KEY)?))
 }
 
-/// The settings of the `wanted` profile, with their names in upper case. Without `wanted`, it takes the default
-/// profile, or the only one.
+/// Parses an AWS credentials file, and returns the settings of the profile `wanted`. The settings' names are converted
+/// to upper case. If `wanted` is `None`, the default profile is used, or else the only one.
 fn profile(text: &str, wanted: Option<&str>) -> Result<BTreeMap<String, String>, String> {
     let mut profiles = BTreeMap::<&str, BTreeMap<String, String>>::new();
     let mut current = DEFAULT_PROFILE;

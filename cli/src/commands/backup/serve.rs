@@ -24,7 +24,8 @@ use crate::exit::{Exit, Failure};
 use crate::output::{Table, ToJson, escape, local};
 
 const CONNECTIONS_MAX: usize = 32;
-/// File systems read a few KiB at a time, but a repository fetches at least this much for each read.
+/// The size of the blocks that are fetched and cached. File systems read a few KiB at a time, but a repository fetches
+/// at least this much for each read.
 const BLOCK_BYTES: u64 = 256 << 10;
 const CACHED_BLOCKS_MAX: usize = 128;
 

@@ -24,10 +24,11 @@ pub const READS_MAX: usize = 8;
 pub type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>>>;
 
 pub enum Source {
-    /// A repository that is read through the cluster. The string is the repository's name, and may be empty.
+    /// A repository that is read through the cluster. The string is the repository's name; an empty name selects the
+    /// cluster's only repository.
     Cluster(Cluster, String),
-    /// A repository that is read directly. This is a template for the data mover's jobs, whose `kind` is filled in for
-    /// each job. `OpenJob` is never used, so no repository is ever created.
+    /// A repository that is read directly. The value is a template for the data mover's jobs, whose `kind` is filled in
+    /// for each job. The kind `OpenJob` would create a missing repository, and is never used.
     Direct(Box<v1::MoverJob>),
 }
 
@@ -52,8 +53,8 @@ impl Source {
         }
     }
 
-    /// The backups, oldest first, and the failure of the first repository that could not be listed. Without a name,
-    /// all repositories of the cluster are listed.
+    /// Returns the backups, oldest first, and the failure of the first repository that could not be listed. If no
+    /// repository was named, all repositories of the cluster are listed.
     pub async fn list(
         &self,
         session: &Session<'_>,
@@ -181,7 +182,8 @@ impl Source {
     }
 }
 
-/// Starts a job, and returns a sender for its reads and the outputs that `pick` selects.
+/// Starts a data mover job. Returns a sender for read requests to the job, and a stream of the job's outputs that
+/// `pick` selects.
 ///
 /// The job has its own thread and runtime, so that a hung repository cannot keep the process from ending.
 fn start<T: Send + 'static>(

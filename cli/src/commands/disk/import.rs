@@ -149,8 +149,8 @@ async fn import(
     outcome.map_err(|error| failure(target, &error, exit))
 }
 
-/// The progress text. A terminal updates it in place. Elsewhere each change prints a new line, so it changes less
-/// often.
+/// The progress text. At a terminal it is updated in place, in steps of 1 %. Elsewhere each update prints a new line,
+/// so the steps are 25 %.
 fn how_far(session: &Session<'_>, done: u64, total: u64) -> String {
     let step = if session.output.stderr_is_terminal() { 1 } else { 25 };
     match (u128::from(done) * 100).checked_div(total.into()) {

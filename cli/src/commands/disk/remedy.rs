@@ -21,7 +21,7 @@ pub fn remedy(args: &ImportArgs, target: &Path, error: &ImageError) -> Option<St
     })
 }
 
-/// The words of the commands, quoted for a shell.
+/// The arguments for the commands that [`remedy`] suggests, quoted for a shell.
 struct Commands {
     source: String,
     /// An unused path for a temporary file. It is in the target's directory, which must have space for a disk anyway.
@@ -81,8 +81,8 @@ impl Commands {
         )
     }
 
-    /// The command that imports the temporary file. The other tools write to that file rather than to the target,
-    /// because they would overwrite an existing disk, which `bell disk import` refuses to do.
+    /// The command that imports the temporary file `scratch`. Converters and decompressors write to that file rather
+    /// than to the target, because they would overwrite an existing disk. `bell disk import` refuses to overwrite one.
     fn import_scratch(&self, format: Format) -> String {
         let Self { scratch, options, .. } = self;
         format!("bell disk import {scratch} --format {format} {options} && rm {scratch}")

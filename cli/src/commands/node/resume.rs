@@ -24,8 +24,8 @@ pub async fn run(
         check_supported(cluster).await?;
     }
     let return_vms = (args.return_vms || args.no_return).then_some(args.return_vms);
-    // Before resuming the node, get the list of the VMs that are due to return to it. By the time the cluster replies,
-    // it may already have given up on one of them.
+    // Before resuming the node, get the list of the VMs that are due to return to it. The reply to the resume may no
+    // longer list them all, because the cluster may already have given up on returning one.
     let drained = get(cluster, &args.node).await?.returning_vms;
     let request = v1::NodeRequest { node: args.node, return_vms, ..Default::default() };
     let reply = act(cluster, "resume", &request, async |mut client, request| {

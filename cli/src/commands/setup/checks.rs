@@ -1,4 +1,5 @@
-//! Preconditions. They change nothing, and all problems are reported together.
+//! Checks the preconditions of `bell setup` and `bell join`. The checks change nothing, and all problems are reported
+//! together.
 
 use std::fs::OpenOptions;
 use std::net::{SocketAddr, TcpListener};

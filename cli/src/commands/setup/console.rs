@@ -15,7 +15,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub struct Console {
-    /// `None` if the controller cannot serve the console.
+    /// The web console's URL, or `None` if the controller cannot serve the console.
     pub url: Option<String>,
     /// The password of the user `admin`, if this run created that user.
     pub password: Option<String>,

@@ -35,7 +35,7 @@ const VERSION_NEEDED: u32 = 2;
 /// The lifetime of the agent's join token. It is short, because the token is used at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// The values that the checks have determined.
+/// The arguments of `bell setup`, and the settings that it has determined while checking the host.
 struct Plan {
     args: SetupArgs,
     storage: PathBuf,

@@ -49,7 +49,7 @@ impl Layout {
         self.base.join("unfinished")
     }
 
-    /// The command line `bell VERB`, with the options that select this layout.
+    /// The command line `bell VERB`, with `--dir` if the user chose the directory with that option.
     pub fn command(&self, verb: &str) -> String {
         if self.is_private {
             format!("bell {verb} --dir {}", shell_word(&self.base))

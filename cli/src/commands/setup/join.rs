@@ -1,7 +1,7 @@
 //! `bell join`: adds this host to a cluster.
 //!
-//! The host has no administrator identity, so it cannot ask the cluster about itself. The agent counts as up once its
-//! heartbeat changes. The controller counts as up once a request through it reaches the leader.
+//! The host has no administrator identity, so it cannot ask the cluster whether its services are up. Instead, the agent
+//! counts as up once its storage heartbeat changes, and the controller once a request through it reaches the leader.
 
 use bellwether_member::MemberRole::{Agent, Controller};
 use bellwether_member::{JoinOptions, MemberConfig, MemberRole, OtherRole, Ports};
@@ -140,8 +140,8 @@ async fn become_member(
 }
 
 async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Failure> {
-    // Check the storage here too. The earlier check needs a host token, because a token made with `--role` does not
-    // name the storage.
+    // Check the storage here too, because `check_ticket` can check it only with a host token. A token made with
+    // `--role` does not name the storage.
     check_cluster_storage(&agent.storage, agent.cluster_id)?;
     let path = agent.storage.join("heartbeats").join(agent.id.to_string());
     let before = std::fs::read(&path).unwrap_or_default();
@@ -153,7 +153,8 @@ async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Fail
     .await
 }
 
-/// Starts the controller. It keeps running if this run fails later, because the cluster's quorum may depend on it.
+/// Starts the controller. It is not stopped if a later step of `bell join` fails, because the cluster's quorum may
+/// depend on it.
 async fn start_controller(run: &mut Run<'_>) -> Result<(), Failure> {
     run.start(Controller).await?;
     run.keep();

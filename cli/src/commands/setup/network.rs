@@ -12,7 +12,8 @@ use crate::exit::{Exit, Failure, Subject};
 const NAME: &str = "default";
 const CREATE_COMMAND: &str = "`bell network create default --kind nat`";
 
-/// Why this node cannot have the network, and what to do about it.
+/// Explains why the network `default` cannot be created on this node, and what to do about it. Returns `None` if it can
+/// be created.
 pub fn obstacle(node: &v1::Node) -> Option<String> {
     let skipped = "The network `default` was not created, so VMs have no network:";
     if node.capabilities.iter().any(|name| name == capability::NETWORKS) && is_root() {

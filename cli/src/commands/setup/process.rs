@@ -33,7 +33,8 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
     dirs.map(|dir| dir.join(name)).find(|program| program.is_absolute() && program.is_file())
 }
 
-/// Like [`find_program`], for a program of a role's package.
+/// Like [`find_program`], but fails if the program is missing. The error tells the user to install the package for
+/// `role`.
 pub fn require_program(name: &str, role: MemberRole) -> Result<PathBuf, Failure> {
     find_program(name).ok_or_else(|| {
         Failure::new(Exit::Refused, format!("cannot find {name} beside bell or in PATH"))

@@ -1,4 +1,5 @@
-//! One run of `bell setup` or `bell join`: the changes that it has made, how to undo them, and its waits.
+//! One run of `bell setup` or `bell join`. It records its changes, undoes them if it fails, and waits for services to
+//! come up.
 
 use std::fs::{DirBuilder, File, Permissions, TryLockError};
 use std::io::ErrorKind;
@@ -24,15 +25,15 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 pub enum Made {
     /// A file, or a directory with all that is in it.
     Path(PathBuf),
-    /// A parent directory. It is removed only if it is empty.
+    /// A parent directory that the run has created. The undo removes it only if it is empty.
     Parent(PathBuf),
     Service(MemberRole),
-    /// A context, and the one that was current before it.
+    /// A `bell` context that this run has made, and the name of the context that was current before.
     Context {
         name: String,
         previous: Option<String>,
     },
-    /// The network `default` of this cluster.
+    /// The network `default` was created in this cluster.
     Network(Cluster),
 }
 
@@ -115,7 +116,8 @@ impl<'a> Run<'a> {
         role: MemberRole,
         probe: impl AsyncFn() -> Result<T, String>,
     ) -> Result<T, Failure> {
-        // Wait at least as long as `--timeout`. That option is enforced by `Interrupt`, which ends the whole command.
+        // Use the longer of the two timeouts. A short `--timeout` still applies, because `Interrupt` enforces it by
+        // ending the whole command.
         let limit = self.session.global.timeout.map_or(WAIT_TIMEOUT, |it| it.max(WAIT_TIMEOUT));
         let deadline = Instant::now() + limit;
         let mut reason = "it does not respond".to_owned();
@@ -212,7 +214,7 @@ impl Interrupt {
         Ok(Self { signals, deadline: timeout.map(|timeout| Instant::now() + timeout) })
     }
 
-    /// Does the work, unless it is interrupted.
+    /// Runs `work` until it ends, a signal arrives or the deadline of `--timeout` passes.
     pub async fn guard<T>(
         &mut self,
         work: impl Future<Output = Result<T, Failure>>,

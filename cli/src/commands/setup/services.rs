@@ -117,7 +117,8 @@ impl Services {
         text.lines().skip(skipped).map(|line| format!("{role} log: {line}")).collect()
     }
 
-    /// Without systemd, returns advice on how to stop the processes, and how to start them again with `bell VERB`.
+    /// Returns advice on how to stop this host's services, and how to start them again with `bell VERB`. Returns `None`
+    /// if systemd manages them.
     pub fn advice(&self, verb: &str, roles: &[MemberRole]) -> Option<String> {
         let pid_file = |role: &MemberRole| shell_word(process::pid_file(&self.layout, *role));
         let pid_files: Vec<_> = roles.iter().map(pid_file).collect();

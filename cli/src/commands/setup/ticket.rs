@@ -1,4 +1,5 @@
-//! The token that `bell join` was given, and the roles that it allows. It is a host token, or a token for one role.
+//! The token that `bell join` was given, and the roles that it allows. The token is either a join token for one role,
+//! or a *host token*, which contains a join token for each role.
 
 use std::io::Read;
 use std::net::SocketAddr;
@@ -20,9 +21,9 @@ pub const CONTROLLERS_WANTED: usize = 3;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Ticket {
-    /// None for a token that was made with `--role`.
+    /// The token for both roles of this host. `None` if the user gave a token for one role, made with `--role`.
     pub host_token: Option<HostToken>,
-    /// The join token. For a host token, this is the agent's join token that it contains.
+    /// The join token. A [`HostToken`] contains one for each role; in that case this is the agent's.
     join_token: JoinToken,
     text: String,
 }

@@ -104,7 +104,8 @@ impl<'a> Destination<'a> {
         Self { product: Product::Vm(Box::new(options)), identity, ..file }
     }
 
-    /// Adds the options that affect the contents to the source's fingerprint.
+    /// Extends the source's fingerprint with the options that affect the uploaded data: the image's format, and the
+    /// other files that the image may refer to.
     #[must_use]
     pub fn read_with(self, format: Option<Format>, companions: &[PathBuf]) -> Self {
         let companions = Vec::from_iter(companions.iter().map(|path| identity(path)));
@@ -162,7 +163,8 @@ impl<'a> Destination<'a> {
                 Ok(reply) => Found::Upload(reply.into_inner()),
                 Err(status) if status.code() == Code::NotFound => Found::Nothing,
                 Err(status) if status.code() == Code::Unimplemented => {
-                    // "Unimplemented" does not prove that the controller has a leader, so make a call that needs one.
+                    // The upload will use this controller directly, so the controller must have a leader. The reply
+                    // `Unimplemented` does not prove that, so make a call that needs a leader.
                     client
                         .list_volumes(v1::ListVolumesRequest { kind: request.kind.clone() })
                         .await?;
@@ -179,8 +181,8 @@ impl<'a> Destination<'a> {
         format!("upload {} {name}", self.kind())
     }
 
-    /// Uploads `raw` as the start of a new volume of `bytes` bytes. For an OVA, the result names the task that converts
-    /// it into a VM.
+    /// Creates a volume of `bytes` bytes, and uploads the data from `raw` to its beginning. For an OVA, the result
+    /// names the task that converts the OVA into a VM.
     pub async fn upload(
         &self,
         local: &mut Local<'_>,
@@ -274,8 +276,9 @@ impl<'a> Destination<'a> {
                 done.volume.unwrap_or(v1::Volume { task, ..Default::default() }),
             )));
         }
-        // The upload's task is unknown. If the name is taken now, the upload may have completed, so report the original
-        // failure. If the name is free, nothing is left of the upload, so start it again.
+        // This client has not learned the upload's task number, so it cannot ask for the outcome. If the volume's name
+        // is taken now, the upload may have completed, so report the original failure. If the name is free, nothing is
+        // left of the upload, so start it again.
         self.check(&header.name).await.map_err(|_| failure)?;
         Ok(Next::Resume(Box::new(client), v1::UploadStatus::default()))
     }
@@ -303,7 +306,7 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// Sends one request, with the data from the header's offset on.
+/// Sends one upload request, with the data from byte `header.offset` on.
 async fn attempt(
     local: &mut Local<'_>,
     what: &str,
@@ -373,7 +376,8 @@ fn is_transient(status: &Status, offset: u64) -> bool {
     match status.code() {
         // The leader has changed.
         Code::Aborted => true,
-        // Since `GetUpload` was called, the upload has ended or has lost some of its data.
+        // If this request resumed an upload, that upload has ended or lost some of its data after `GetUpload` reported
+        // the offset.
         Code::NotFound | Code::OutOfRange => offset > 0,
         code => {
             matches!(exit_of(code), Exit::Unknown | Exit::Unreachable)

@@ -58,8 +58,8 @@ async fn set_vm(cluster: &Cluster, request: v1::SetVmRequest) -> Result<v1::VmRe
     let vm = request.vm.clone();
     let needs_pc = request.hardware.as_ref().is_some_and(needs_pc);
     let reply = act(cluster, "change", &vm, request, async |mut c, r| c.set_vm(r).await).await?;
-    // Detect a leader that is too old for the `pc-1` settings. A newer leader would have refused them for another
-    // machine type. So if the request succeeded and the VM has no `hardware`, the leader ignored them.
+    // Detect a leader that is too old for the `pc-1` settings. A newer leader accepts them only for a `pc-1` VM, whose
+    // specification has `hardware`. So if the request succeeded and the VM has no `hardware`, the leader ignored them.
     let spec = reply.vm.as_ref().and_then(|vm| vm.spec.as_ref());
     if needs_pc && spec.is_some_and(|spec| spec.hardware.is_none()) {
         let message = "the leader is too old for the hardware of pc-1, and ignored those settings";

@@ -111,7 +111,8 @@ pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failu
     conclude(session, &cluster, (&args.name, &done), args.start, &network).await
 }
 
-/// Adds a remedy to a "not found" failure. The missing name may be that of the source or of the storage.
+/// Adds a remedy to a "not found" failure. The missing name may be that of the storage, or that of the image or VM to
+/// copy. `source` is `image` or `vm` accordingly.
 fn name_lists(failure: Failure, source: &str) -> Failure {
     match failure.exit {
         Exit::NotFound => failure

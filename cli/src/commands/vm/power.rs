@@ -12,7 +12,8 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, migration_plan};
 use crate::watch::{Rpc, Watcher};
 
-/// One request to change a VM's state. A node in a variant is the destination; without one, the cluster chooses.
+/// One request to change a VM's state. `Start`, `Restore` and `Migrate` can name the destination node. If they name
+/// none, the cluster chooses it.
 pub enum Verb {
     Start(Option<String>),
     Restore(Option<String>),
@@ -50,7 +51,8 @@ impl Verb {
         }
     }
 
-    /// Sends the request for the VM with the name or ID `key`. Errors call the VM `name`.
+    /// Sends the request. `key` is the name or ID that selects the VM, and `name` is the name to show in error
+    /// messages.
     pub async fn send(
         &self,
         cluster: &Cluster,
@@ -91,8 +93,8 @@ impl Verb {
         act(cluster, self.word(), name, key.to_owned(), call).await
     }
 
-    /// Sends this request as a follow-up to the task `earlier`. If `earlier` is a reboot, it starts the VM by itself.
-    /// This function then sends nothing, and returns the task that the reboot began to start the VM.
+    /// Sends this request as a follow-up to the task `earlier`. A reboot starts the VM by itself, so if `earlier` is a
+    /// reboot, this sends nothing and returns the reboot's own start task.
     async fn send_after(
         &self,
         cluster: &Cluster,
@@ -192,7 +194,7 @@ pub async fn reboot(
 /// The progress of one VM in a batch.
 struct Member {
     vm: v1::Vm,
-    /// The task of the latest request, if it needed one.
+    /// The ID of the task that the latest request began; empty if that request needed no task.
     task_ids: Vec<u64>,
     task: Option<v1::Task>,
     failure: Option<Failure>,

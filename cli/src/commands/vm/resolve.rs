@@ -58,7 +58,8 @@ pub async fn create_request(
     })
 }
 
-/// The disk for a request. Its path is empty if it is still to be created.
+/// Converts a disk argument to the disk in an API request, looking up a managed disk by its name. The path is empty if
+/// the disk is still to be created.
 pub async fn disk(cluster: &Cluster, arg: &DiskArg) -> Result<v1::Disk, Failure> {
     let DiskSource::Existing(name) = &arg.source else { return Ok(v1::Disk::from(&arg.spec)) };
     let disks = managed_disks(cluster).await?;

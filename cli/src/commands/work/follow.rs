@@ -108,7 +108,8 @@ pub struct Follower<'a> {
 
 enum Source {
     Request(Updates),
-    /// Updates come from `AwaitTask`. The `Failure` is why the request's own stream ended, if it failed.
+    /// Updates come from `AwaitTask`. If they first came from the request that began the task, the `Failure` is why
+    /// that stream broke.
     Task(Box<Watcher>, Option<Failure>),
 }
 
@@ -208,7 +209,8 @@ impl<'a> Follower<'a> {
                     Some(Err(status)) => status,
                     None => Status::unknown("the call ended early"),
                 },
-                // If the cluster refuses `AwaitTask`, report the failure of the original stream instead.
+                // `AwaitTask` is used after the request's own stream has failed. If the cluster refuses `AwaitTask`,
+                // report that earlier failure instead.
                 Source::Task(watcher, original) => {
                     return watcher.next().await.map_err(|failure| {
                         original.take().filter(|_| failure.exit != Exit::Unknown).unwrap_or(failure)
@@ -231,7 +233,8 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Cancels the work. If the work ends by itself first, returns its last update. A second signal ends the wait.
+    /// Cancels the work, and waits for it to end. If the work ends before it can be cancelled, returns its last update.
+    /// A signal such as another Ctrl-C ends the wait.
     async fn cancel(
         &mut self,
         exit: Exit,
@@ -239,8 +242,8 @@ impl<'a> Follower<'a> {
     ) -> Result<v1::TaskProgress, Failure> {
         let (what, id) = (self.what, self.task);
         let mut stopped = cancelled(what, exit);
-        // Disaster recovery exits with "outcome unknown", as in earlier releases, because part of its work may have
-        // been done.
+        // If the cancelled work is a disaster recovery, part of it may have been done. So `bell` exits with "outcome
+        // unknown", as earlier releases did.
         let is_recovery = *self.subject == Subject::Recovery;
         if is_recovery {
             stopped.exit = Exit::Unknown;
@@ -286,7 +289,8 @@ fn exit_if_cancelled(task: &v1::Task) -> Option<Exit> {
     task.cancelled.then_some(if is_released { Exit::Conflict } else { Exit::Refused })
 }
 
-/// Extracts the request's reply from a task's update, or the error that the request's own stream would have ended with.
+/// Extracts the reply to a long-running request from an update of its task. If there is none, returns the gRPC error
+/// that the request itself would have ended with.
 pub fn result_of<R: Reply>(mut update: v1::TaskProgress) -> Result<R, Status> {
     let code = i32::try_from(update.error_code).map_or(Code::Unknown, Code::from_i32);
     let task = update.task.take().unwrap_or_default();

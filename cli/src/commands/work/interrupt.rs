@@ -44,8 +44,8 @@ impl Interrupt {
     }
 }
 
-/// Keeps listening for signals after long work has ended. Signal handlers cannot be removed, so without this a signal
-/// could no longer end the command.
+/// Keeps listening for signals after long work has ended. The signal handlers that were installed for the work cannot
+/// be removed. Without a listener they would swallow each signal, and Ctrl-C could no longer end the command.
 #[derive(Default)]
 pub struct Signals {
     kept: RefCell<Vec<Signal>>,
@@ -67,8 +67,8 @@ impl Signals {
         if self.was_interrupted.get() { Err(interrupted()) } else { Ok(()) }
     }
 
-    /// Completes when a signal arrives after [`Self::keep`] was called. Poll the command's future first, because the
-    /// command may handle the signal itself.
+    /// Completes when a signal arrives after [`Self::keep`] has stored the signal listeners. Poll the command's future
+    /// before this one, because the command may handle the signal itself.
     pub async fn unhandled(&self) -> Failure {
         poll_fn(|context| poll_any(&mut self.kept.borrow_mut(), context)).await;
         interrupted()

@@ -1,4 +1,5 @@
-//! Runs long work on this machine so that a signal or `--timeout` cancels it and its temporary files are removed.
+//! Runs an import or export on this machine. A signal or `--timeout` cancels it, and its temporary files are then
+//! removed.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -94,7 +95,7 @@ impl Drop for Running {
     }
 }
 
-/// The failure for an error of local work.
+/// Converts the error of a job that ran on this machine into a `Failure`, with an exit code and a remedy.
 fn failure(what: &str, error: &Error) -> Failure {
     let exit = if matches!(error, Error::Open { .. }) { Exit::NotFound } else { Exit::Refused };
     Failure { remedy: error.remedy(), ..Failure::new(exit, format!("cannot {what}: {error}")) }

@@ -29,7 +29,8 @@ pub struct State {
     /// The replies to any request for long-running work. After them the stream stays open, unless `ends` is set.
     pub progress: Vec<Result<BackupProgress, Status>>,
     pub ends: bool,
-    /// The final update of that work's task. If `None`, the mock lacks `AwaitTask`, like release 0.2.
+    /// The final update that `AwaitTask` returns for long-running work. If `None`, the mock lacks `AwaitTask`, like
+    /// release 0.2.
     pub result: Option<TaskProgress>,
     /// Whether it is too late to cancel the task.
     pub is_committed: bool,

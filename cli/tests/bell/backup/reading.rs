@@ -90,8 +90,8 @@ fn damage_fails_only_the_reads_that_touch_it() {
     assert!(!socket.exists());
 }
 
-/// Creates a repository with one backup. Returns a lab without a context, the repository's directory, the options that
-/// open it, and the backup's ID.
+/// Creates a repository with one backup. Returns a test fixture in which `bell` has no context, the repository's
+/// directory, the options that open the repository, and the backup's ID.
 fn repository() -> (Lab, PathBuf, String, String) {
     let lab = Lab::new();
     let directory = lab.base.path().join("repository");

@@ -31,7 +31,7 @@ pub struct State {
 
 pub type Shared = Arc<Mutex<State>>;
 
-/// Starts the controller, and makes it the lab's context.
+/// Starts a mock controller, and points the current `bell` context of `lab` at it.
 pub fn serve(lab: &Lab) -> Shared {
     let state = Shared::default();
     let shared = Arc::clone(&state);

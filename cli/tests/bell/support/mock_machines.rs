@@ -35,7 +35,7 @@ impl MockMachines {
         Ok(Response::new(reply))
     }
 
-    /// Work that yields the VM or the disk of this name.
+    /// Records the call, and answers with the progress stream of long work that creates the VM or disk called `name`.
     fn work(&self, call: String, name: &str) -> Answer<Work> {
         let (vm_id, volume) = (format!("id-of-{name}"), Some(volume(name, &[])));
         let first = WorkProgress { step: "copying".into(), total_bytes: 512, ..Default::default() };

@@ -63,7 +63,7 @@ pub fn take_requests(calls: &Calls) -> Vec<String> {
 pub struct Lab {
     pub base: tempfile::TempDir,
     pub report: InitReport,
-    /// The provisioning requests that its servers received.
+    /// The provisioning requests that the mock servers have received.
     pub provisioned: Arc<Mutex<Vec<ProvisionRequest>>>,
     servers: Vec<Arc<Notify>>,
     hanging: Vec<TcpListener>,
@@ -95,7 +95,7 @@ impl Lab {
         }
     }
 
-    /// A lab with one server.
+    /// Creates a test fixture with one mock controller, which acts as `behaviour` says.
     pub fn with(behaviour: Behaviour) -> (Self, Calls) {
         let mut lab = Self::new();
         let calls = lab.serve(behaviour);
@@ -194,7 +194,8 @@ impl Lab {
         self.base.path().join("config/bell.toml")
     }
 
-    /// Writes the context with the endpoints so far and the given identity.
+    /// Writes the configuration file of `bell`. Its context has this identity, and the endpoints that the test has
+    /// added so far.
     pub fn write_context(&self, identity: &std::path::Path) {
         let endpoints: Vec<_> = self.endpoints.iter().map(|e| format!("\"{e}\"")).collect();
         let text = format!(

@@ -74,8 +74,8 @@ impl State {
         }
     }
 
-    /// Changes a VM's profile. The closure `change` is given the VM's name. If it changes anything, it returns the
-    /// event to log.
+    /// Changes a VM's profile with the closure `change`, which is also given the VM's name. The closure returns the
+    /// event to log, or `None` if it changed nothing.
     fn note(
         &mut self,
         at: u64,
@@ -370,7 +370,8 @@ impl State {
         for (repository, backup) in source {
             vm.profile.last_backups.entry(repository).or_insert(backup);
         }
-        // Raise the epoch, so that any unfinished copy of the old disks is refused when it is committed.
+        // A clone or disk checkpoint may still be copying the old disks. Raise the epoch, so that the commit of that
+        // copy is refused.
         vm.next_epoch();
         self.with_finished(&volumes, |state| {
             state.check_disks_free(&vm.spec)?;

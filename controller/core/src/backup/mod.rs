@@ -40,7 +40,7 @@ pub const POLICIES_MAX: usize = 256;
 pub const SELECTORS_MAX: usize = 256;
 /// The most VMs that can be backed up together, as of the same instant.
 pub const GROUP_MAX: usize = 32;
-/// The most damaged backups that are recorded for one repository.
+/// The maximum number of damaged backups that are recorded for one repository.
 pub const DAMAGED_MAX: usize = 1_000;
 /// The most deleted VMs whose names are remembered.
 pub const DELETED_VMS_MAX: usize = 4_096;
@@ -81,7 +81,8 @@ pub struct Repository {
     pub damaged: BTreeSet<String>,
     /// Incremented whenever a VM's last good backup in this repository may have changed.
     pub revision: u64,
-    /// The revision for which the VMs' last good backups were last corrected.
+    /// The value of `revision` when the leader last recomputed each VM's last good backup from this repository's list
+    /// of backups.
     pub checked_revision: u64,
     /// The IDs of the backups that a data mover was allowed to delete, and that are not known to be gone.
     pub deleting: BTreeSet<String>,
@@ -306,8 +307,8 @@ pub enum BackupChange {
         vm: VmId,
         backup: String,
     },
-    /// Makes the policies and notification filters that selected a deleted VM select the VM that was restored to
-    /// replace it.
+    /// `vm` was restored to replace the VM `deleted`. Updates the policies and notification filters that selected the
+    /// deleted VM, so that they select the restored one.
     Inherit {
         vm: VmId,
         deleted: VmId,

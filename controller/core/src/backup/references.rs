@@ -3,8 +3,9 @@
 //! From cluster version 3 on, policies and filters store VM IDs. They store a name only below that version, or if no VM
 //! has had that name yet. The name is replaced with the ID of the first VM that gets it.
 //!
-//! When a VM is deleted, its ID stays in the policies and filters until the VM is restored under its old name. Until
-//! then, a policy reports the VM as missing, and a filter does not start to match other VMs.
+//! When a VM is deleted, its ID stays in the policies and filters. A policy then reports the VM as missing, and a
+//! filter does not become empty and so start to match other VMs. If the VM is restored under its old name, the restored
+//! VM's ID replaces the old ID.
 
 use std::collections::BTreeSet;
 
@@ -41,9 +42,9 @@ impl State {
         self.last_name(id).filter(is_its_own).map_or_else(|| id.to_string(), str::to_owned)
     }
 
-    /// Resolves the VM names or IDs that an operator typed. Returns the IDs, and the words that match no VM. `selected`
-    /// holds the VMs that the policy or filter has selected so far. A word can match one of those even if that VM has
-    /// been deleted.
+    /// Resolves the VM names or IDs that an operator typed for a backup policy or notification filter. Returns the IDs,
+    /// and the typed words that match no VM. `selected` holds the VMs that the policy or filter already lists; these
+    /// match even if they have been deleted.
     pub fn resolve_vms(
         &self,
         typed: Vec<String>,
@@ -70,7 +71,7 @@ impl State {
         self.bind_vm_names();
     }
 
-    /// Replaces each stored name that belongs to an existing VM with that VM's ID.
+    /// In backup policies and notification filters, replaces each name of an existing VM with that VM's ID.
     pub(crate) fn bind_vm_names(&mut self) {
         if self.version < BY_ID {
             return;

@@ -39,7 +39,7 @@ pub enum DrChange {
     },
 
     /// Creates a replication at generation 1. This site is the owner if `is_home` is true. Otherwise it holds the
-    /// replica, which must fit the other site's quota.
+    /// replica, which must fit the quota that this site has set for the other site's replicas.
     Create {
         id: ReplicationId,
         name: String,
@@ -69,13 +69,14 @@ pub enum DrChange {
         generation: u64,
         automatic: Option<Automatic>,
     },
-    /// Sets the files of a replica, within the quota.
+    /// Sets the files of a replica. Refused if the replica would grow beyond the other site's quota in this cluster.
     SetFiles {
         id: ReplicationId,
         generation: u64,
         vms: BTreeMap<VmId, ReplicaVm>,
     },
-    /// Adds VMs to [`Replication::joining`](super::Replication::joining): first at the owner, then at the replica.
+    /// Adds VMs to [`Replication::joining`](super::Replication::joining). The owner site commits this before the
+    /// replica's site does.
     AddVms {
         id: ReplicationId,
         generation: u64,
@@ -87,7 +88,8 @@ pub enum DrChange {
         generation: u64,
         vms: BTreeSet<VmId>,
     },
-    /// Cancels the addition of VMs to a group, because the other site does not have them in the replication.
+    /// Removes VMs that were still joining a group, because the replica site has refused them or the owner site no
+    /// longer replicates them.
     Withdraw {
         id: ReplicationId,
         generation: u64,
@@ -105,8 +107,8 @@ pub enum DrChange {
     Disable {
         id: ReplicationId,
     },
-    /// Changes the role to `Removing`. A site that may run the VMs keeps them. A site in the role `Replica` or
-    /// `Leaving` does not.
+    /// Changes the role to `Removing`. If this site may run the VMs, they outlast the replication. In the role
+    /// `Replica` or `Leaving`, this site's VMs are deleted with the replication, unless they have checkpoints.
     Remove {
         id: ReplicationId,
         generation: u64,
@@ -173,8 +175,8 @@ pub enum DrChange {
         by: String,
         /// See [`Role::Arriving`](super::Role::Arriving).
         quarantines: BTreeMap<VmId, Quarantine>,
-        /// The VMs in the recovery point `number`; may be empty. If it is not empty, the failover is refused if the
-        /// group has meanwhile gained a VM that is not listed here.
+        /// The VMs in the recovery point `number`. The failover is refused if the group has meanwhile gained a VM that
+        /// is not listed here. An empty set skips that check.
         vms: BTreeSet<VmId>,
     },
     SetArrivalPlan {

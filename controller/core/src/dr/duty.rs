@@ -25,7 +25,7 @@ pub enum Duty {
     Send,
     /// Continue the switchover if this leader began it, and otherwise commit `AbortSwitchover`.
     Switch,
-    /// Call `TakeOwnership`, and commit `Learn`.
+    /// Offer the surrendered VMs to the other site by calling `TakeOwnership`, and commit its answer with `Learn`.
     Offer,
     /// Call `DropReplica`, and commit `Remove`.
     Drop,
@@ -33,7 +33,7 @@ pub enum Duty {
     Seed,
     /// Run a `PromoteJob`, and commit `Promoted`.
     Promote,
-    /// Commit `Install`.
+    /// Commit `Install`, which creates the arriving VM at this site or updates this site's stopped copy of it.
     Install(VmId),
     /// Run a `DemoteJob`, and commit `Left`.
     Demote,
@@ -133,8 +133,8 @@ fn next_stop_command(state: &State, vm: &Vm) -> Option<Change> {
         (Place::Revoked(_), _) => begin(TaskKind::Stop),
         _ if task.is_waiting() => begin(TaskKind::Stop),
         (Place::Runner(_), _) if task.gives_way_to(TaskKind::Stop) => begin(TaskKind::Stop),
-        // Do not wait for a pre-copy or a guest shutdown to finish. They can take minutes, during which the guest would
-        // run at both sites.
+        // Do not wait for a pre-copy or a guest shutdown to finish, which can take minutes. The other site now owns the
+        // VM, so the guest would run at both sites for that long.
         (Place::Runner(_), Step::PreCopy(_)) => {
             advance(StepEvent::Failed { error: STOP_REASON.into(), retry: Retry::Never })
         }
@@ -175,7 +175,8 @@ pub fn prepare_deletion(state: &State, vm: &Vm) -> Option<Change> {
     if let Some(change) = free_dependent(state, vm) {
         return Some(change);
     }
-    // Skip the checkpoint that the VM is being reverted to: it does not block the VM's deletion.
+    // Delete the next checkpoint. Unless the VM is stopped, keep the one that it is being reverted to, which does not
+    // block the VM's deletion.
     let is_needed = |it: &&Checkpoint| it.is_coming_back && vm.place != Place::Stopped;
     if let Some(checkpoint) = vm.checkpoints.iter().find(|it| !is_needed(it)) {
         let request = request(vm, TaskKind::DeleteCheckpoint);

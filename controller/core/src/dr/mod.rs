@@ -125,6 +125,6 @@ pub struct Report {
 pub struct Test {
     pub vms: BTreeSet<VmId>,
     pub networks: BTreeSet<String>,
-    /// When the test expires; 0 while the leader that began it is still working on it.
+    /// When the test failover expires. It is 0 while the leader that began the test is still running it.
     pub expires_at: u64,
 }

@@ -60,7 +60,8 @@ fn field(mut message: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
                         return Some(value);
                     }
                 }
-                // The other wire types are fixed-width, and a plan has no such fields.
+                // The other Protocol Buffers wire types are fixed-width, and an encoded recovery plan has no
+                // fixed-width fields.
                 _ => return None,
             }
         }

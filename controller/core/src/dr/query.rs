@@ -40,8 +40,9 @@ impl State {
         replications.map(|it| self.used_bytes(it)).fold(0, u64::saturating_add)
     }
 
-    /// The bytes of one replication that count against the other site's quota. VMs that came from the other site count
-    /// even while this site owns them. Otherwise the other site could free its quota by switching VMs over.
+    /// The bytes of one replication that count against the quota that this site gives the other site. VMs that came
+    /// from the other site count even while this site owns them. Otherwise the other site could free its quota by
+    /// switching VMs over.
     pub(crate) fn used_bytes(&self, replication: &Replication) -> u64 {
         if replication.is_home && replication.is_own_generation(replication.generation) {
             return 0;
@@ -118,7 +119,7 @@ impl State {
         }
     }
 
-    /// The name of a replicated VM at its owner.
+    /// The name that a replicated VM has at its owner site.
     pub fn replicated_name(&self, vm: VmId) -> Option<&str> {
         Some(&self.replication_of(vm)?.vms.get(&vm)?.name)
     }
@@ -187,7 +188,8 @@ impl State {
         covering.map(warning).collect()
     }
 
-    /// One warning for each network whose firewall rules would no longer apply to VMs of this replication.
+    /// Warnings for a switchover: one for each network that has firewall rules and is used by this replication's VMs.
+    /// Those rules do not move to the other site with the VMs.
     pub fn abandoned_firewalls(&self, replication: &Replication) -> Vec<String> {
         let vms = || replication.vms.keys().filter_map(|id| self.vms.get(id));
         let is_used =

@@ -92,7 +92,8 @@ impl Replication {
         let (refused_attempt, refusal) = self.refused.clone().unwrap_or_default();
         let (generation, by_attempt) = (self.generation, self.by_attempt);
         let base_tokens = self.base_tokens.clone();
-        // The list is left empty for a single VM, because only a group can have had VMs added.
+        // `vms` tells the other site which VMs have finished joining the group. It is left empty for a single VM,
+        // because only a group can have had VMs added.
         let vms = self.joined().filter(|_| self.vms.len() > 1).collect();
         PeerView { generation, by_attempt, base_tokens, refused_attempt, refusal, vms }
     }
@@ -146,7 +147,8 @@ impl Replication {
         self.vms.values().flat_map(|vm| vm.files.values())
     }
 
-    /// Whether the role lets this site run and change one of the VMs. A start also needs a confirmed ownership.
+    /// Whether this site's role in the replication lets it run and change the given VM. To start the VM, the site's
+    /// ownership must also be confirmed.
     pub(crate) fn may_run(&self, vm: VmId) -> bool {
         match &self.role {
             Role::Owner | Role::Switching { .. } | Role::Disabling => true,

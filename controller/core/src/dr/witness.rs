@@ -18,9 +18,9 @@ use bellwether_types::ClusterId;
 
 use super::Vote;
 
-/// How long a site lease lasts for its holder.
+/// How long a [`SiteLease`] lasts for its holder, the owner site.
 pub const LEASE_MS: u64 = 10_000;
-/// How long a site lease lasts for the site that granted it, allowing for clock drift.
+/// How long the site that granted a [`SiteLease`] treats it as valid: `LEASE_MS`, plus a margin for clock drift.
 pub const EXPIRY_MS: u64 = with_drift(LEASE_MS);
 
 /// Adds a margin for clock drift to `ms`. During the returned duration, even a clock that runs 10% slower advances by
@@ -77,9 +77,9 @@ impl Standby {
         now >= self.promised_at.saturating_add(EXPIRY_MS)
     }
 
-    /// Records that the witness has voted for this site. From then on, this site grants the owner no more leases, which
-    /// pauses the owner's VMs. So that retries of a failed failover do not pause them again and again, a retry records
-    /// the vote only while the owner is silent.
+    /// Records that the witness site has voted for this replica site to fail over. From then on, this site grants the
+    /// owner site no more leases, which pauses the VMs there. Retries of a failed failover must not pause those VMs
+    /// again and again, so a retry records the vote only while the owner site is silent.
     pub fn note_vote(&mut self, now: u64) {
         if !self.has_failed || self.is_owner_silent(now) {
             self.voted_at.get_or_insert(now);
@@ -103,7 +103,7 @@ impl Standby {
 pub enum WitnessDecision {
     Refuse,
     Grant,
-    /// The witness must first commit the site's claim as its vote, and then decide again.
+    /// The witness must first commit a vote that this site owns the generation, and then decide again.
     Commit,
 }
 
@@ -139,8 +139,8 @@ impl Grants {
             self.granted_at = self.granted_at.max(now);
             return WitnessDecision::Grant;
         }
-        // Allow a takeover only if the owner has claimed the preceding generation at this witness. An owner that never
-        // did may not have automatic failover enabled, and would not stop its VMs.
+        // Let the replica site take over only if this witness has recorded the owner site's vote for the preceding
+        // generation. An owner without that vote may not have automatic failover enabled, and would not stop its VMs.
         let follows =
             vote.is_some_and(|vote| vote.owner == claim.peer) && claim.generation - 1 == voted;
         if is_takeover && !(follows && now >= self.granted_at.saturating_add(EXPIRY_MS)) {

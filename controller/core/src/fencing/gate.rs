@@ -8,15 +8,14 @@
 //!   the node is reachable again, and runs no stray VMM --> `on`
 //! ```
 //!
-//! An NFS server keeps a dead client's locks until the lease expires, 90 s by default. **Storage fencing is not a
-//! fence proof, and safety does not depend on it**: as always, a VM starts elsewhere only once the locks of its claim
-//! are taken there. So none of this is in the replicated state, a new leader asks the fence agent for the status,
-//! and a fence agent that answers wrongly only costs time.
+//! An NFS server keeps a dead client's locks until the NFS lease expires, 90 s by default. Storage fencing only
+//! shortens that wait. **It is not a fence proof, and safety does not depend on it**: as always, a VM starts elsewhere
+//! only once the locks of its claim are taken there. So none of this is in the replicated state, a new leader asks the
+//! fence agent for the status, and a fence agent that answers wrongly only costs time.
 //!
-//! **A node is never blocked merely because it is unreachable.** A VMM pauses its guest before the server's lease can
-//! expire. If the locks were dropped sooner, the guest could execute in two places, although only one could write.
-//! So a host that may be alive is powered off first, even for VMs under the storage arbiter
-//! ([`crate::fencing::power`]).
+//! **A node is never blocked merely because it is unreachable.** A VMM pauses its guest before the NFS lease can
+//! expire. If the locks were dropped sooner, the guest could execute in two places, although only one could write. So a
+//! host that may be alive is powered off first, even for VMs under the storage arbiter ([`crate::fencing::power`]).
 
 use bellwether_types::NodeId;
 
@@ -30,13 +29,14 @@ pub enum Turn {
     Open,
 }
 
-/// The nodes to block or unblock now. Empty on a controller that has never led.
+/// The nodes whose access to the storage must be blocked or unblocked now. Empty on a controller that has never led.
 pub fn due(state: &State, observed: &Observed, now: u64) -> Vec<(NodeId, Turn)> {
     let due = observed.gates.iter().filter(|(_, gate)| gate.is_due(now));
     due.filter_map(|(id, _)| Some((*id, wanted(state, observed, *id)?))).collect()
 }
 
-/// The action that a node needs, if any. Check it again just before acting, because the node may have returned.
+/// Whether a node's access to the storage must be blocked or unblocked; `None` if neither. Call this again just before
+/// acting, because the node may have returned.
 pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> {
     let (node, gate) = (state.nodes.get(&node)?, observed.gates.get(&node)?);
     let is_proven_off = matches!(node.liveness, Liveness::Fenced { .. });

@@ -134,6 +134,8 @@ pub(crate) fn failure<'a>(state: &State, observed: &'a Observed, node: NodeId) -
 /// Records whether the VMMs of unreachable hosts still write their claims, as observed during takeovers. It is not
 /// replicated.
 ///
+/// Together, the agent's storage heartbeat and the claim writes show what has happened to an unreachable host:
+///
 /// | on the storage | the host |
 /// |---|---|
 /// | the agent's heartbeat advances | is cut off, and hands its VMs over |
@@ -168,7 +170,7 @@ impl Holders {
         self.0.remove(&vm);
     }
 
-    /// Whether the last takeover of a VM saw no write from its runner.
+    /// Whether the VM's last takeover found that `runner`, which held the locks, was no longer writing its claim.
     pub(crate) fn is_quiet(&self, vm: VmId, runner: &Runner) -> bool {
         self.0.get(&vm).is_some_and(|it| it.runner == *runner && it.quiet > 0)
     }

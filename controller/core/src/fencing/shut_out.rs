@@ -153,8 +153,8 @@ pub fn stopped_at(promise: PausePromise, lease_ms: u64, granted_at: u64, held_at
 
 /// The earliest time at which the leader may commit a takeover that has just found `promise` in the claim of `old`.
 ///
-/// Call this only once per takeover reply. If the old runner's node comes back, each of its renewals would push the
-/// result later, although the runner gets no new lease.
+/// Call this only once per takeover reply. The result depends on the last renewal of the old runner's node. If that
+/// node comes back, repeated calls would return ever later times, although the runner gets no new lease.
 pub fn commit_at(
     observed: &Observed,
     timing: &Timing,
@@ -173,8 +173,8 @@ pub fn expected_ms(timing: &Timing) -> u64 {
     stopped_at(promise, timing.lease_ms, 0, held_at)
 }
 
-/// The VMs on a node whose failover would have to wait for the storage server's lease to expire, even though the node
-/// can be shut out of the default storage.
+/// The VMs on `node` that are fenced only by their locks, even though the node can be shut out of the default storage.
+/// Their failover would have to wait for the storage server's lease to expire.
 pub fn waiting_for_lease<'a>(state: &'a State, observed: &Observed, node: NodeId) -> Vec<&'a Vm> {
     let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
     let default = path.and_then(|path| observed.fencing.of_storage(node, path));

@@ -35,13 +35,14 @@ const ADVANCES_MIN: u32 = 2;
 const WITNESSES: usize = 3;
 /// The most heartbeats that one node watches.
 const WATCHED_MAX: usize = 64;
-/// The longest reason that is kept.
+/// The error texts in a [`StorageAccess`] are truncated to this many characters.
 const REASON_MAX: usize = 512;
 
 /// The replicated status of a node's access to the shared storage, in its current boot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StorageAccess {
-    /// Why a reachable node has been without shared storage for too long.
+    /// Set if the node is reachable, but has been without shared storage for too long. The text is the problem that the
+    /// node reported.
     pub lost: Option<String>,
     /// The node is unreachable, but its storage heartbeat advances.
     pub beats: bool,
@@ -75,8 +76,8 @@ pub struct Beat {
     pub node: NodeId,
     pub boot_id: BootId,
     pub count: u64,
-    /// How many of the unreachable node's VMs under the lease arbiter may still be running: that node has not seen them
-    /// pause or stop.
+    /// How many VMs under the lease arbiter may still be running on the unreachable node, because its agent has not
+    /// seen them pause or stop.
     pub leased_running: u32,
 }
 

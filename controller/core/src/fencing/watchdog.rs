@@ -32,7 +32,7 @@ pub type Promise = Result<WatchdogBound, String>;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeWatchdog {
     pub boot_id: BootId,
-    /// The nonce of the renewal that reported this. A later renewal supersedes it.
+    /// The nonce of the lease renewal that reported this promise. A promise from a later renewal supersedes this one.
     pub nonce: u64,
     /// The time limits that the node's fencer and watchdog enforce, or why the node can give no watchdog proof.
     pub promise: Promise,
@@ -134,7 +134,7 @@ pub struct ProofAvailability {
     pub arbiter: Arbiter,
     /// The time from the node's last sign of life to the proof; `None` if it is unknown or there is no proof.
     pub after_ms: Option<u64>,
-    /// When the proof becomes available, or why it does not.
+    /// A text for the operator that says when the proof becomes available, or why the node cannot provide it.
     pub text: String,
 }
 

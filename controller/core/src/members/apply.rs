@@ -140,7 +140,8 @@ impl State {
         Ok(outcome)
     }
 
-    /// Refuses the second use of a host token unless it comes from the same host as the first use.
+    /// A host token can be used twice: by a host's agent, and then by its controller. This refuses the second use
+    /// unless it comes from the same host as the first.
     pub fn check_same_host(
         &self,
         hash: &[u8; 32],
@@ -334,7 +335,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Clears the flag that the node is cut off. Its storage heartbeat does not matter while it is reachable.
+    /// Clears the flag that the node is unreachable but still writes its storage heartbeat. The flag has no meaning for
+    /// a reachable node.
     fn forget_beats(&mut self, id: NodeId) {
         if let Some(access) = self.nodes.get_mut(&id).and_then(|node| node.access.as_mut()) {
             access.beats = false;
@@ -446,7 +448,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Clears the pending reasons of the VMs on a node that is no longer being drained.
+    /// Clears the messages that say why VMs still wait on a node (`Vm::pending`), once that node is no longer being
+    /// drained.
     fn forget_stays(&mut self, node: NodeId) {
         let here: Vec<VmId> = self.vms_of(node).map(|vm| vm.id).collect();
         for id in here {
@@ -457,7 +460,8 @@ impl State {
         }
     }
 
-    /// Records a power-off as a fence proof. It is ignored if that boot has ended, or if the node is reachable again.
+    /// Records a power-off as a fence proof. Does nothing if `boot_id` is no longer the node's current boot, or if the
+    /// node is reachable again.
     pub(crate) fn switched_off(
         &mut self,
         at: u64,

@@ -16,12 +16,13 @@ use crate::state::{Node, Place, State, Vm};
 
 impl Vm {
     /// A capability that the node lacks, but needs in order to resume this VM's memory or to finish its instant
-    /// restore. If the VM is running and `migrating` is false, the node is wanted for a failover, in which the VM
-    /// boots.
+    /// restore. For a running VM, `migrating: false` checks the node as the target of a failover, which boots the VM
+    /// and resumes no memory.
     pub(crate) fn lacking_on(&self, node: &Node, migrating: bool) -> Option<&str> {
         let has_memory = self.resumes(migrating);
         let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
-        // An older VMM would read the blocks that are not restored yet as zeros.
+        // During an instant restore, the node must support such restores. An older VMM would read the disk blocks that
+        // are not restored yet as zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
         // A paused VM needs the capability `PAUSED_START`. Check it separately, because it is added to `needs` only
         // once the migration has begun.

@@ -36,9 +36,9 @@ pub enum Next {
         report: NodeReport,
     },
     Commit(Change),
-    /// Reply with the boot ID on record for the node. To replace that boot, a registration must name its ID. A live
-    /// agent gets this reply and registers again with the ID. A delayed message from an ended boot is never repeated,
-    /// and so has no effect.
+    /// Reply with the boot ID on record for the node. A registration can replace that boot only by naming this ID. A
+    /// live agent gets the reply, and registers again with the ID. If the message was a delayed one from a boot that
+    /// has ended, no agent is left to do that, so the message has no effect.
     Known {
         boot_id: BootId,
     },
@@ -97,7 +97,8 @@ impl Contact {
         Self { promise: Some(promise), ..self }
     }
 
-    /// Records that a quorum has confirmed, after the message arrived, that this controller leads in `term`.
+    /// Records that a quorum has confirmed this controller as the leader in `term`. The confirmation came after the
+    /// agent's message arrived.
     pub fn confirmed(&mut self, term: u64) {
         self.stage = Stage::Confirmed { term };
     }
@@ -248,8 +249,8 @@ mod tests {
         assert!(matches!(contact.next(&model.state, &mut model.observed, 5), Next::Done { .. }));
     }
 
-    /// Two hosts use one node's identity. The host whose boot was replaced keeps registering, about once a second, and
-    /// each time names the boot that replaced its own.
+    /// Two hosts use one node's identity, and the state has replaced the first host's boot ID with the second's. The
+    /// first host keeps registering, about once a second, and each time asks to replace the second's boot ID.
     #[test]
     fn a_second_host_with_the_identity_of_a_dead_one_does_not_keep_it_online() {
         let mut model = Model::new(1);

@@ -9,7 +9,7 @@ use crate::saga::direct::Via;
 use crate::state::State;
 use crate::tasks::task::{Step, StepEvent, Task};
 
-/// A stall of the leader restarts the nodes' timeouts only if this long has passed since the last stall that did.
+/// The minimum interval between two restarts of the nodes' timeouts after stalls of the leader.
 const STALL_INTERVAL_MS_MIN: u64 = 10_000;
 /// A longer gap between two iterations of the leader's loop counts as a stall.
 const STALL_MS: u64 = 500;
@@ -44,8 +44,8 @@ impl StallDetector {
         self.since
     }
 
-    /// Call once per iteration of the leader's loop. If the leader has stalled and the nodes' timeouts restart, returns
-    /// the length of the stall.
+    /// Call once per iteration of the leader's loop. A long gap since the last call is a stall, which restarts the
+    /// nodes' timeouts unless another stall did so recently. Returns the length of the stall if it has restarted them.
     pub fn round(&mut self, now: u64) -> Option<u64> {
         let stood_still = now.saturating_sub(self.last_round);
         self.last_round = now;
@@ -67,8 +67,8 @@ pub struct StepTimer {
 }
 
 impl StepTimer {
-    /// Records another missing reply. Once the timeout has passed, returns the event with which the step gives up. A
-    /// seal never times out while the agent reports it as in progress.
+    /// Records that a task's command got no reply. Once the timeout has passed, returns the event with which the task
+    /// gives up its step. A `Seal` command never times out while the agent reports it as in progress.
     pub fn unanswered(
         &mut self,
         state: &State,

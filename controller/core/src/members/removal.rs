@@ -44,7 +44,8 @@ impl State {
         Ok(name)
     }
 
-    /// Removes a node, provided that no VM runs or can start on it. An unreachable node may run its VMs indefinitely.
+    /// Removes a node, provided that no VM runs or can start on it. This also applies to an unreachable node, because
+    /// it may keep running its VMs indefinitely.
     fn remove_node(&mut self, id: NodeId) -> Result<String, Rejection> {
         let Some(node) = self.nodes.get(&id) else {
             return Err(Rejection::not_found(format!("there is no node {id}")));

@@ -25,7 +25,7 @@ impl Voters {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorum {
-    /// The voters that remain and are reachable.
+    /// How many voters are reachable, not counting those passed to [`Voters::without`].
     pub left: usize,
     pub voters: usize,
 }

@@ -236,7 +236,8 @@ impl State {
         self.attachments_for(vm).1.map_or(Ok(()), Err)
     }
 
-    /// The attachments that a VM should have, and the error if a NIC can get no address.
+    /// Computes the network and IP address (the *attachment*) of each of a VM's NICs that is on a named network. Also
+    /// returns an error if a NIC can get no address.
     fn attachments_for(&self, vm: &Vm) -> (Vec<Attachment>, Option<Rejection>) {
         let (mut attachments, mut error) = (Vec::<Attachment>::new(), None);
         for (mac, nic) in all_nics(vm) {

@@ -20,7 +20,7 @@ use crate::storage::catalog::VolumeKind;
 use crate::version;
 use crate::vm::profile::Quarantine;
 
-/// The inputs that determine a VM's quarantine and the marks on its disks.
+/// The inputs that determine whether a VM is quarantined, and which of its disks are marked as quarantined too.
 #[derive(Default)]
 pub(crate) struct Containment {
     quarantine: Option<Quarantine>,
@@ -51,7 +51,8 @@ impl State {
         found
     }
 
-    /// After a command about a VM, updates which disks carry a quarantine, and whether the VM itself is quarantined.
+    /// Updates the quarantine marks on a VM's disks after a command has changed the VM. A disk is marked when a
+    /// quarantined VM stops writing it, and a VM that receives a marked disk is quarantined too.
     pub(crate) fn settle_containment(&mut self, at: u64, id: VmId, before: Containment) {
         if self.version < version::BY_ID {
             return;
@@ -87,7 +88,8 @@ impl State {
         self.event(at, Level::Warn, EventSubject::vm(id), text);
     }
 
-    /// Refuses to give a disk that carries a quarantine to a VM that cannot be quarantined.
+    /// Refuses a specification that has both a disk from a quarantined VM and a NIC on an existing tap device. The VM
+    /// would inherit the quarantine, but such a NIC cannot be quarantined.
     pub(crate) fn check_containable(&self, spec: &VmSpec) -> Result<(), Rejection> {
         let has_tap = spec.nics.iter().any(|nic| !nic.options.tap.is_empty());
         let marked = spec.disks.iter().find(|it| self.quarantine_of_disk(&it.path).is_some());

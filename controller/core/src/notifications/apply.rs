@@ -64,8 +64,9 @@ impl State {
         self.notifications.check(&name, &settings)?;
         let old = self.notifications.targets.get(&name);
         let verb = if old.is_some() { "changed" } else { "added" };
-        // Continue the delivery at the first event that is still queued, so that a wider filter does not select older
-        // events. If no event is queued, continue after the event that reports this change of the target.
+        // The new settings may select more events than the old ones. To keep them from selecting older events, continue
+        // sending at the first event that is still queued for this notification target. If none is queued, continue
+        // after the event that reports this change.
         let first = old.and_then(|old| old.waiting(self).next());
         let cursor = first.map_or(self.next_event, |event| event.seq - 1);
         let kept = old.map(|old| old.delivery.clone()).unwrap_or_default();

@@ -83,8 +83,8 @@ pub struct EventFilter {
 pub struct Delivery {
     /// The delivery position: every event up to this sequence number has been delivered or skipped.
     pub cursor: u64,
-    /// The number of events that left the log undelivered. `dropped_reported` is how many of them the target was told
-    /// about.
+    /// The number of events that were removed from the event log before they could be delivered. `dropped_reported` is
+    /// how many of them the target was told about.
     pub dropped: u64,
     pub dropped_reported: u64,
     /// When the last batch was accepted; 0 if none was.
@@ -133,7 +133,8 @@ impl Notifications {
         })
     }
 
-    /// Checks that a target can be stored under this name. The leader checks the syntax of addresses.
+    /// Checks that a target can be stored under this name. The syntax of addresses is not checked here; the leader does
+    /// that before it proposes the change.
     pub fn check(&self, name: &str, settings: &TargetSettings) -> Result<(), Rejection> {
         check_name("notification target", name)?;
         check_ca(&settings.ca_pem)?;

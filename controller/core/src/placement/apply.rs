@@ -1,4 +1,5 @@
-//! Commands about the policy, affinity groups and returns. See [`crate::placement::returns`].
+//! Applies the commands about the cluster's placement policy, affinity groups, and the return of drained VMs. See
+//! [`crate::placement::returns`].
 
 use bellwether_types::{TaskId, VmId};
 
@@ -67,8 +68,8 @@ impl State {
         Ok(if outcome == Outcome::Unchanged { Outcome::Done } else { outcome })
     }
 
-    /// After a command about a VM, updates the pending migrations: returns after a drain, and VMs that must follow
-    /// their affinity group. `before` is the task that the VM had before the command.
+    /// After a command about a VM, updates two kinds of pending migrations: those that return a drained VM to its node,
+    /// and those that make a VM follow its affinity group. `before` is the task that the VM had before the command.
     pub(crate) fn settle_moves(&mut self, at: u64, id: VmId, before: Option<TaskId>) {
         if self.version < version::MAINTENANCE {
             return;

@@ -11,8 +11,8 @@ use crate::state::{Desired, Level, State};
 use crate::tasks::task::{Task, TaskKind};
 
 impl State {
-    /// After a command about a VM, updates which VMs must follow their hard affinity group. If the command ended a
-    /// migration of the VM, `migration` is that task.
+    /// Updates which VMs must migrate to rejoin their hard affinity group, after a command about the VM `id`. If the
+    /// command ended a migration of that VM, `migration` is that task.
     pub(crate) fn settle_followers(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
         // If this VM should follow its group but is sent to a different node, it stops being a follower. The group then
         // follows this VM instead.

@@ -27,7 +27,7 @@ impl State {
         node.losses.retain(|lost| at.saturating_sub(*lost) < window);
         node.losses.push(at);
         if limit == 0 || node.losses.len() < limit || node.quarantined_until.is_some() {
-            // Keep only as many losses as the limit needs.
+            // Keep only the newest times at which the node was lost: no more than it takes to trigger a quarantine.
             let surplus = node.losses.len().saturating_sub(limit.max(1));
             node.losses.drain(..surplus);
             return;

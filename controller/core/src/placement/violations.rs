@@ -69,7 +69,7 @@ impl State {
         found
     }
 
-    /// The members of an anti-affinity group that run on a node. May be empty if there is only one.
+    /// The members of an anti-affinity group that run on a node. The result may be empty if only one member runs there.
     pub(crate) fn sharing(&self, node: NodeId, group: &str) -> Vec<&Vm> {
         let members = self.index.members(group).and_then(|nodes| nodes.get(&node));
         if members.is_none_or(|members| members.all < 2) {
@@ -102,8 +102,9 @@ impl State {
         }
     }
 
-    /// Describes how the cluster or an operator can fix a violation. If `detailed` is true, also plans the migration.
-    /// That takes longer, and the text can then name any node or VM.
+    /// Describes how the cluster or an operator can fix a violation. If `detailed` is true, this also runs the planner
+    /// to see whether a migration can fix it now. That takes longer, and the text may then name any node or VM, so it
+    /// is only for callers who may see them all.
     pub fn remedy_for(&self, vm: &Vm, violation: &Violation, detailed: bool, now: u64) -> String {
         let name = &vm.spec.name;
         let to = if violation.rule == Rule::Affinity { " --to NODE" } else { "" };

@@ -33,7 +33,7 @@ pub use survey::{NodeLossPlan, Probe, ProbeResult, Survey};
 /// The most failed readiness tests that are stored. Beyond this limit a VM is still reported as not ready, but the
 /// planner does not learn of the failure.
 pub const FINDINGS_MAX: usize = 20_000;
-/// The most VMs that one command is about.
+/// The most VMs in each list of one [`ReadinessChange`] command.
 pub const BATCH_MAX: usize = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -86,7 +86,7 @@ impl Status {
         matches!(self, Self::Ready(_))
     }
 
-    /// `None` if the protection is off.
+    /// Whether the status is `Ready`; `None` if this kind of recovery is not configured or does not apply (`Off`).
     pub const fn is_ready_if_configured(&self) -> Option<bool> {
         if matches!(self, Self::Off(_)) { None } else { Some(self.is_ready()) }
     }
@@ -123,8 +123,9 @@ pub enum ReadinessChange {
     NoteFindings {
         findings: Vec<Finding>,
     },
-    /// Raises events about the VMs for which this kind of recovery would now fail, with the reasons, and about the VMs
-    /// for which it works again. The VMs in `ended` are forgotten without an event.
+    /// Raises events about one kind of protection: failover, backup or replication. `lost` has the VMs for which it
+    /// would now fail, with the reasons, and `regained` those for which it works again. The VMs in `ended` are
+    /// forgotten without an event.
     Announce {
         protection: Protection,
         lost: Vec<(VmId, String)>,
@@ -158,7 +159,8 @@ impl Host {
 }
 
 impl State {
-    /// The command that removes the failed tests recorded for removed nodes, and for VMs that are no longer tested.
+    /// The command that deletes obsolete findings: those whose node has been removed, and those whose VM is no longer
+    /// tested. `None` if there are none.
     pub fn obsolete_findings(&self) -> Option<ReadinessChange> {
         let is_active = |vm: &Vm| {
             survey::why_off(vm).is_none() && (vm.place.runner().is_some() || vm.task.is_some())

@@ -45,11 +45,12 @@ struct Plan {
     fingerprint: u64,
     /// The node that would take the VM, with that node's current boot, or why no node would.
     to: Result<(NodeId, Option<BootId>), String>,
-    /// When the VM was last tested both on the node that would take it and on the online nodes where it had failed.
+    /// The time of the VM's last full readiness test. A full test runs on the node that would take the VM in a
+    /// failover, and on each online node where an earlier test failed.
     tested_at: u64,
 }
 
-/// The plans for the loss of one node, and the tests that they need.
+/// Where each VM of one node would restart if that node were lost, and the readiness tests that would confirm this.
 #[derive(Debug)]
 pub struct NodeLossPlan {
     plans: Vec<(VmId, Plan)>,
@@ -142,7 +143,8 @@ impl Survey {
     /// Adds the tests that the plan for one node's loss needs. Results from before `since` are not reused.
     pub fn add_probes(&self, state: &State, visit: &mut NodeLossPlan, since: u64, now: u64) {
         let is_online = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_online());
-        // A failed test can block drains, so in a large cluster it is repeated sooner than the tests that passed.
+        // A failed test can block drains, so it is repeated sooner than the tests that passed: its interval grows only
+        // with the number of VMs that failed, not with the size of the cluster.
         let findings = &state.readiness.findings;
         let failed_since = since.max(now.saturating_sub(retest_ms(findings.len())));
         for (vm, plan) in &mut visit.plans {
@@ -159,8 +161,8 @@ impl Survey {
         }
     }
 
-    /// Records the test results for one node's loss. Committing the returned command can change where the VMs would
-    /// restart.
+    /// Records the results of testing one node's VMs on the nodes that would take them over. Committing the returned
+    /// command can change where the VMs would restart.
     pub fn record(
         &mut self,
         state: &State,
@@ -202,7 +204,7 @@ impl Survey {
         self.known.get(&vm).is_some_and(|(plan, _)| plan.tested_at >= since)
     }
 
-    /// Forgets the VMs whose plans are out of date.
+    /// Forgets the failover plan of each VM whose last readiness test is too old.
     pub fn prune(&mut self, state: &State, now: u64) {
         self.known.retain(|_, (plan, _)| !plan.is_out_of_date(state, now));
     }

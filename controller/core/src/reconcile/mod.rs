@@ -97,8 +97,8 @@ fn held(state: &State, node: NodeId, id: VmId, why: Option<&str>) -> Option<Chan
 /// The command that lifts a node's quarantine, if it has expired.
 fn served(state: &State, node: &Node, now: u64) -> Option<Change> {
     let until = node.quarantined_until?;
-    // Another leader's clock may have written `until`, so a remaining time above the configured period also counts as
-    // expired.
+    // An earlier leader whose clock was ahead may have set `until` too far in the future. So the quarantine also counts
+    // as expired if the remaining time exceeds the configured period.
     let over = until <= now || until - now > state.settings.quarantine_s * 1_000;
     over.then(|| Change::LiftQuarantine { node: node.id, by: Actor::Cluster.into() })
 }

@@ -163,9 +163,9 @@ impl<'a> Round<'a> {
         Some(self.begin(vm, Target::named(node), because))
     }
 
-    /// Whether a VM may fail back to `node`. The migration must not break a soft rule that holds now. It also takes the
-    /// VM's hard affinity group along. So it is refused if an operator placed a member of that group, or if a member
-    /// prefers the current node and would fail back to it.
+    /// Whether a VM may fail back to `node`. The migration must not break a soft rule that holds now. The VM's hard
+    /// affinity group would move too. So the failback is refused if an operator placed a member of that group, or if a
+    /// member prefers the current node and would later fail back there.
     fn takes_back(&self, vm: &Vm, here: NodeId, node: NodeId) -> bool {
         let bound = self.state.bound_to(vm);
         let running = || bound.iter().filter(|other| other.runs_on().is_some());

@@ -153,8 +153,8 @@ impl State {
 
     fn settle_recovered(&mut self, at: u64, verdict: ReconstructedVm) -> Outcome {
         let mut vm = match (self.vms.get(&verdict.vm), &verdict.spec) {
-            // After the recovery has ended, a failover can change the VM's place between the survey and this command.
-            // In that case, ignore the reconstructed state.
+            // Some nodes are surveyed only after the recovery has ended. A failover can then change the VM's place
+            // between the survey and this command. In that case, ignore the reconstructed state.
             (Some(vm), _) if self.is_recovering() || vm.place == verdict.place => vm.clone(),
             (None, Some(spec)) => {
                 Vm::new(verdict.vm, self.adoptable(verdict.vm, spec), VmRules::default(), at)
@@ -233,8 +233,8 @@ impl State {
         self.recovery.kept_checkpoints.extend(unknown.map(|task| (vm.id, *task)));
     }
 
-    /// Prepares the record of a node that has not answered the survey, but may run `runner`. Outdated data in that
-    /// record must not be mistaken for a fence proof.
+    /// Prepares the record of a node that has not answered the survey, but may run `runner`. Adds the record if it is
+    /// missing, and clears an outdated boot ID, which would be mistaken for a fence proof.
     fn expect_runner(&mut self, at: u64, runner: &Runner) {
         if !self.nodes.contains_key(&runner.node) {
             self.readmit(at, runner.node, placeholder_name(runner.node));
@@ -258,7 +258,7 @@ impl State {
         };
         let place = self.vms.get(&id).map(|vm| &vm.place);
         if matches!(place, Some(Place::Revoked(_))) {
-            // The VM may have moved back to the other site since, so do not restart it.
+            // The VM may have moved back to the other site after it last ran here, so do not restart it.
             self.vms.entry(id).and_modify(|vm| vm.desired = Desired::Stopped);
         }
         self.dr.replications.remove(&it.id);

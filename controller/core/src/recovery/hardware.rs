@@ -52,11 +52,11 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
     (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
 }
 
-/// Applies the disk moves that the state does not know to the VM's specification. Returns the result and a note that
-/// names the moves, or `None` if there are none.
+/// Updates the VM's specification with the disk moves that are missing from the replicated state. Returns the new
+/// specification and a note that names those moves, or `None` if there are none.
 pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
-    // Skip a disk move whose target the specification already has. If the specification also has the move's source,
-    // that disk was attached again after the move.
+    // Skip a disk move whose target the specification already has. This is right even if the specification also has the
+    // move's source, because that disk was then attached again after the move.
     let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));
     let is_new = |it: &&Moved| it.epoch >= vm.epoch && !is_attached(&it.disk.to);
     let next = |path: &Path| {

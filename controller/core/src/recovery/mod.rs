@@ -61,7 +61,7 @@ pub struct Recovery {
     pub members_below: u64,
     /// The controllers that the recovery gave up as lost: each one's ID, and the `ADDRESS:PORT` of its Raft service.
     pub lost: BTreeSet<(u64, String)>,
-    /// The nodes that may run VMs of which the state knows nothing.
+    /// The nodes that have not been surveyed yet. They might be running VMs that the state does not know.
     pub unsurveyed: BTreeSet<NodeId>,
     /// Running VMs that the recovery found but could not add to the state. Their VMMs are not released as strays.
     pub spared: BTreeSet<VmId>,
@@ -85,8 +85,8 @@ pub enum RecoveryChange {
     Surveyed {
         nodes: BTreeSet<NodeId>,
         spared: BTreeSet<VmId>,
-        /// The replicated VMs whose claim shows that they may have run at this site, although their `ReconstructedVm`
-        /// does not say so.
+        /// The replicated VMs whose claim shows that they may have run at this site during the lost part of the log.
+        /// Their replications are out of date, and are ended.
         arrived: BTreeSet<VmId>,
         next_task: u64,
         summary: String,
@@ -102,12 +102,12 @@ pub struct ReconstructedVm {
     pub desired: Desired,
     pub paused: bool,
     pub arbiter: Arbiter,
-    /// The VM's hardware according to its agent, or to the disk moves recorded on the storage. Set only if the old
-    /// state has different hardware, or lacks the VM.
+    /// The VM's hardware, as its agent reports it or as the disk moves recorded on the storage imply. Set only if the
+    /// state from which the cluster was recovered has different hardware, or lacks the VM.
     pub spec: Option<VmSpec>,
     pub disk_move: Option<DiskMove>,
-    /// Whether only an operator may restart the VM. It is recorded as running, but may have been stopped or given other
-    /// disks since.
+    /// Whether only an operator may restart the VM. The old state says that it should run, but no VMM was found, and
+    /// the VM may have been stopped or given other disks since that state was written.
     pub halts: bool,
     /// Whether a guest may have run since the old state was written. True if the VM's claim records an attempt (an
     /// epoch) whose outcome the old state does not know.

@@ -13,8 +13,8 @@
 //!   otherwise ---------------------------------------------------> Stopped
 //! ```
 //!
-//! A stop and a change of hardware leave no trace in the claim. So a VM whose VMM was not found is not restarted until
-//! an operator starts it.
+//! A stop and a change of hardware leave no trace in the claim. If a VM's VMM was not found, the VM may thus have been
+//! stopped on purpose or changed. It is therefore not restarted until an operator starts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,8 @@ use crate::vm::state_file;
 
 /// The commands that bring the state in line with a survey. The last one must be committed after all others.
 ///
-/// Once the recovery has ended, only the VMs that run on the surveyed nodes are looked at.
+/// A node that was unreachable during the recovery is surveyed after the recovery has ended. Such a late survey affects
+/// only the VMs that run on the surveyed nodes.
 pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
     let mut traces = traces(survey);
     if state.is_recovering() {
@@ -66,7 +67,8 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
 }
 
 /// The replicated VMs that may have run at this site. A site has a claim for a replicated VM only if the site has owned
-/// that VM at some time. A damaged claim does not show when the VM last ran here, so such a VM is included too.
+/// that VM at some time, so a VM counts if it has a claim but is missing from the state. A damaged claim does not show
+/// when the VM last ran here, so at the replica site it counts even if the VM is in the state.
 fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
     let may_have_run = |(id, seen): &(&VmId, &ClaimSeen)| {
         let Some(replication) = state.replication_of(**id) else { return false };
@@ -177,8 +179,9 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// Reconstructs a VM whose runner is revoked, and whose node was surveyed only after the recovery had ended. The
-    /// place stays `Revoked`: the VM's failover reinstates the runner afterwards.
+    /// Reconstructs a VM whose node was surveyed only after the recovery had ended. Returns `None` unless the VMM found
+    /// there is the VM's revoked runner. The place stays `Revoked` for now; the VM's failover task reinstates the
+    /// runner later.
     fn judge_late(&self, vm: &Vm) -> Option<ReconstructedVm> {
         let (runner, _) = self.last_vmm()?;
         let place = Place::Revoked(runner.clone());
@@ -330,7 +333,7 @@ impl<'a> Evidence<'a> {
         self.state.tasks.get(&vm.task?)
     }
 
-    /// The lowest epoch under which a guest may have run without the old state knowing it.
+    /// The lowest epoch under which the guest may have run without a record of that in the outdated cluster state.
     fn horizon(&self, vm: &Vm) -> Epoch {
         let attempt = self.task(vm).and_then(|task| task.step.attempt());
         attempt.map_or(vm.epoch.next(), |attempt| attempt.epoch)

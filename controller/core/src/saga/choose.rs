@@ -1,4 +1,5 @@
-//! Transitions of a task that is waiting for a node, or first for a fence proof for the old runner.
+//! Transitions of a task that is waiting for a node to be chosen. A failover may first have to wait for a fence proof
+//! against the old runner.
 
 use bellwether_types::FenceProof;
 
@@ -61,7 +62,8 @@ impl Transition<'_> {
             StepEvent::Reinstated => self.reinstated(),
             StepEvent::Sealed { file, measures } => self.recovered(file, measures),
             StepEvent::Failed { error, .. } => {
-                // The old runner's node refused to return its sealed state, so do not ask it again.
+                // The old runner's node refused the seal command that would have recovered the VM's saved memory.
+                // Record the node as tried, so that it is not asked again.
                 if let Place::Revoked(old) = &self.vm.place {
                     self.task.tried.insert(old.node);
                 }

@@ -42,11 +42,11 @@
 //!   any of these commands unanswered for 30 s -> Prepare, TakeOver elsewhere
 //! ```
 //!
-//! A VMM that has sealed its guest stays sealed: only a claim back resumes it, and the leader sends none for its epoch
-//! before `Sealed` is committed. So the reply to a second Seal is as valid as the first, however late it comes, as long
-//! as the place is `Revoked` with that same epoch. Before any later runner starts, `Held` or `Proven` changes the
-//! place, which invalidates the file. A crash at any point leaves the place Revoked (the Seal is sent again) or Sealed
-//! (the claim back, or another node's Load, is sent again).
+//! A VMM that has sealed its guest stays sealed. Only a claim back resumes the guest, and the leader sends no claim
+//! back to that VMM before `Sealed` is committed. So the reply to a second Seal is as valid as the first, however late
+//! it comes, as long as the place is still `Revoked` with that VMM's epoch. Before any later runner starts, `Held` or
+//! `Proven` changes the place, which invalidates the file. A crash at any point leaves the place Revoked (the Seal is
+//! sent again) or Sealed (the claim back, or another node's Load, is sent again).
 //!
 //! `SealedFor` commits the seal and makes the destination the runner in one step, while the destination loads the file
 //! ([ADR 0032](../../../docs/dev/adr/0032-seal-and-runner-in-one-commit.md)). The next step is `Resume`. Only the
@@ -72,11 +72,16 @@
 //! a save or a checkpoint to Cancel.
 //!
 //! Only these transitions commit a change of who may run the VM:
-//! `Sealed` (Runner or Revoked to Sealed), `SealedFor`, `Loaded`, `Held`, and `Prepared` with a proof (to
-//! Runner of the attempt), `ClaimedBack`'s step (to Runner of the source), `Released` and `Proven` (to
-//! Stopped), `RunnerLost` (Runner to Revoked), and `Reinstated` (Revoked to Runner). Three tasks change it
-//! when they begin: a failover (Runner to Revoked), a discard (Sealed to Stopped) and the restore of a
-//! checkpoint (Stopped to Sealed, and back if it ends before a disk was written).
+//!
+//! - `Sealed`: from Runner or Revoked to Sealed.
+//! - `SealedFor`, `Loaded`, `Held`, and `Prepared` with a proof: the attempt becomes the Runner.
+//! - Entering the step ClaimBack: the source becomes the Runner.
+//! - `Released` and `Proven`: to Stopped.
+//! - `RunnerLost`: from Runner to Revoked.
+//! - `Reinstated`: from Revoked to Runner.
+//!
+//! Three tasks also change the place when they begin: a failover (Runner to Revoked), a discard (Sealed to Stopped) and
+//! the restore of a checkpoint (Stopped to Sealed, and back if it ends before a disk was written).
 //!
 //! No transition leads to a runner while another site may run the VM ([`State::barred`]). The task waits in Choose.
 //!
@@ -126,7 +131,8 @@ pub enum Action {
     },
     Prepare(Attempt),
     TakeOver(Attempt),
-    /// The runner writes its memory while the guest runs. In a migration, the destination prefetches it.
+    /// The runner writes the guest's memory while the guest runs. In a migration, the destination prefetches that
+    /// memory.
     PreCopy {
         source: Runner,
         load_at: Option<Attempt>,
@@ -335,8 +341,8 @@ fn place(state: &State, request: &planner::PlacementRequest<'_>) -> StepEvent {
     }
 }
 
-/// Looks for a fence proof that needs no lock, trying the cheapest proof first. Actions that preserve the guest's
-/// memory take precedence.
+/// Looks for a fence proof that needs no lock, trying the cheapest proof first. If the guest's memory can still be
+/// preserved, for example by reinstating the old runner, that takes precedence over getting a proof.
 fn prove(
     state: &State,
     observed: &Observed,
@@ -425,9 +431,10 @@ fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
     }
 }
 
-/// The next action for an old runner whose node is back in the same boot.
+/// The next action of a failover when the revoked runner's node is online again and has not rebooted.
 fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Runner) -> Action {
-    // If the node has refused a seal, it is in `task.tried`, and there is no memory left to preserve.
+    // A node that has already refused to return the VM's sealed state is listed in `task.tried`. The guest's memory
+    // cannot be preserved then, so do not ask that node again.
     let may_be_sealed = vm.desired == Desired::Running && !task.tried.contains(&old.node);
     match reported(observed, vm, old) {
         // A save is in progress. It will either complete, or fail and let the guest resume. Wait for the report that
@@ -509,9 +516,9 @@ fn load(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     }
 }
 
-/// Abandons an attempt. If the guest still runs at the source, the command also cancels the migration there, so the
-/// command is repeated until it is answered. Otherwise the task does not wait for the attempt's node if that node is
-/// lost: the leftover VMM is released when the node returns.
+/// Abandons an attempt. If the guest still runs at the source, `Abandon` also cancels the migration there, so it is
+/// repeated until it is answered. If the VM has no runner and the attempt's node is lost, the task does not wait for
+/// that node: the leftover VMM is released when the node returns.
 fn abandon(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     match vm.place {
         Place::Runner(_) => Action::Abandon(attempt),
@@ -562,7 +569,8 @@ pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent
 fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Runner) -> Action {
     let lost = state.nodes.get(&runner.node).is_none_or(|node| !node.is_online());
     // The VMM is sealed, although the task that ordered the seal has already ended. Nobody asked to stop the VM, so
-    // start a failover instead of releasing it: a failover preserves the guest's memory.
+    // start a failover instead of releasing the VMM. A failover resumes the sealed state, and so preserves the guest's
+    // memory.
     let unwanted_seal = task.kind == TaskKind::Settle
         && vm.desired == Desired::Running
         && vm.place.runner() == Some(runner)

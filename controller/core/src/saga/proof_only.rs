@@ -56,16 +56,16 @@ pub(crate) fn without_placement(
     }
 }
 
-/// The specification for a VMM that only takes the VM's locks, or `None` if the VMM may also run the guest. The
-/// specification has the VM's disks, and nothing that a node could lack: no bridge, CPU feature, PC hardware or large
-/// memory.
+/// The specification for a VMM that only takes the VM's locks, to obtain a fence proof. Returns `None` unless the VM is
+/// in a failover that will start no guest. The specification has the VM's disks, and nothing that a node could lack: no
+/// bridge, CPU feature, PC hardware or large memory.
 pub fn proof_only_spec(vm: &Vm) -> Option<VmSpec> {
     let on_virtio = |disk: &DiskSpec| {
         let options = DiskOptions { bus: DiskBus::Virtio, ..disk.options.clone() };
         DiskSpec { options, ..disk.clone() }
     };
     let mut options = VmOptions::default();
-    // A VM with neither a disk nor a kernel keeps its machine type, because only `pc-1` is valid without both.
+    // Use the default machine type, unless the VM has neither a disk nor a kernel: only `pc-1` is valid then.
     if vm.spec.disks.is_empty() && vm.spec.kernel.is_none() {
         options.hardware.machine = vm.spec.options.hardware.machine;
     }

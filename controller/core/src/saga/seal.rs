@@ -116,8 +116,9 @@ impl Transition<'_> {
                 self.task.measures.extend(measures);
                 self.assign(attempt)
             }
-            // Only the method `unresumed` gives a sealed VM a `Storage` proof. So this task is a failover, and the
-            // state file is the one that the lost runner was about to resume.
+            // A sealed VM has a `Storage` proof only if a takeover found that the lost runner never resumed its state
+            // file (see `unresumed`). So this task is a failover, and the file that failed to load is the one that the
+            // lost runner was about to resume.
             StepEvent::Failed { error, .. }
                 if matches!(self.task.proof, Some(FenceProof::Storage { .. })) =>
             {
@@ -155,7 +156,8 @@ impl Transition<'_> {
             StepEvent::Adopted => {
                 Next::Step(Step::Activate { attempt, from: Some(from), file: Some(file) })
             }
-            // The destination was not told to run, and the source was not told to release the VM.
+            // The destination was not told to run, and the source was not told to release the VM. So the guest has not
+            // run since the seal, and the VM counts as sealed again.
             StepEvent::Failed { .. } => {
                 self.vm.place = Place::Sealed { file, sealer: Some(from) };
                 self.not_loaded(attempt, event)

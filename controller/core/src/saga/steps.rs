@@ -14,8 +14,8 @@ const STABLE_RUN_MS: u64 = 300_000;
 
 impl Transition<'_> {
     pub(crate) fn take(&mut self, event: StepEvent) -> Next {
-        // Clear the pending reason that a migration is stuck on its destination. This takes effect only if the event is
-        // not ignored.
+        // If `Vm::pending` says that the migration is waiting for an unreachable destination, clear it. This change is
+        // discarded if the event is ignored.
         self.vm.end_wait(&Wait::Destination);
         if let StepEvent::RunnerLost { node } = event {
             return self.runner_lost(node);
@@ -45,8 +45,8 @@ impl Transition<'_> {
                 self.resumed((attempt, from, file), event)
             }
             // The destination of a migration over the network has failed to start, so only the source may still have
-            // the guest's memory. But the source was told to release the VM. Revoke it, so that a failover finds out
-            // whether it has done so.
+            // the guest's memory. But the source was told to release the VM. Revoke the source's runner, so that a
+            // failover finds out whether the release has happened.
             (
                 Step::Activate { attempt, from: Some(from), file: Some(file) },
                 StepEvent::Failed { error, .. },
@@ -114,7 +114,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Commits that the attempt, and nobody else, may run the VM.
+    /// Commits this attempt as the VM's runner, so that no other attempt may run the VM.
     pub(crate) fn assign(&mut self, attempt: Attempt) -> Next {
         if let Some(why) = self.state.barred_in(&self.vm, Some(self.task.kind)) {
             return self.await_ownership(attempt, &why);
@@ -279,8 +279,8 @@ impl Transition<'_> {
         self.task.proof = self.task.proof.take().filter(|_| self.vm.place == Place::Stopped);
     }
 
-    /// Retries a failed removal of files on another node, because the failed node may not reach the storage. When all
-    /// nodes have failed, they are all tried again.
+    /// Handles a node's failure to remove files. Another node is tried next, because this one may be unable to reach
+    /// the storage. When all nodes have failed, they are all tried again.
     fn not_removed(&mut self, node: NodeId, error: String) -> Next {
         if !self.task.tried.insert(node) {
             self.task.tried = [node].into();
@@ -380,7 +380,8 @@ impl Transition<'_> {
 }
 
 /// Whether the storage may still hold the old runner's locks despite this fence proof. An NFS server releases the locks
-/// of a powered-off host at an unpredictable time, so a task with such a proof keeps its retry delay short.
+/// of a powered-off host at an unpredictable time. To start the VM soon after that, a task with such a proof does not
+/// lengthen its retry delay after a failed attempt.
 fn may_meet_locks(proof: Option<&FenceProof>) -> bool {
     use FenceProof::{Operator, Power, Watchdog};
     matches!(proof, Some(Operator { .. } | Power { .. } | Watchdog { .. }))

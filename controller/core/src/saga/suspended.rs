@@ -36,7 +36,7 @@ pub(crate) fn is_stranded(state: &State, task: &Task) -> bool {
         && runner.is_some_and(|runner| state.awaits_runner(task.vm, runner))
 }
 
-/// The kind of wait to record for a VM whose task cannot continue.
+/// The reason to record, as a [`Wait`], for a VM whose task cannot continue.
 pub(super) fn wait_of(state: &State, task: &Task, vm: &Vm) -> Wait {
     match &vm.place {
         Place::Revoked(old) if task.step == Step::Choose && state.holds_failover(vm.id, old) => {

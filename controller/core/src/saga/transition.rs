@@ -35,7 +35,7 @@ pub(crate) enum Next {
     Ignore,
 }
 
-/// The context of all transitions.
+/// The data that a saga's transition works on: it reads the cluster state, and changes the task and its VM.
 pub(crate) struct Transition<'a> {
     /// The state before the event.
     pub state: &'a State,
@@ -83,8 +83,8 @@ impl State {
         let next = transition.query_devices(next);
         let Transition { task, mut vm, .. } = transition;
         if matches!(next, Next::Ignore) {
-            // Write the field `untouched` back even if the event is otherwise ignored: the event can still show that a
-            // checkpoint restore has written to a disk, and so can no longer be undone.
+            // Copy `untouched` into the stored VM even if the event is otherwise ignored. The event can still show that
+            // a checkpoint restore has written to a disk, after which the restore can no longer be undone.
             self.vms.entry(vm.id).and_modify(|kept| kept.untouched = vm.untouched);
             return Ok(Outcome::Unchanged);
         }
@@ -104,7 +104,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Writes back what a transition decided.
+    /// Applies a transition's decision `next` to the task and its VM, and stores both in the state.
     pub(crate) fn settle(&mut self, at: u64, mut task: Task, mut vm: Vm, next: Next) {
         let (id, vm_id) = (task.id, vm.id);
         task.step_no += 1;

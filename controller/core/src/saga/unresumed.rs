@@ -11,9 +11,10 @@ use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::tasks::task::{Step, StepEvent, Task};
 
 /// Whether to try a takeover instead of releasing an old runner. This applies when the runner's node is back, and
-/// reports that the guest has not yet resumed from its state file. A release would give a fence proof but lose the
-/// memory. A takeover reads the claim, which can show that the file is still current. The takeover is tried only if
-/// some node has capacity now, and only once, because the old runner may hold the locks.
+/// reports that the guest has not yet resumed from its state file. A release would give a fence proof, but the guest
+/// would then boot without its saved memory. A takeover reads the claim, which can show that the guest never ran and
+/// can still resume from the file. The takeover is tried only if some node has capacity now. It is tried only once,
+/// because the old runner may hold the locks.
 pub(super) fn asks_claim_first(
     state: &State,
     observed: &Observed,
@@ -40,9 +41,9 @@ fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a Stat
     })
 }
 
-/// The event for a takeover that reads in the claim that no guest has run since `file` was sealed. That alone does not
-/// make the file current, because an operator may have discarded the VM's memory since. So the event is `HeldUnresumed`
-/// only if the lost runner was about to resume from this very file.
+/// Returns the event for a takeover, when the claim shows that no guest has run since `file` was sealed. That alone
+/// does not make the file current, because an operator may have discarded the VM's memory since. So the event is
+/// `HeldUnresumed` only if the lost runner was about to resume from this very file. Otherwise it is `HeldWithState`.
 pub fn held_with(state: &State, vm: VmId, file: StateFileRef) -> StepEvent {
     let promised = state.vms.get(&vm).and_then(|vm| match &vm.place {
         Place::Revoked(old) => was_to_resume(state, vm, old),

@@ -11,7 +11,7 @@ pub const ALL: u64 = 10_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dirtying {
     pub bytes_per_s: u64,
-    /// The storage bandwidth of its node during that pre-copy.
+    /// The storage bandwidth of the VM's node during the VM's last pre-copy.
     pub bandwidth_bytes_per_s: u64,
     pub at: u64,
 }

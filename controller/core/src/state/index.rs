@@ -51,7 +51,7 @@ pub(crate) struct Members {
 pub(crate) struct Run {
     pub boot_id: BootId,
     pub epoch: Epoch,
-    /// Whether the state records that the VMM has paused the guest; see [`Vm::held_for`].
+    /// Whether the state records that the VMM has paused the guest. [`Vm::held_for`] gives the reason.
     pub is_held: bool,
     pub asked_back_mib: u64,
 }
@@ -387,8 +387,8 @@ impl Index {
     }
 }
 
-/// The nodes that this VM keeps from being empty. They include a migration's source, to which the VM can return until
-/// the migration has ended.
+/// The nodes that do not count as empty because of this VM. They include a migration's source, to which the VM can
+/// return until the migration has ended.
 fn held_by(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = NodeId> + use<> {
     let at = match &vm.place {
         Place::Runner(runner) => Some(runner.node),

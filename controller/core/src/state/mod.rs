@@ -163,7 +163,8 @@ pub struct Token {
     pub used_by: Option<String>,
     /// Whether the token admits its host both as a node and as a controller, whatever `role` is.
     pub for_host: bool,
-    /// The node that has used this host token. The node's host may use the token once more, to join as a controller.
+    /// If `for_host` is set: the node that has joined with this token. That node's host may use the token once more, to
+    /// join as a controller.
     pub kept_for: Option<NodeId>,
     /// The hash of a secret. A controller that joins with this token presents the secret to prove that it is on the
     /// same host as the node in `kept_for`.
@@ -239,7 +240,8 @@ impl Node {
         }
     }
 
-    /// The node's phase as users see it. `vms` is its [`State::load_of`].
+    /// The node's phase as users see it. `vms` is the number of VMs that keep the node from being empty
+    /// ([`State::load_of`]).
     pub fn phase(&self, vms: usize) -> NodePhase {
         match (&self.liveness, self.cordoned) {
             (Liveness::Joining, _) => NodePhase::Joining,
@@ -373,12 +375,13 @@ pub struct Vm {
     pub shown: Option<Processor>,
     /// The CPU features that the guest will see if the current attempt boots it rather than resumes it.
     pub to_show: Option<Processor>,
-    /// Its checkpoints, the oldest first, including one that is being taken.
+    /// The VM's checkpoints, oldest first, including one that is being taken.
     pub checkpoints: Vec<Checkpoint>,
     /// The specification that the VM had before a checkpoint restore began. Set only until the restore writes to a
     /// disk, because up to then the restore can be undone.
     pub untouched: Option<VmSpec>,
-    /// The placement decision of the task under way. It moves to `placed` if the VM arrives on that node.
+    /// Which node the current task has chosen for the VM, and why. This becomes `placed` if the VM is on that node when
+    /// the task ends.
     pub to_place: Option<Placed>,
     /// The capabilities that a node needs to resume the VM's memory.
     pub needs: BTreeSet<String>,

@@ -55,7 +55,7 @@ impl RuleIndex {
         };
     }
 
-    /// Records how many members of an anti-affinity group a node has now.
+    /// Updates `crowded` from the number of members of an anti-affinity group that a node has now.
     pub(super) fn note_anti_affinity(&mut self, group: &str, node: NodeId, members: Members) {
         if members.all > 1 && members.hard > 0 {
             self.crowded.insert((node, group.to_owned()));

@@ -28,8 +28,8 @@ impl State {
         self.done_in(at, &pool, text)
     }
 
-    /// Gives each restored disk the name of its predecessor, which becomes `NAME-replaced`, `NAME-replaced-2` and so
-    /// on.
+    /// Gives each restored disk the name of the disk that it replaces. The old disk is renamed to `NAME-replaced` or,
+    /// if that is taken, to `NAME-replaced-2` and so on.
     pub(crate) fn pass_disk_names(&mut self, at: u64, predecessors: &Predecessors) {
         for (new, old) in predecessors {
             let (Some(_), Some(disk)) = (self.ready_disk(new), self.ready_disk(old)) else {

@@ -92,8 +92,8 @@ pub fn with_remedy(text: &str, task: TaskId) -> String {
 }
 
 impl State {
-    /// Finds the first running task that conflicts with `work` under the rule `wanted`. `local` is the work that is
-    /// only in the leader's memory.
+    /// Finds the first running task because of which `work` must be refused, or must wait; `wanted` selects which of
+    /// the two. `local` lists the tasks that are only in the leader's memory.
     pub fn obstacle<'a>(
         &'a self,
         (work, wanted): (&Work, Rule),
@@ -102,7 +102,8 @@ impl State {
         let applies = |running| rule(work.operation, running) == Some(wanted);
         let of_work = |task: &ClusterTask| {
             let other = task.work.as_ref().filter(|it| it.key != work.key)?;
-            // Once a restore has committed, it only watches its VM, and blocks nothing.
+            // Once a restore has taken its irreversible step, its task only waits for the VM to start and for its disks
+            // to fill. So it no longer blocks other work.
             let is_over = other.operation == Operation::RestoreBackup && other.is_committed;
             let excludes = |target: &&Target| match target {
                 Target::NewVm(_) => wanted == Rule::Refused,
@@ -174,8 +175,8 @@ impl State {
         })
     }
 
-    /// The description of a task that may be shown to the users of these VMs. If the task is work outside their pool,
-    /// they see only the name of the operation.
+    /// Describes `task` for the users of these VMs. If the task is long work, and one of the VMs is in a pool other
+    /// than the task's, the description is only the name of the operation.
     fn subject_for<'a>(
         &self,
         vms: impl IntoIterator<Item = VmId>,

@@ -158,7 +158,7 @@ pub enum Step {
     },
     /// The runner pauses briefly, and copies the disks as they were at that instant.
     Checkpoint,
-    /// The attempt takes the locks, and reverts the disks to a checkpoint.
+    /// The attempt's VMM takes the VM's locks, and reverts the disks to a checkpoint.
     BringBack(Attempt),
     /// The runner copies a disk while its guest runs, and then holds back the guest's I/O to that disk.
     CopyDisk,
@@ -166,9 +166,9 @@ pub enum Step {
     SettleDisk {
         switch: bool,
     },
-    /// The attempt is committed as the runner, and is reading the sealed file. Only the leader of the Raft term `term`,
-    /// which committed this step, sends commands in it. So that leader knows whether the attempt was told to run the
-    /// guest. Any other leader first changes the step to `Activate`.
+    /// The attempt is committed as the runner, and is reading the sealed file. `term` is the Raft term of the leader
+    /// that committed this step. Only that leader sends commands during this step, so it knows whether the attempt was
+    /// told to run the guest. Any other leader first changes the step to `Activate`.
     Resume {
         attempt: Attempt,
         from: Runner,
@@ -184,7 +184,7 @@ pub enum Step {
 pub enum Then {
     Retry,
     Fail,
-    /// The task is done, because it needed only the fence proof.
+    /// End the task as done. The VM is to stay stopped, so the task needed only the fence proof.
     Done,
 }
 
@@ -331,7 +331,7 @@ pub enum StepEvent {
     },
     /// The disks have been reverted to the checkpoint.
     BroughtBack,
-    /// The revert has failed, and this attempt has written to none of the disks.
+    /// The revert to a checkpoint has failed before this attempt's VMM wrote to any disk.
     NotBroughtBack {
         error: String,
         retry: Retry,
@@ -343,11 +343,11 @@ pub enum StepEvent {
         term: u64,
         measures: Measures,
     },
-    /// The step `Resume` must continue as `Activate`. Either a different executor has taken the step over, or it is
-    /// unknown whether the attempt was told to run the guest.
+    /// Moves the task from the step `Resume` to the step `Activate`. Either a different executor has taken the step
+    /// over, or it is unknown whether the attempt was told to run the guest.
     Adopted,
-    /// The attempt holds all locks of the VM. The old runner was about to resume from this file, and the claim says
-    /// that no guest has run since it was sealed.
+    /// The attempt holds all locks of the VM. The old runner was about to resume from `file`, and the claim says that
+    /// no guest has run since the file was sealed.
     HeldUnresumed {
         file: StateFileRef,
     },
@@ -393,8 +393,8 @@ pub struct Task {
     pub destination: Option<NodeId>,
     pub proof: Option<FenceProof>,
     pub outcome: Option<Result<(), String>>,
-    /// The VM's `changed_at` from before this task began, by the clock of the leader at that time. It shows how long a
-    /// guest ran before it crashed.
+    /// When the VM last changed before this task began (`Vm::changed_at`), by the clock of the leader at that time. If
+    /// the task handles a crash, the time since then shows how long the guest ran.
     pub since: u64,
     pub created_at: u64,
     pub ended_at: u64,
@@ -417,7 +417,8 @@ pub struct Task {
 pub struct LogLine {
     pub at: u64,
     pub text: String,
-    /// Set from cluster version 3 on; see [`LogLine::records_proof`].
+    /// Whether the line records a fence proof. Set only from cluster version 3 on, so read it through
+    /// [`LogLine::records_proof`].
     pub is_proof: bool,
 }
 
@@ -462,7 +463,8 @@ impl Task {
         match self.kind {
             _ if self.gives_way() => true,
             TaskKind::Checkpoint | TaskKind::MoveDisk => kind == TaskKind::Stop,
-            // `Plug` is also the last step of a failover or a restore, whose guest is running by then.
+            // A stop may replace any task at the step `Plug`. That includes a failover or a restore, whose guest is
+            // already running at this last step.
             _ => matches!(self.step, Step::Plug { .. }) && kind == TaskKind::Stop,
         }
     }

@@ -16,7 +16,7 @@ use super::cluster_task::ClusterTask;
 use crate::access::auth::Rights;
 use crate::state::State;
 
-/// The step whose value is the result of the work.
+/// The name of the recorded step in which a task stores its result.
 pub const RESULT: &str = "result";
 
 /// The most operations that can run at once, not counting those that move VMs between sites.
@@ -86,7 +86,8 @@ impl Operation {
         }
     }
 
-    /// Whether the operation can move VMs between sites, and so is exempt from limits.
+    /// Whether the operation can move VMs between sites. Such an operation may begin even when the limit on concurrent
+    /// long work is reached.
     pub const fn moves_vms(self) -> bool {
         matches!(self, Self::Switchover | Self::SiteFailover | Self::RecoveryPlan)
     }
@@ -142,7 +143,7 @@ pub struct Work {
     pub is_automatic: bool,
     /// The request, if a new leader can resume the work. Cleared when the work ends.
     pub request: Option<StoredRequest>,
-    /// The value of each completed step, by its name. Cleared when the work ends.
+    /// Maps the name of each completed step to the encoded result that the step recorded. Cleared when the work ends.
     pub steps: BTreeMap<String, Vec<u8>>,
     /// Whether the work has taken its irreversible step, and so can no longer be cancelled.
     pub is_committed: bool,

@@ -132,7 +132,8 @@ fn no_watchdog_proof_while_the_storage_heartbeat_shows_running_guests() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("its storage heartbeat is active"), "{pending}");
-    // The heartbeat now shows no running VMs, so the time that has passed counts as a `watchdog` fence proof.
+    // The wait for the watchdog is over, and only the running VM in the storage heartbeat has prevented a `watchdog`
+    // fence proof. Once the heartbeat shows no running VMs, the proof is accepted.
     tell(&mut model, NodeId(2), (node, 200, 0));
     let task = model.state.active_tasks().next().unwrap();
     let next = next_action(&model.state, &model.observed, task, model.now);

@@ -74,7 +74,7 @@ fn events(model: &Model, level: Level, text: &str) -> usize {
     model.state.events.iter().filter(|it| it.level == level && it.text.contains(text)).count()
 }
 
-/// A replacement with one new disk whose restore is unfinished.
+/// The files from a backup that replace those of a VM: a kernel, and one disk whose restore is unfinished.
 fn replacement(path: &str) -> Replacement {
     let files = [(path.to_owned(), "disk-0".to_owned())].into();
     Replacement {

@@ -109,7 +109,7 @@ fn an_interrupted_checkpoint_leaves_no_record() {
     model.step(task, Delivery::Refused);
     assert!(model.state.tasks[&task].outcome.clone().unwrap().is_err());
     assert!(model.state.vms[&vm].checkpoints.is_empty());
-    // The VM is stopped.
+    // The VM is stopped while the checkpoint is being taken.
     begin(&mut model, vm, TaskKind::Checkpoint, "a");
     until(&mut model, vm, "checkpoint");
     stop(&mut model, vm);
@@ -168,7 +168,8 @@ fn a_vm_never_runs_on_partly_reverted_disks() {
     assert_eq!(model.memory(vm), Some(memory));
 }
 
-/// Once its disks are reverted, the VM is a saved VM like any other.
+/// Once its disks are reverted to the checkpoint, the VM is an ordinary saved VM. If its memory fails to load, the
+/// memory can be discarded and the VM booted.
 #[test]
 fn a_vm_can_boot_from_fully_reverted_disks() {
     let (mut model, vm, memory) = kept("a");
@@ -234,8 +235,8 @@ fn a_restore_that_gets_no_locks_leaves_the_vm_as_it_was() {
     assert!(model.memory(vm).is_some_and(|now| now != memory));
 }
 
-/// A disk's device has become too small for the revert. An attempt detects that before it writes, but an earlier
-/// attempt may already have written to the disks.
+/// A revert fails because a disk's device has become too small. That is detected before anything is written, so the
+/// disks are unchanged unless an earlier try of the same step has written to them.
 #[test]
 fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
     for is_half in [false, true] {

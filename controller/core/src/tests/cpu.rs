@@ -16,7 +16,7 @@ fn processor(level: CpuModel) -> Processor {
     }
 }
 
-/// Nodes whose CPUs have these levels.
+/// A cluster with one node for each of these x86-64 microarchitecture levels.
 fn nodes(levels: &[CpuModel]) -> Model {
     let mut model = Model::new(levels.len() as u64);
     for (node, level) in (1..).map(NodeId).zip(levels) {

@@ -27,7 +27,8 @@ fn start(model: &mut Model, vm: VmId) -> NodeId {
     node_of(model, vm)
 }
 
-/// If only memory and vCPUs counted, the third VM would be placed on the small VM's node.
+/// The VMs `small` and `large` run on different nodes. If only memory and vCPUs counted, the VM `third` would always be
+/// placed on the same node as `small`.
 #[test]
 fn a_guest_with_a_high_dirty_rate_goes_to_the_node_with_the_lowest() {
     for percent in [0, 90] {

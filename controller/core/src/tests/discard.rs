@@ -8,7 +8,7 @@ use crate::command::Change;
 use crate::tasks::task::Retry;
 use crate::{Outcome, Place, StepEvent, TaskKind};
 
-/// A saved VM, and the identity of its memory.
+/// Returns a model with one saved VM, that VM's ID, and the number that identifies its saved memory contents.
 fn saved() -> (Model, VmId, u64) {
     let (mut model, vm, _) = running();
     let memory = model.memory(vm).unwrap();

@@ -9,7 +9,7 @@ use crate::fencing::eviction::{CLIENTS_MAX, CephReport, Eviction, Watch};
 use crate::fencing::storage_access::AccessUpdate;
 use crate::{Step, StepEvent, TaskKind, Timing, version};
 
-/// Three nodes with the clients 101, 102 and 103.
+/// Three nodes, whose Ceph client IDs are 101, 102 and 103.
 fn cluster() -> Model {
     on_ceph(Model::new(3))
 }

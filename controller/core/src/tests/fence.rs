@@ -260,8 +260,8 @@ fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
     assert_eq!(model.state.vms[&vm].last_proof, None);
     let pending = model.state.vms[&vm].pending.clone().unwrap();
     assert!(pending.contains("fence_ipmilan will power off"), "{pending}");
-    // The task reports `NoNode` because a fence proof is missing, not because it needs a node. So the task's executor
-    // records the event (`own_action`), rather than leaving it to a planning round.
+    // The next event is `NoNode`, although the task waits for a fence proof and not for a node. A planning round has
+    // nothing to choose, so the task's executor must record the event: `own_action` must return it.
     model.state.vms.get_mut(&vm).unwrap().pending = None;
     let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
     let action = next_action(&model.state, &model.observed, task, u64::MAX);
@@ -270,7 +270,8 @@ fn an_unreachable_host_is_powered_off_and_its_vm_fails_over_on_that_proof() {
     model.observed.fence_devices.get_mut(&node).unwrap().is_switching = true;
     assert_eq!(wanted(&model), []);
 
-    // The condition is checked again just before the power-off: the host may have rebooted, or been proven off.
+    // Just before the power-off, the leader checks again that a failover still waits for it: the host may have
+    // rebooted, or been proven off.
     let boot = model.state.nodes[&node].boot_id.unwrap();
     let old = bellwether_types::BootId::from_uuid(uuid::Uuid::from_u128(99));
     assert!(awaits(&model, node, boot) && !awaits(&model, node, old));
@@ -354,14 +355,15 @@ fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on(
         let switch = model.observed.fence_devices.get_mut(&node).unwrap();
         switch.record_report(model.now, Ok(is_on), is_online)
     };
-    // `record_report` returns true only the first time that the device reports the live host as off.
+    // The device reports the live host as off twice. `record_report` returns true only for the first report, which
+    // begins the mismatch.
     assert!(record_report(&mut model, false) && !record_report(&mut model, false));
     model.settle(4);
     let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
     let power = proofs.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("another host"), "{power:?}");
-    // While the host is unreachable, no status makes the fence device usable again: *on* may only mean that somebody
-    // has powered on the wrong host that the device controls.
+    // The fence device is now known to control a different host. While this node is unreachable, no power status makes
+    // the device usable again: *on* may only mean that somebody has powered on that other host.
     model.hosts.get_mut(&node).unwrap().agent = false;
     for is_on in [false, true] {
         model.settle(80);
@@ -379,7 +381,8 @@ fn a_fence_device_that_reports_a_live_host_as_off_is_unused_until_it_reports_on(
     assert_eq!(wanted(&model), [node]);
 }
 
-/// A new leader tests all fence devices at once, before it notices that the previous leader's host has died.
+/// A new leader tests all fence devices at once, before it notices that the previous leader's host has died. That
+/// host's device then reports "off" while the node still counts as online, and must remain usable.
 #[test]
 fn a_fence_device_that_reports_off_for_a_host_that_just_died_is_used() {
     let (mut model, _, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
@@ -476,7 +479,8 @@ fn gate_says(model: &mut Model, node: NodeId, is_on: bool) {
     model.observed.gates.get_mut(&node).unwrap().last_query = word;
 }
 
-/// The storage releases the host's locks early only once the host is proven off.
+/// Blocking a host from the storage drops its locks before the storage server's lease expires. So the host is blocked
+/// only once it is proven off.
 #[test]
 fn a_dead_host_is_powered_off_and_blocked_from_storage_until_it_returns() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));
@@ -488,8 +492,9 @@ fn a_dead_host_is_powered_off_and_blocked_from_storage_until_it_returns() {
         model.settle(1);
     }
     assert!(matches!(model.place(vm), Place::Revoked(_)));
-    // The host is not blocked from the storage until it is proven off. If it were alive and the storage dropped its
-    // locks early, its guest would keep running until the host expects the storage server's lease to expire.
+    // The host is not blocked from the storage until it is proven off. A live host assumes that its locks last until
+    // the storage server's lease expires. If the storage dropped them earlier, the host's guest would keep running
+    // without them.
     assert_eq!((wanted(&model), turns(&model)), (vec![node], vec![]));
     model.power_off(node);
     assert_eq!(switched_off(&mut model, node), Outcome::Done);
@@ -512,7 +517,7 @@ fn fall_silent(model: &mut Model, node: NodeId) {
     (host.agent, host.storage) = (false, false);
 }
 
-/// VMMs that still write their claims have healthy guests.
+/// If a host's VMMs still write their claims, their guests are healthy, so the host must stay on.
 #[test]
 fn a_host_without_an_agent_is_not_powered_off_while_its_vms_write_their_claims() {
     let (mut model, vm, node) = running(Arbiter::Storage, &Err(NO_WATCHDOG.into()));

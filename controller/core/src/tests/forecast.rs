@@ -60,7 +60,7 @@ fn the_forecast_of_a_node_loss_matches_the_actual_failover() {
 fn vms_that_fit_nowhere_are_listed_with_the_reason() {
     let (model, _) = busy(2, 14);
     let result = of(&model, Scenario::NodesDown(nodes(&[2])));
-    // Each node has 8 vCPUs, so only 1 of the 7 lost VMs fits on the remaining node.
+    // The remaining node has 8 vCPUs, and its own VMs use 7. So only 1 of the 7 lost VMs fits there.
     assert_eq!((result.moves.len(), result.stuck.len()), (1, 6));
     assert!(result.stuck[0].reason.contains("n1 (0 vCPUs free, 1 needed)"), "{result:?}");
     let left = result.nodes.iter().find(|node| node.node == NodeId(1)).unwrap();

@@ -75,7 +75,8 @@ fn a_task_waits_for_its_unreachable_runner_and_then_continues() {
     assert!(runs_elsewhere(&model, vm, node) && model.memory(vm) == memory);
 }
 
-/// A migration whose destination has become its runner, and is then lost, while failover is suspended.
+/// Suspends failover, migrates the VM until the destination has become its runner, and then disconnects the
+/// destination. Returns the task and that node.
 fn lose_destination(model: &mut Model, vm: VmId, is_adopted: bool) -> (TaskId, NodeId) {
     suspend(model, None, 10 * MINUTE_MS);
     let Outcome::Task(task) = model.begin(vm, TaskKind::Migrate) else { panic!() };

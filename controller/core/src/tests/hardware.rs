@@ -46,7 +46,8 @@ fn hardware_changes_apply_at_once_to_a_stopped_vm() {
     assert_eq!(message, "VM web was reconfigured: 512 MiB of memory, 2 vCPUs");
 }
 
-/// The model refuses to load memory into a VMM whose hardware differs from that of the VMM that saved it.
+/// This test also checks the hardware of each new VMM, because the model refuses to load memory into a VMM whose
+/// hardware differs from that of the VMM that saved it.
 #[test]
 fn a_running_vm_keeps_its_hardware_across_migration_save_and_failover() {
     let mut model = Model::new(3);
@@ -240,7 +241,7 @@ fn a_changed_specification_is_validated_like_a_new_vm() {
     assert_eq!(reconfigure(&mut model, web, disk()), Outcome::Done);
     assert_eq!(refused(reconfigure(&mut model, db, disk())).kind, RejectionKind::Conflict);
     assert_eq!(refused(reconfigure(&mut model, web, disk())).kind, RejectionKind::AlreadyExists);
-    // Rules and hardware of one command are changed together or not at all.
+    // A command that changes both a VM's rules and its hardware applies all of its changes or none.
     let patch = VmPatch { priority: Some(9), ..VmPatch::default() };
     let hardware = vec![HardwareChange::Vcpus(99)];
     refused(model.apply(Change::Reconfigure { vm: web, name: None, patch, hardware }));

@@ -87,7 +87,8 @@ pub struct Model {
     claims: BTreeMap<VmId, Epoch>,
     /// The epoch of the sealed state that each VM's claim records as handed over.
     handovers: BTreeMap<VmId, Epoch>,
-    /// The memory in each state file, by VM and sealing epoch. `resumed` lists the files from which a guest has run.
+    /// Identifies the memory contents in each state file, by VM and sealing epoch. The next field, `resumed`, lists the
+    /// files from which a guest has run.
     files: BTreeMap<(VmId, Epoch), u64>,
     resumed: BTreeSet<(VmId, Epoch)>,
     /// The contents of each checkpoint, by its task: the guest's memory, and its hardware.
@@ -226,7 +227,8 @@ impl Model {
         }
     }
 
-    /// The registration that the node's agent sends once it knows which boot it replaces.
+    /// The registration that the node's agent sends once it knows the boot ID that the cluster has on record for the
+    /// node.
     pub fn registration(&self, node: NodeId) -> Registration {
         Registration {
             node,
@@ -330,8 +332,8 @@ impl Model {
         moved
     }
 
-    /// Runs the step `Resume` as the leader that committed it. Only that leader knows whether the destination was told
-    /// to run the guest. `Delivery::Slow` stands for a change of leader.
+    /// Runs the step `Resume`, acting as the leader that committed the step. Only that leader knows whether the
+    /// destination was told to run the guest. Pass `Delivery::Slow` to simulate a change of leader instead.
     fn resume(&mut self, vm: VmId, step: &Step, delivery: Delivery) -> Option<StepEvent> {
         let Step::Resume { attempt, from, file, .. } = step else { return None };
         let is_lost = !self.state.nodes[&attempt.node].is_online();
@@ -517,7 +519,8 @@ impl Model {
         Ok(StepEvent::Prepared)
     }
 
-    /// The guest keeps running. The pre-copy fails if its destination is gone.
+    /// Models a pre-copy, which leaves the guest running. It fails if the guest does not run, or if the destination is
+    /// gone.
     fn pre_copy(
         &mut self,
         vm: VmId,
@@ -681,7 +684,7 @@ impl Model {
         self.check();
     }
 
-    /// A node that is cut off seals a VM, records it in the claim, and lets its VMM end.
+    /// Simulates a handover: a node that is cut off seals a VM, records the handover in the claim, and ends the VMM.
     pub fn hand_over(&mut self, node: NodeId, vm: VmId, epoch: Epoch) {
         assert!(self.seal(vm, node, epoch).is_ok());
         self.handovers.insert(vm, epoch);

@@ -1,4 +1,4 @@
-//! Returns after a drain, affinity groups, violations and their enforcement.
+//! Tests the return of VMs to a drained node, affinity groups, and how violated placement rules are found and enforced.
 
 use bellwether_types::{NodeId, Strength, VmId, VmPatch};
 

@@ -1,4 +1,5 @@
-//! Pools and their quotas. After each command, the invariants compare the index's usage with a recount.
+//! Tests pools and their quotas. After each command, the invariant checks recount each pool's usage, and compare the
+//! result with the total that the state's index keeps.
 
 use bellwether_types::vm::DiskSpec;
 use bellwether_types::{VmId, VmPatch};

@@ -110,7 +110,7 @@ fn an_unanswered_pre_copy_is_retried_until_the_timeout() {
     assert_eq!(model.memory(vm), Some(memory));
 }
 
-/// In logs from before this step existed, `Sealed` and `Failed` directly follow `Prepared`.
+/// In Raft logs from before the pre-copy step existed, the events `Sealed` and `Failed` directly follow `Prepared`.
 #[test]
 fn a_log_without_the_pre_copy_step_still_applies() {
     let (mut model, vm, _, _) = copying(TaskKind::Migrate);

@@ -23,7 +23,7 @@ pub struct Case {
 }
 
 impl Case {
-    /// A case whose old state says that the VM is running.
+    /// A recovering cluster whose state, which may be outdated, says that the VM is running.
     fn new() -> Self {
         Self::after(|_, _| {})
     }

@@ -1,4 +1,4 @@
-//! The rotation of the CA: no member is ever shut out, whichever step a crash interrupts.
+//! The rotation of the CA: all members keep trusting each other's certificates, whichever step a crash interrupts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,8 +90,9 @@ impl Files {
     }
 }
 
-/// Simulates one pass of a leader that reaches only some members, and may crash before it commits, or commit much
-/// later.
+/// Simulates one pass of a CA rotation, in which the leader updates the certificate files of only some members. Returns
+/// the command that records the result. The caller may drop that command, as if the leader had crashed, or commit it
+/// much later.
 fn round(
     state: &State,
     files: &mut BTreeMap<MemberId, Files>,

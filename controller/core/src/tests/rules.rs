@@ -142,8 +142,8 @@ fn a_migration_by_an_operator_is_not_undone_even_if_the_planner_chose_the_node()
     assert_eq!(node_of(&model, vm), 1);
 }
 
-/// Version 0.1.0 recorded only in the placement's text that an operator chose the node. This test uses the text that it
-/// stored for `bell vm start --on n1`.
+/// In version 0.1.0, only the text that explains a placement shows that an operator chose the node. This test uses the
+/// text that version 0.1.0 stored for `bell vm start --on n1`.
 #[test]
 fn a_stored_decision_for_a_named_node_is_recognised() {
     let mut model = Model::new(2);

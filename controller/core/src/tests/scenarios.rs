@@ -178,7 +178,8 @@ fn a_crashed_vmm_is_restarted() {
     assert!(model.state.vms[&vm].epoch > epoch);
 }
 
-/// A report from before the start shows the VM as starting, which must not be mistaken for its end.
+/// A report from before the start shows the VM as starting. The leader must not conclude from it that the guest has
+/// exited.
 #[test]
 fn a_report_older_than_the_start_does_not_end_the_vm() {
     let mut model = Model::new(1);

@@ -68,7 +68,7 @@ fn a_returning_source_that_is_still_sealing_is_waited_for() {
     }
 }
 
-/// Saving a large memory takes longer than the reply timeout, and its runner must not be revoked for that.
+/// Saving a VM with much memory takes longer than the reply timeout. The VM's runner must not be revoked for that.
 #[test]
 fn a_seal_in_progress_never_times_out() {
     let (mut model, vm, node) = running();
@@ -138,7 +138,8 @@ fn sealed_memory_is_discarded_if_a_takeover_has_already_happened() {
     assert!(model.memory(vm).is_some_and(|now| now != memory));
 }
 
-/// The faults: the reply is lost, the command is lost, the agent refuses, or the node falls silent again.
+/// The five faults are: a reply is lost, a command is lost, the agent refuses the claim back, the reply to the claim
+/// back is lost, and the node falls silent a second time.
 #[test]
 fn a_vm_lost_during_its_seal_recovers_despite_a_fault_at_any_step() {
     for fault in 0..5 {
@@ -516,7 +517,8 @@ fn waits_sealed() -> (Model, VmId, NodeId, u64) {
     (model, vm, node, memory)
 }
 
-/// The source node is reachable again, and still holds the claim.
+/// The migration's source node was unreachable. It reports again after the deletion has begun, and still holds the
+/// claim.
 #[test]
 fn a_vm_whose_migration_waits_after_its_seal_can_be_deleted() {
     let (mut model, vm, node, _) = waits_sealed();
@@ -528,8 +530,8 @@ fn a_vm_whose_migration_waits_after_its_seal_can_be_deleted() {
     assert!(!model.state.vms.contains_key(&vm));
 }
 
-/// The VM must resume at the migration's source even if the planner would not choose that node, because it is drained
-/// or lacks capacity for a second copy of the VM.
+/// The planner would not choose the migration's source if that node is drained, or lacks capacity for a second copy of
+/// the VM. The VM must resume there nevertheless.
 #[test]
 fn a_vm_whose_migration_waits_after_its_seal_resumes_at_its_source() {
     for all_are_drained in [true, false] {

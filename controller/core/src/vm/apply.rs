@@ -287,7 +287,8 @@ impl State {
     }
 
     /// Lets a stop or a delete cancel a task that is only waiting for a node or a fence proof. Any other task makes the
-    /// request fail as busy. Returns the request's outcome, or `None` if the new task may begin.
+    /// request fail as busy. Returns an outcome if the request needs no task of its own, or `None` if the new task may
+    /// begin.
     fn cancel_waiting_task(
         &mut self,
         at: u64,
@@ -372,8 +373,8 @@ impl State {
             TaskKind::Migrate | TaskKind::Save if vm.paused => {
                 _ = vm.needs.insert(PAUSED_START.into())
             }
-            // A VMM that holds the claim prevents its removal. Forget the runner that sealed the VM, so that its VMM is
-            // released.
+            // The claim cannot be removed while a VMM holds it, and the VMM that sealed the VM may still do so.
+            // Forgetting that runner causes its VMM to be released.
             TaskKind::Delete => vm.place.forget_sealer(),
             _ => {}
         }
@@ -480,7 +481,7 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
             }
         }
         (kind, Place::Sealed { .. }) if kind.is_save() => Err(Refusal::Nothing),
-        // Failover was suspended just after this one was planned, so the runner keeps the VM.
+        // Automatic failover was suspended just after this task was planned, so the runner keeps the VM.
         (TaskKind::Failover, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => {
             Err(Refusal::Nothing)
         }

@@ -87,7 +87,7 @@ impl Definition {
             // Runtime state: where and how the VM runs.
             desired: _, paused: _, epoch: _, place: _, task: _, last_proof: _, pending: _, failures: _, retry_at: _,
             changed_at: _, restarts: _, halted: _, placed: _, to_place: _, wait: _, dirtying: _,
-            // These fields describe the VM's memory and checkpoints.
+            // These fields describe the VM's memory and checkpoints, which are not part of a definition.
             shown: _, to_show: _, needs: _, checkpoints: _, untouched: _,
         } = vm;
         #[rustfmt::skip]

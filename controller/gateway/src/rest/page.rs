@@ -24,7 +24,8 @@ pub struct Page {
     /// The number of items that have been passed to `offer`.
     seen: usize,
     items: Vec<Bytes>,
-    /// The position of the first matching item that did not fit.
+    /// Where the next page begins: the position in the whole list of the first matching item that did not fit on this
+    /// page.
     next: Option<usize>,
 }
 
@@ -114,7 +115,8 @@ impl Page {
         self.finish(b"{".to_vec(), "items")
     }
 
-    /// Returns the page as JSON, for a single reply that holds the items in its field `list`.
+    /// Returns one page of a list as JSON, for an RPC that returns all items in a single reply. `list` is the reply's
+    /// field that holds the items.
     pub fn of_reply(mut self, list: &FieldDescriptor, mut reply: Bytes) -> Result<Bytes, ApiError> {
         let mut others = Vec::new();
         while reply.has_remaining() {

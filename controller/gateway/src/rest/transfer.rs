@@ -63,8 +63,8 @@ async fn relay(
     let reply = tokio::select! {
         reply = &mut reply => reply?,
         sent = send_body(header, body, frames) => {
-            // Wait for the leader's reply. If the upload cannot be resumed, the leader removes the partial data before
-            // it replies.
+            // Wait for the leader's reply even if sending the body failed. If the upload cannot be resumed, the leader
+            // removes the partial data before it replies, so that data is gone when the client sees the error.
             let reply = reply.await;
             sent.and(reply)?
         }
@@ -84,7 +84,8 @@ fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
     let descriptor = pool().get_message_by_name(&UploadHeader::full_name());
     let header = DynamicMessage::new(descriptor.expect("storage.proto has it"));
     let mut header: UploadHeader = input::merge(header, &head.query())?.transcode_to()?;
-    // For compatibility with release 0.2, pad the body of a request that gives neither a format nor a size.
+    // For compatibility with release 0.2, pad the uploaded file to whole sectors if the request gives neither a format
+    // nor a size.
     header.pad |= header.format.is_empty() && header.bytes == 0;
     detect_by_default(&mut header);
     if header.bytes == 0 {

@@ -39,8 +39,9 @@ pub async fn of(
     if terms.is_empty() {
         return Ok(Vec::new());
     }
-    // Find all groups that share a CN with one of the user's groups. The search covers only the group base, so it also
-    // filters out the `memberOf` groups that are outside that base.
+    // Find all groups that share a CN with one of the user's groups, because an ambiguous CN is not used as a group
+    // name. The user's groups are kept only if this search finds them. It covers only the group base DN, so `memberOf`
+    // groups outside that base are dropped.
     let namesakes = search(connection, settings, &format!("(|{})", terms.concat())).await?;
     Ok(names_of(&own, &namesakes))
 }

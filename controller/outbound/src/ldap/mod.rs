@@ -50,7 +50,8 @@ pub async fn log_in(
     within(TIMEOUT, account(&mut connection, settings, user, Some(password))).await
 }
 
-/// Connects and looks up a user. If `user` is empty, it reads the base entries instead and sets only `server`.
+/// Connects and looks up a user. If `user` is empty, it only checks that the base DNs of users and groups can be read,
+/// and returns an account in which only `server` is set.
 pub async fn test(settings: &LdapSettings, ca_pem: &str, user: &str) -> Result<Account> {
     let mut connection = connect(settings, ca_pem).await?;
     if !user.is_empty() {

@@ -24,7 +24,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Encrypts the attempt with a key that is derived from `secret`.
+    /// Encrypts the state of this login attempt, with a key that is derived from `secret`.
     pub fn seal(&self, secret: &[u8], now_ms: u64) -> Result<String> {
         let seal = || {
             let mut nonce = [0; NONCE_LEN];
@@ -37,7 +37,8 @@ impl Attempt {
         seal().ok_or_else(|| Error::Failed("cannot encrypt the login attempt".into()))
     }
 
-    /// Decrypts an attempt, and checks its age and the `state` that the provider sent back.
+    /// Decrypts a login attempt, and checks its age and the `state` parameter that the OpenID Connect provider sent
+    /// back.
     pub fn open(sealed: &str, state: &str, secret: &[u8], now_ms: u64) -> Result<Self> {
         let open = || {
             let mut bytes = URL_SAFE_NO_PAD.decode(sealed).ok()?;

@@ -1,4 +1,4 @@
-//! Reads a user's name and groups from claims whose names an administrator chooses.
+//! Reads a user's name and groups from OpenID Connect claims. An administrator chooses which claims hold them.
 
 use bellwether_proto::v1::OidcSettings;
 use openidconnect::url::Url;

@@ -101,7 +101,8 @@ impl StateMachine {
         self.view.subscribe()
     }
 
-    /// Returns the flag that requests a snapshot. While it is set, the next snapshot is not skipped.
+    /// Returns the flag that requests a snapshot. If it is set, the next snapshot is built even if too few entries have
+    /// been applied to make one worthwhile.
     pub(crate) fn snapshot_request(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_snapshot_requested)
     }

@@ -14,26 +14,28 @@ use std::sync::Arc;
 
 use bellwether_core::{Command, Outcome, State};
 
-/// A spare state may lag by this many commands, or by one per VM if that is more. Beyond that, making a new copy is
-/// cheaper than catching up.
+/// A spare copy of the state may lag behind the published copy by this many commands, or by one command per VM if that
+/// is more. Beyond that, making a new copy is cheaper than catching up.
 const MISSED_COMMANDS_MIN: usize = 4096;
 const SPARES_MAX: usize = 3;
-/// An unneeded spare state is dropped after this many times the number of commands by which a spare may lag (see
-/// `MISSED_COMMANDS_MIN`).
+/// A spare copy of the state is dropped once it has gone unneeded for a number of commands. That number is this factor
+/// times the maximum lag of a spare (see `MISSED_COMMANDS_MIN`).
 const SURPLUS_FACTOR: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Replica {
     front: Arc<State>,
-    /// The spare states, oldest first.
+    /// Copies of the state that were published earlier, oldest first. They are reused, so that applying a batch of
+    /// commands needs no new copy.
     spares: VecDeque<Spare>,
-    /// The number of commands applied while at least two spares were continuously free.
+    /// How many commands have been applied in a row while at least two spare copies of the state had no readers. When
+    /// this count gets too high, one spare is dropped.
     surplus_commands: usize,
     #[cfg(test)]
     copies_made: usize,
 }
 
-/// A state that was published earlier.
+/// A copy of the state that is no longer published. It can be reused after it has applied the commands that it missed.
 struct Spare {
     state: Arc<State>,
     missed: Vec<Arc<Vec<Command>>>,
@@ -41,7 +43,8 @@ struct Spare {
 }
 
 impl Spare {
-    /// Whether no reader holds this spare. It is no longer published, so it cannot get new readers.
+    /// Whether no reader still holds this earlier state. The state is no longer published, so it cannot get new
+    /// readers.
     fn is_free(&self) -> bool {
         Arc::strong_count(&self.state) == 1
     }
@@ -52,7 +55,7 @@ impl Replica {
         Self { front: Arc::new(state), ..Self::default() }
     }
 
-    /// The published state.
+    /// The current state, which is the copy that is published to readers.
     pub fn front(&self) -> Arc<State> {
         Arc::clone(&self.front)
     }
@@ -83,8 +86,8 @@ impl Replica {
         outcomes
     }
 
-    /// Takes the oldest spare that no reader holds, and brings it up to date. Always taking the oldest keeps every
-    /// spare close to the published state.
+    /// Takes the oldest spare copy of the state that no reader holds, and applies the commands that it has missed.
+    /// Always taking the oldest keeps any spare from falling far behind the published state.
     fn take_spare(&mut self) -> Option<Arc<State>> {
         let position = self.spares.iter().position(Spare::is_free)?;
         let Spare { state: mut spare, missed, .. } = self.spares.remove(position)?;
@@ -103,8 +106,8 @@ impl Replica {
         Arc::new(State::clone(&self.front))
     }
 
-    /// Drops a spare that has not been needed for a long time. Each spare costs memory, and the CPU time to apply every
-    /// command to it.
+    /// Drops a spare copy of the state if more than one has been free for a long time. Each copy costs memory, and the
+    /// CPU time to apply every command to it.
     fn drop_surplus(&mut self, commands: usize, after_commands: usize) {
         let has_surplus = self.spares.iter().filter(|spare| spare.is_free()).count() > 1;
         self.surplus_commands = if has_surplus { self.surplus_commands + commands } else { 0 };

@@ -56,8 +56,8 @@ struct Links {
 }
 
 impl Links {
-    /// The connection to a controller, at its address in the current membership. openraft does not recreate its
-    /// clients when a member's address changes.
+    /// Returns the connection to a controller. openraft does not recreate its clients when a member's address changes,
+    /// so each call looks up the address in the current membership.
     fn link(&self, target: u64, known: &ControllerNode, lane: Lane) -> Arc<Link> {
         let metrics = self.directory.get().map(WatchReceiver::borrow_watched);
         let membership = metrics.as_ref().map(|metrics| metrics.membership_config.membership());
@@ -101,7 +101,8 @@ impl NetworkFactory {
         Self { id, links: Arc::new(links), timers, limits }
     }
 
-    /// The cell in which the caller must store Raft's metrics once Raft is running.
+    /// The `OnceLock` in which the caller must store Raft's metrics once Raft is running. The network reads the
+    /// members' current addresses from them.
     pub fn directory(&self) -> Directory {
         Arc::clone(&self.links.directory)
     }

@@ -87,7 +87,7 @@ impl Network {
         {
             match tokio::time::timeout(idle, sender.send(chunk)).await {
                 Ok(Ok(())) => {}
-                // The call has ended, and its reply gives the reason.
+                // The channel is closed, so the RPC that streams the snapshot has ended. That RPC's reply says why.
                 Ok(Err(_)) => return Ok(()),
                 Err(_) => return Err(self.timeout(RPCTypes::InstallSnapshot, idle).into()),
             }

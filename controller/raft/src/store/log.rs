@@ -40,7 +40,8 @@ impl Store {
     }
 }
 
-/// Truncates entries to `max_bytes`, keeping at least one. Fails if there is a gap.
+/// Returns the first entries that together fit into `max_bytes`, but at least one. Fails if their indexes are not
+/// consecutive.
 fn limit(found: Vec<(Entry, usize)>, max_bytes: usize) -> Result<Vec<Entry>, StoreError> {
     let (mut entries, mut total) = (Vec::<Entry>::with_capacity(found.len()), 0_usize);
     for (entry, size) in found {

@@ -49,7 +49,7 @@ use crate::versions::Versions;
 pub const DATABASE_FILE: &str = "raft.redb";
 
 /// The name of a marker file that is created next to the database on its first use. If the marker exists without the
-/// database, the controller has lost its vote and must not vote again.
+/// database, the controller no longer knows how it voted in Raft elections, and must not vote again.
 pub const MARKER_FILE: &str = "raft.began";
 
 /// Called when a commit has failed. The disk's contents are unknown from then on.
@@ -139,7 +139,8 @@ impl Store {
         }
         let db = builder(&options).open(&path).map_err(|error| open_error(path.clone(), error))?;
         let store = Self::from_database(db, options)?;
-        // Set the marker after the database is complete, and before this controller can vote or acknowledge anything.
+        // Create the marker file, which shows that this directory has had a database. Do so after the database is
+        // complete, and before this controller can vote or acknowledge anything.
         marker.set()?;
         Ok(store)
     }
@@ -217,7 +218,7 @@ impl Store {
         }
     }
 
-    /// Sends a job and waits until it is on disk.
+    /// Sends a job to the writer thread, and waits until the job's changes are on disk.
     async fn ask(&self, job: impl FnOnce(Done) -> Job) -> Result<(), StoreError> {
         let (done, answer) = oneshot::channel();
         self.jobs.send(job(done)).await.map_err(|_| StoreError::Closed)?;
@@ -244,7 +245,8 @@ impl Marker {
         Self(database.with_file_name(MARKER_FILE))
     }
 
-    /// Fails if the marker exists. Called when the database is missing.
+    /// Called when the database is missing. Fails if the marker file exists, because a database was then created here
+    /// and has been lost.
     fn require_absent(&self, path: &Path) -> Result<(), StoreError> {
         if self.0.exists() { Err(self.lost(path)) } else { Ok(()) }
     }

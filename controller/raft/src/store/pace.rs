@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 /// The load counts as steady after this many transactions without a long pause.
 const STEADY_TRANSACTIONS: u32 = 32;
-/// The load no longer counts as steady once no transaction has begun for this many times `Pace::gap`.
+/// If no transaction begins for this many times `Pace::gap`, the count towards `STEADY_TRANSACTIONS` starts again.
 const BREAK_GAPS: u32 = 4;
-/// The writer leaves a gap only after a transaction whose number of entries is in this range. A single entry may mean a
-/// single proposer, and a large transaction already amortises its cost.
+/// The writer delays the next transaction only if the last one's number of entries is in this range. A single entry may
+/// come from a lone proposer, which must not wait, and a large transaction already amortises its cost.
 const SMALL_ENTRIES: Range<usize> = 2..64;
 
 pub(crate) struct Pace {

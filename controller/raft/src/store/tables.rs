@@ -20,7 +20,7 @@ pub(crate) const FORMAT: u32 = 2;
 pub(crate) const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 /// Name -> record. The exception is `format`, a bare `u32 LE`, so that every release can read it.
 pub(crate) const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
-/// (generation, number) -> one piece of a snapshot image.
+/// (the snapshot's sequence number, the piece's index) -> one piece of that snapshot's image.
 pub(crate) const SNAPSHOT: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("snapshot");
 
 pub(crate) const KEY_FORMAT: &str = "format";
@@ -30,7 +30,7 @@ pub(crate) const KEY_COMMITTED: &str = "committed";
 pub(crate) const KEY_PURGED: &str = "purged";
 pub(crate) const KEY_SNAPSHOT: &str = "snapshot";
 
-/// Identifies the pieces of the current snapshot.
+/// Identifies the rows of the `SNAPSHOT` table that hold the pieces of the current snapshot.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SnapshotRecord {
     pub generation: u64,

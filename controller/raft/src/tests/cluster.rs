@@ -136,7 +136,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until a controller has applied commands.
+    /// Waits until the controller `on` has applied the test commands with these numbers.
     pub async fn applied(&self, on: u64, numbers: std::ops::Range<u64>) {
         let mut views = self[on].watch_state();
         let all = views.wait_for(|view| first_missing(view, numbers.clone()).is_none());

@@ -7,7 +7,8 @@ use std::process::{Command as Process, Stdio};
 use crate::testing::{command, first_missing, soon};
 use crate::{ConnectError, ControllerNode, RaftConfig, RaftHandle};
 
-/// The variable that names the child's data directory. Without it, the child's test returns at once.
+/// The environment variable that gives the child process its data directory. If it is not set, the test `child` returns
+/// at once.
 const DIRECTORY: &str = "BELLWETHER_RAFT_CRASH_DIR";
 const ROUNDS: u64 = 3;
 const PER_ROUND: usize = 60;

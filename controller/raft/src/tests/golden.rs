@@ -29,7 +29,7 @@ fn released(name: &str) -> Vec<u8> {
     fs::read(golden("9f4eb5a/variants").join(name)).unwrap()
 }
 
-/// The snapshot and the log of the released database.
+/// Reads the snapshot and the log from the golden Raft database, which an earlier release wrote.
 async fn released_database() -> (Snapshot, Vec<Entry>) {
     let copy = tempfile::tempdir().unwrap();
     fs::write(copy.path().join(DATABASE_FILE), released(DATABASE_FILE)).unwrap();
@@ -84,7 +84,8 @@ async fn every_released_entry_survives_both_encodings() {
     }
 }
 
-/// Fails if a field number changes, or if either encoding puts a value into another field.
+/// Fails if a Protocol Buffers field number changes, or if postcard or Protocol Buffers data is decoded into the wrong
+/// field.
 #[tokio::test]
 async fn stored_protobuf_data_decodes_to_the_released_state() {
     let (snapshot, entries) = released_database().await;

@@ -1,4 +1,4 @@
-//! Encodes and decodes the pending hardware changes in a VM's record.
+//! Encodes and decodes a VM's pending hardware changes, in the form that backups and replicas store.
 
 use bellwether_core::HardwareChange;
 use bellwether_proto::v1;
@@ -6,7 +6,8 @@ use tonic::Status;
 
 use crate::vms::hardware;
 
-/// Splits pending changes into those that another site can apply, if any, and descriptions of the rest.
+/// Splits a VM's pending hardware changes in two. Returns the changes that another site can apply (`None` if there are
+/// none), and a description of each other change.
 pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec<String>) {
     use HardwareChange as To;
     let (mut it, mut others) = (v1::HardwareChanges::default(), Vec::new());

@@ -1,4 +1,5 @@
-//! Reads a record, and finds the networks, nodes and VMs that it names in this cluster.
+//! Reads a VM's record, which is its definition as a backup or replica stores it. Looks up in this cluster the
+//! networks, nodes and VMs that the record names.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -18,8 +19,8 @@ use tonic::Status;
 use super::{QUARANTINE_RULES, WITHOUT_NICS, pending};
 use crate::base::commit::refusal;
 
-/// A VM's record whose networks, nodes and VMs have been looked up in this cluster. It still has its old file paths,
-/// and no CD.
+/// A VM's definition from a backup or replica, after the networks, nodes and VMs that it names have been looked up in
+/// this cluster. It still has its old file paths, and it has no CD.
 pub struct Recorded {
     pub definition: Definition,
     /// Notes on the settings that this cluster cannot provide.
@@ -76,8 +77,8 @@ pub fn revive(
     Ok((vm, forwards, notes))
 }
 
-/// Resolves a record against this cluster. A malformed record gives DATA_LOSS, whose message is a sentence fragment for
-/// the caller to complete.
+/// Reads the VM definition that a backup or replica stores (its record), and resolves its references in this cluster. A
+/// malformed record gives DATA_LOSS, whose message is a sentence fragment for the caller to complete.
 pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Recorded, Status> {
     #[rustfmt::skip]
     let v1::BackedUpVm {

@@ -207,7 +207,8 @@ fn definition(vm: &Vm) -> Definition {
     Definition::of(&State::default(), vm)
 }
 
-/// Returns the VM that a site would create from a record, and the notes on it.
+/// Returns the VM that a replica site would create from `record`, and the notes on how that VM differs from the
+/// original.
 fn arrive(state: &State, record: &v1::BackedUpVm) -> (Vm, String) {
     let name = record.spec.as_ref().unwrap().name.clone();
     let sent = v1::ReplicaVm {

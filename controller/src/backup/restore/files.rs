@@ -61,8 +61,8 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
 }
 
 impl AdminApi {
-    /// Decides which files are restored and which originals are reused. Only the files named in `unchanged` can be
-    /// reused.
+    /// Decides for each file whether to restore a copy, or to reuse the original file from which the backup was made.
+    /// Only the files named in `unchanged` can be reused.
     pub(super) async fn plan_files(
         &self,
         restore: &mut Restore,
@@ -148,7 +148,8 @@ impl AdminApi {
         }
     }
 
-    /// Records a volume for each file that is not reused, and has a mover write it.
+    /// Records a volume for each file of the backup, and has a data mover write the file. Skips a file if the restored
+    /// VM reuses the original.
     pub(super) async fn write_files(
         &self,
         Restore { access, request, backup, vm, files, .. }: &mut Restore,
@@ -248,7 +249,8 @@ impl AdminApi {
 }
 
 impl Restore {
-    /// Gives each file that is to be written a placeholder for its path.
+    /// In the VM's specification, replaces the path of each file that the restore will write with a placeholder, so
+    /// that the VM can be checked before those files exist.
     fn forget_paths(&mut self) {
         for (index, (path, file)) in
             paths(&mut self.vm.spec).into_iter().zip(&self.files).enumerate()

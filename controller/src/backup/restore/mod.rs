@@ -1,4 +1,5 @@
-//! Restores a VM from a backup. One commit completes the new volumes and creates the VM, or swaps its disks.
+//! Restores a VM from a backup. One commit marks the new volumes as ready, and either creates the VM or swaps the
+//! existing VM's disks.
 //!
 //! In an instant restore the disks are still almost empty at that commit, so the commit also marks the VM as restoring.
 //! From then on the leader fills the disks ([`feeds`]), and the task only watches.
@@ -183,9 +184,9 @@ impl AdminApi {
             None
         };
         progress.step("opening the backup");
-        // `check_source` needs the list of backups that are being deleted. Read it before opening the backup, because a
-        // backup leaves that list once it is gone. Confirm the leadership first, so that the list includes the
-        // deletions of earlier leaders.
+        // `check_source` needs the list of backups that are being deleted. A backup leaves that list once it is gone,
+        // so read the list before opening the backup; otherwise a deletion that ends in between would be missed.
+        // Confirm the leadership first, so that the list includes the deletions of earlier leaders.
         confirm(&self.controller).await?;
         let access = Access::of_task(task, &access.name)?;
         let choice = request.choice.clone().unwrap_or_default();

@@ -80,8 +80,8 @@ impl Settings {
         last.or(self.quarantine.as_ref()).cloned()
     }
 
-    /// Applies the inherited quarantine, if there is one. An existing VM is quarantined before it gets the restored
-    /// disks.
+    /// Quarantines the restored VM if it inherits a quarantine from the original VM or the backup. An existing VM is
+    /// quarantined before it gets the restored disks.
     pub async fn quarantine(
         &self,
         api: &AdminApi,
@@ -109,7 +109,7 @@ impl Settings {
         )))
     }
 
-    /// Forwards the recorded ports to the VM, and returns a note for each port that could not be forwarded.
+    /// Recreates the port forwards that the backup recorded for the VM, and returns a note for each one that failed.
     pub async fn forward_ports(&self, api: &AdminApi, vm: VmId) -> Vec<String> {
         let mut notes = Vec::new();
         for Forward { network, is_udp, port, to_port } in self.forwards.clone() {

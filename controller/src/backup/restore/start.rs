@@ -13,7 +13,8 @@ use crate::tasks::{Report, Task};
 
 const STARTED_STEP: &str = "start";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the task watches a restore that is stalled, or a VM that cannot start.
+/// The task fails after waiting this long for a stalled restore, or for a VM that cannot start. The cluster still keeps
+/// trying.
 const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 impl AdminApi {
@@ -63,7 +64,8 @@ impl AdminApi {
         Ok(self.start_vm(request, work.by.clone()).await?.task)
     }
 
-    /// Returns the progress and any blocker, `None` when the restore is complete, or an error if it cannot continue.
+    /// Returns the restore's progress, and the reason why it is stalled, if it is. Returns `None` once the restore is
+    /// complete, and an error if it cannot continue.
     fn watch_restore(
         &self,
         id: VmId,

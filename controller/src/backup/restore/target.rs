@@ -1,4 +1,4 @@
-//! Chooses the VM that a restore creates or changes, and the names that its disks take over.
+//! Chooses the VM that a restore creates or changes, and the existing disks whose names the restored disks take over.
 
 use std::path::Path;
 

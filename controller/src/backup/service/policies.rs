@@ -53,7 +53,8 @@ impl AdminApi {
     }
 
     /// Resolves the VM names that an operator gave for a policy. Returns the IDs of the resolved VMs, and the names
-    /// that remain. A VM that is new to the policy must exist, so that a misspelling does not leave a VM unprotected.
+    /// that the policy has to store without an ID. A VM that is new to the policy must exist, so that a misspelling
+    /// does not leave a VM unprotected.
     fn policy_vms(
         &self,
         policy: &str,

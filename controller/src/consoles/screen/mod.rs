@@ -67,9 +67,9 @@ impl Screen {
         Ok(Self { controller, scope, id, name, needs, _slot: slot })
     }
 
-    /// Decides which VMM to connect to. `last` is the runner of the previous connection, if there was one. With `last`,
-    /// the guest must have kept running since then, without a new boot. Without `last`, this returns `Next::Wait` if
-    /// the cluster is about to start the VM.
+    /// Decides which VMM to connect to. `last` is the runner of the previous connection, if there was one. If the guest
+    /// has stopped or booted again since that connection, this returns `Next::End`. If there was no connection yet and
+    /// the cluster is about to start the VM, it returns `Next::Wait`.
     fn next(&self, last: Option<&Runner>) -> Next {
         let (state, name) = (self.controller.state(), &self.name);
         let Some(vm) = state.vms.get(&self.id) else {

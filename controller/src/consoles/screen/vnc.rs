@@ -124,7 +124,8 @@ impl Session {
             }
         }
         if let Some(link) = self.link.take() {
-            // A script may close its connection right after its last key.
+            // Wait until the guest has received all input, because a script may close its connection right after its
+            // last key.
             let _finished = link.finish().await;
         }
         Ok(())
@@ -144,8 +145,8 @@ impl Session {
         }
     }
 
-    /// Drops the link if the VM has left its runner, and discards queued input if the guest has ended. Returns whether
-    /// input can be sent.
+    /// Drops the connection to the VM's runner if the VM has left that runner, and discards queued input if the guest
+    /// has ended. Returns whether input can be sent.
     fn check_link(&mut self) -> bool {
         let takes_input = self.screen.takes_input(&self.last);
         if takes_input.is_none() {
@@ -195,7 +196,8 @@ impl Session {
     }
 }
 
-/// The viewer's next message. It never returns once the input has ended.
+/// Waits for the viewer's next message. If `viewer` is `None`, its stream has already ended, and this function waits
+/// forever.
 async fn read(
     viewer: &mut Option<Streaming<v1::VncInput>>,
 ) -> Result<Option<v1::VncInput>, Status> {

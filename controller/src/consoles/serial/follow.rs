@@ -34,7 +34,7 @@ pub fn next(state: &State, id: VmId, name: &str, last: Option<&Runner>) -> Next 
     }
 }
 
-/// Whether a migration is past the point at which the source may stop running the guest.
+/// Whether the VM is migrating and the pre-copy is over, so that the source may stop running the guest at any moment.
 pub fn is_switching(state: &State, vm: &Vm) -> bool {
     let task = vm.task.and_then(|id| state.tasks.get(&id));
     task.filter(|task| task.kind == TaskKind::Migrate).is_some_and(|task| {

@@ -26,8 +26,8 @@ use crate::dr::{Problems, find, link};
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
-/// How often a waiting task polls for the replication's errors. They are not in the replicated state, so they wake
-/// nobody.
+/// How often a waiting task polls for the replication's errors. The errors are not in the replicated state, so waiting
+/// for a state change would miss them.
 const PROBLEM_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const LAST_ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -226,7 +226,8 @@ pub(super) async fn follow(
     .await
 }
 
-/// What a task is waiting for, and the reason if that is blocked. `None` when the wait is over.
+/// The activity that a task is waiting for, and the problem that holds the activity up, if any. `None` when the wait is
+/// over.
 type Waiting = Option<(String, Option<String>)>;
 
 fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
@@ -251,8 +252,8 @@ fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
     }
 }
 
-/// Calls `look` repeatedly, and reports each result as progress. Ends when `look` returns `None`, or has reported the
-/// wait as blocked for too long.
+/// Calls `look` repeatedly to learn what the task is waiting for, and reports that as progress. Succeeds when `look`
+/// returns `None`. Fails if a problem has blocked the work for longer than `STALL_WAIT_MAX`.
 async fn wait(
     controller: &Controller,
     id: &str,
@@ -408,7 +409,8 @@ async fn request_switchover(
     let request =
         v1::RequestSwitchoverRequest { of: Some(v1::Generation { id, generation }), cold };
     let mut client = link::bulk(controller, peer).await?;
-    // Do not interrupt this call. The owner answers once its task has begun, so `AwaitSwitchover` cannot miss the task.
+    // Do not interrupt this call on a cancellation. The owner answers only once its switchover task has begun. So a
+    // later `AwaitSwitchover` call, which waits for that task to end, cannot arrive before the task exists.
     let mut reports = client.request_switchover(request).await.map_err(failed)?.into_inner();
     loop {
         let next = tokio::select! {

@@ -18,9 +18,10 @@ use tonic::Status;
 use crate::backup::record::{self, INITRD, KERNEL, disk_file};
 use crate::base::commit::Leading;
 
-/// The largest consistency group.
+/// The most VMs in one replication, and so in a consistency group.
 const VMS_MAX: usize = 32;
-/// Enough for the most tags, guest values and firewall rules that a VM can have.
+/// The size limit of a VM's encoded description. It suffices for a VM with the maximum number of tags, guest values and
+/// firewall rules.
 const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
 /// The longest token, hash or name of a capability.
 const WORD_BYTES_MAX: usize = 128;
@@ -38,14 +39,15 @@ pub struct Described {
     pub files: Vec<File>,
 }
 
-/// A disk, kernel or initrd, as the owner has it.
+/// A disk, kernel or initrd of a VM, as the owner site describes it.
 pub struct File {
     pub name: String,
     /// The disk's slot. It is set only for a writable disk.
     pub slot: Option<u32>,
     pub kind: VolumeKind,
     pub storage: String,
-    /// The name of its volume; empty if it has none, or the owner runs release 0.2.
+    /// The name of the file's volume at the owner site. Empty if the file is not a volume, or if that site runs release
+    /// 0.2.
     pub volume: String,
     pub path: PathBuf,
 }
@@ -160,8 +162,8 @@ pub fn from_peer(
 
 fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status> {
     let described = Described::of(vm)?;
-    // A description that this site wrote itself bypasses the network mapping. So the other site must not send one that
-    // carries this site's cluster ID.
+    // A VM description with this site's cluster ID counts as written here, and bypasses the network mapping. So the
+    // other site must not send one with that ID.
     if described.record.cluster_id == record::cluster_id(state) {
         return Err(invalid(vm, "it claims to be from the receiving site"));
     }

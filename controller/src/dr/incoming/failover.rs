@@ -20,11 +20,12 @@ use crate::dr::{change, find, link};
 use crate::tasks::Progress;
 use crate::tasks::{Step, Task};
 
-/// The step that takes the ownership. The step stores the report so far, whose `number` field holds the new generation.
+/// The step in which this site becomes the replication's owner. The step stores the recovery report so far, whose
+/// `number` field holds the new generation.
 const TAKEN_STEP: &str = "take the ownership";
 
-/// Fails over, or with `dry_run` reports what a failover would lose. `task` is `Some` only if this failover is all that
-/// the task does. The failover is then committed as a step of that task.
+/// Fails over, or with `dry_run` reports what a failover would lose. `task` is `Some` only if the task consists of this
+/// one failover. In that case, the failover is committed as a step of the task.
 pub async fn failover(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -120,7 +121,7 @@ async fn prepare(
 }
 
 /// Returns a note for each VM that was quarantined after the chosen point was taken. At cluster version 2 (`can_keep`
-/// is false) the failover loses such a quarantine, so it is refused unless the request has `no_start`.
+/// is false) the VM would lose that quarantine, so the failover is refused unless the request has `no_start`.
 pub(super) fn quarantine_notes(
     replication: &Replication,
     later: &Quarantines,
@@ -150,7 +151,8 @@ fn own_vms(state: &State, replication: &Replication) -> Vec<v1::RecoveredVm> {
     all.collect()
 }
 
-/// Adds the data loss of each VM to the report. Fails if a VM of the point could not be created here.
+/// Adds to the report how much data each VM would lose in a failover to `point`. Fails if it would be impossible to
+/// create one of the point's VMs at this site.
 fn preview(
     state: &State,
     replication: &Replication,

@@ -23,7 +23,8 @@ use crate::base::controller::Controller;
 use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
 
 const DIRECTORY: &str = "replicas";
-/// The most files in one VM's record. It bounds the record of a VM whose disks are repeatedly added and removed.
+/// The maximum number of files in one VM's replica, including removed disks that the journal still keeps. Without a
+/// limit, repeatedly adding and removing disks would grow the list indefinitely.
 const FILES_MAX: usize = 256;
 
 /// The owner's path of each file, by VM and name. If a path changes, the disk was replaced by a different one.
@@ -36,8 +37,8 @@ pub fn origins(vms: &[Described]) -> Origins {
     vms.iter().flat_map(of).collect()
 }
 
-/// The paths that a VM's disks had when the owner site took the VM over, by file name. With these paths, the replica
-/// can tell a moved disk from a different one.
+/// The paths that a VM's disks had at this site when it became the VM's owner. The keys are the disks' file names in a
+/// recovery point, such as `disk-0`. With these paths, the replica can tell a moved disk from a different one.
 pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
     let member = state.replication_of(id).and_then(|replication| replication.vms.get(&id));
     let named = |(index, disk): (usize, &DiskSpec)| {
@@ -46,8 +47,8 @@ pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
     member.into_iter().flat_map(|it| &it.first_disks).enumerate().map(named).collect()
 }
 
-/// Removes the owner's original disk paths from a point, and returns them. `described` has the same VMs in the same
-/// order.
+/// Takes `first_paths` out of each VM of a received point, and returns those paths. They are the paths that the VM's
+/// disks had when the owner site took the VM over. `described` has the same VMs as `sent`, in the same order.
 pub fn take_first_origins(sent: &mut [v1::ReplicaVm], described: &[Described]) -> Origins {
     let mut origins = Origins::new();
     for (sent, vm) in sent.iter_mut().zip(described) {
@@ -79,7 +80,8 @@ impl Layout<'_> {
         let (mut rest, mut files) = (old.files.clone(), BTreeMap::new());
         for file in &described.files {
             let origin = origins.get(&(described.id, file.name.clone()));
-            // Treat a disk of unknown origin as a new disk, even if this site has kept a disk in the same position.
+            // If this disk's earlier path at the owner site is unknown, treat it as a new disk, even if this site has
+            // kept a file under the same name.
             let is_replaced = origin != Some(&file.path);
             let may_write = |known: &ReplicaFile| {
                 let is_same_disk = file.slot.is_some() && !is_replaced;
@@ -165,8 +167,8 @@ impl Layout<'_> {
         self.storage_of(&file.path).is_some() && !is_in_use(self.state, &file.path)
     }
 
-    /// Sets this site's paths (`file` and `original`) in each file of a point, overwriting the values that the other
-    /// site sent.
+    /// Fills in this site's paths (the fields `file` and `original`) for each file that a received recovery point lists
+    /// for one VM. This overwrites the values that the other site sent.
     pub fn direct(&self, id: VmId, sent: &mut v1::ReplicaVm, placed: &ReplicaVm) {
         let kept = self.state.vms.get(&id).map(|vm| record::sources(self.state, vm));
         let kept = kept.unwrap_or_default();
@@ -185,7 +187,8 @@ pub fn is_in_use(state: &State, path: &str) -> bool {
     state.catalog.volumes.contains_key(path) || state.users_of(path).next().is_some()
 }
 
-/// When the owner site stopped using a file. The time is parsed from the file's name in the record (`NAME@TIME`).
+/// When the owner site stopped using a file, in Unix milliseconds. Such a file's key in `ReplicaVm::files` has the form
+/// `NAME@TIME`. Returns `None` for a file that is still in use.
 pub fn retired_at(name: &str) -> Option<u64> {
     name.split_once('@')?.1.parse().ok()
 }

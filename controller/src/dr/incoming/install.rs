@@ -20,8 +20,8 @@ use crate::base::controller::Controller;
 use crate::dr::change;
 use crate::dr::incoming::Incoming;
 
-/// Reverts the replica to the point of a failover. Returns that point, and the changed-block tracking token of each of
-/// its files.
+/// For a failover, reverts the replica to the recovery point `number`. Returns that point and, for each of its tracked
+/// files, the token that identifies the point in changed-block tracking.
 pub async fn promote(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -61,7 +61,8 @@ pub async fn install(
     task.await.map_err(|error| Status::internal(format!("install VM {vm}: {error}")))?
 }
 
-/// Builds the VM to install. Also returns the replica's files that the VM does not use.
+/// Builds the record with which an arriving VM is created or updated at this site. Also returns the replica's files
+/// that the VM does not use.
 pub(super) fn build(
     state: &State,
     replication: &Replication,

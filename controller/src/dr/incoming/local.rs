@@ -21,10 +21,11 @@ use super::described::{Described, invalid, network_name};
 use crate::backup::record::{self, Recorded};
 use crate::base::commit::refusal;
 
-/// The key of the guest value that tells a guest its IP address from the recovery plan, on networks where the cluster
-/// serves no DHCP.
+/// The key under which the key-value exchange tells a guest its IP address from the recovery plan. It is for networks
+/// where the cluster serves no DHCP.
 pub const ADDRESS_VALUE: &str = "dr.address";
-/// How many of the fallback names from [`alternatives`] are compared when testing whether a name was generated.
+/// How many of the fallback names from [`alternatives`] are compared with a returning VM's name, to detect that the
+/// other site renamed the VM only to avoid a name conflict.
 const ALTERNATIVES_MAX: usize = 32;
 
 /// A VM as it would be at this site.
@@ -145,8 +146,8 @@ impl<'a> Arrival<'a> {
     ) -> Option<String> {
         vm.spec.possible_owners.clone_from(&kept.spec.possible_owners);
         vm.rules.preferred_owners.clone_from(&kept.rules.preferred_owners);
-        // The other site drops start dependencies on VMs that it does not have. So keep such a dependency here, even
-        // though the other site's record lacks it.
+        // The other site drops start dependencies on VMs that it does not have, so its description of this VM lacks
+        // them. Restore the dependencies on VMs outside this VM's replication from `kept`.
         let stays = |other: &&VmId| !self.is_in_group_of(kept.id, **other);
         vm.rules.start_after.extend(kept.rules.start_after.iter().filter(stays));
         if !record.is_complete {
@@ -181,8 +182,9 @@ impl<'a> Arrival<'a> {
         is_theirs && (has_arrived || self.is_in_group_of(vm, other))
     }
 
-    /// Chooses the VM's name here. The VM gets the name that it has at the other site, with two exceptions: that name
-    /// is in use here, or the other site generated it to avoid a name conflict.
+    /// Chooses the VM's name at this site, which is normally its name at the other site. If that name is taken at this
+    /// site, or the other site generated it to avoid a conflict, a VM that this site already has (`kept`) keeps its
+    /// name. A new VM whose name is taken gets a fallback name.
     fn name(&self, sent: &v1::ReplicaVm, record: &v1::BackedUpVm, kept: Option<&Vm>) -> String {
         let Some(kept) = kept else { return self.free_name(&sent.name) };
         let own = &kept.spec.name;
@@ -208,8 +210,8 @@ impl<'a> Arrival<'a> {
     ) -> Result<(), Status> {
         let is_own = record.cluster_id == record::cluster_id(self.state);
         let site = self.state.dr.sites.get(&self.peer).filter(|_| !is_own);
-        // A quarantined VM must not get an existing tap device back, because the cluster does not filter such a
-        // device's traffic.
+        // If a NIC used a pre-existing tap device when the VM last ran here, it must not return to that device while
+        // the VM is quarantined, because the cluster does not filter such a device's traffic.
         let is_quarantined = record.quarantined;
         let may_return =
             |(nic, _): &(NicSpec, String)| !is_quarantined || nic.options.tap.is_empty();
@@ -262,8 +264,8 @@ impl<'a> Arrival<'a> {
         ))
     }
 
-    /// Attaches each NIC to its network. A NIC that is left without an address gets a free one when the VM is
-    /// installed.
+    /// Attaches each NIC to its network. A NIC that is left without an address gets a free one later, when the VM is
+    /// created at this site.
     fn assign_addresses(
         &self,
         vm: &mut Vm,

@@ -52,7 +52,8 @@ async fn start(
     jobs::anywhere(controller, turn, job(Some(replica))).await
 }
 
-/// Runs a job on the replica's files to its end, and returns the frames that it has sent.
+/// Runs a data mover's job on the replica's files to its end, and returns the messages (frames) that the data mover has
+/// sent.
 async fn run(
     controller: &Controller,
     replication: &Replication,

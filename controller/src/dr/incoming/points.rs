@@ -42,7 +42,8 @@ pub fn is_unreplicated(point: &v1::RecoveryPoint) -> bool {
     point.kind == "unreplicated"
 }
 
-/// Deletes a point of the kind `unreplicated`.
+/// Deletes a point of the kind `unreplicated`, which preserves this site's disks as they were when the other site took
+/// the VMs in a failover.
 pub async fn delete_point(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -57,7 +58,7 @@ pub async fn delete_point(
     run(controller, replication, job).await.map(drop)
 }
 
-/// Extracts the point from a job's output frames.
+/// Finds the recovery point that a data mover reported as restored in its output messages, `frames`.
 pub(super) fn restored(
     replication: &Replication,
     frames: Vec<Kind>,

@@ -24,7 +24,7 @@ pub(super) fn later(chosen: &v1::ReplicaPoint, newest: &v1::ReplicaPoint) -> Qua
     later
 }
 
-/// Puts the quarantines into the descriptions of a point's VMs.
+/// Marks the VMs that `quarantines` lists as quarantined, in their descriptions in a recovery point.
 pub(super) fn add(point: &mut v1::ReplicaPoint, quarantines: &Quarantines) {
     for vm in &mut point.vms {
         if let Ok(Described { id, mut record, .. }) = Described::of(vm)

@@ -109,7 +109,8 @@ pub struct Inbound<'a> {
     stream: &'a Receiving<'a>,
     /// When the last `begin` frame arrived.
     begun_ms: u64,
-    /// The owner's file paths from the last `begin` frame.
+    /// The path of each replicated file at the owner site, as the last `begin` frame gave it. `None` before the first
+    /// such frame.
     origins: Option<Origins>,
     memory: Memory,
 }

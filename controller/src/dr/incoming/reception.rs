@@ -24,7 +24,7 @@ pub struct Incoming {
     pub(super) install_turn: Arc<tokio::sync::Mutex<()>>,
     /// The result of each replica's last readiness test, and the version of the replica that was tested.
     readiness: Mutex<BTreeMap<ReplicationId, (Version, Readiness)>>,
-    /// Notified when the fingerprint of a replica's VMs changes, so that its readiness is tested again.
+    /// Notified when the hash of a replica's VM descriptions changes, so that the replica's readiness is tested again.
     pub(super) changed: Notify,
 }
 
@@ -50,7 +50,7 @@ struct Entry {
 pub enum Newest {
     #[default]
     Unknown,
-    /// The journal is being read.
+    /// The replica's journal is being read to find the newest point.
     Asked,
     Absent,
     At(u64),
@@ -90,7 +90,7 @@ async fn read_newest(controller: Arc<Controller>, id: ReplicationId) {
 }
 
 impl Incoming {
-    /// Forgets everything, and ends all streams.
+    /// Clears this leader's in-memory state of all replicas, including their readiness, and ends all incoming streams.
     pub fn forget(&self) {
         self.lock().clear();
         self.set_readiness(BTreeMap::new());

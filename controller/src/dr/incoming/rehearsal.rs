@@ -33,13 +33,15 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The sleep after planning lasts the planning time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 10;
 const JOBS_AT_ONCE: usize = 4;
-/// How long one round may spend on reading points, and again on start tests. Whatever is left waits for the next round.
+/// How long one pass over the replicas may spend on reading recovery points. Its start tests get the same time again.
+/// Whatever is left waits for the next pass.
 const JOBS_TIME_MAX: Duration = Duration::from_secs(1);
-/// How often a replica's newest point is read again, even if the descriptions of its VMs have not changed.
+/// How long a replica's newest point stays cached. After that it is read again, even if the descriptions of its VMs
+/// have not changed.
 const REREAD_MS: u64 = 300_000;
 const RETEST_MS_MIN: u64 = 20_000;
-/// The interval at which a start test is repeated is at least this long per cached test. That limits the rate to about
-/// ten tests a second, however many replicas there are.
+/// Each test of whether a VM could start is repeated after an interval of at least this value times the number of
+/// cached tests. That limits the rate to about ten tests a second, however many replicas there are.
 const RETEST_MS_PER_TEST: u64 = 100;
 /// The retry interval after a failure is the normal retest interval divided by this number.
 const RETRIES_PER_RETEST: u64 = 10;
@@ -50,7 +52,7 @@ pub(super) struct Rehearsal {
     tests: BTreeMap<Probe, Tested>,
 }
 
-/// The newest point of a replica.
+/// The cached result of reading a replica's newest recovery point. It is read again at `due_ms`.
 struct Read {
     version: Version,
     due_ms: u64,
@@ -71,7 +73,8 @@ pub(super) struct Arriving {
     runs: bool,
 }
 
-/// The results of one round, and the start tests that the nodes still have to run.
+/// One round of readiness tests of the replicas: the results so far, and the start tests that the nodes still have to
+/// run.
 #[derive(Default)]
 pub(super) struct Round {
     pub results: BTreeMap<ReplicationId, Readiness>,
@@ -284,8 +287,8 @@ pub(super) fn arriving(
         reported::check(state, replica, sent)?;
         let (mut vm, _) = Arrival::of(state, replica, None).draft(sent)?;
         vm.spec = local_vm(state, replica, sent, &points::paths(sent), None)?.spec;
-        // Keep only the start dependencies on VMs that this site owns. The others either arrive with the VM or stay at
-        // the other site.
+        // Keep only the start dependencies on VMs that this site owns. Any other VM that this one depends on either
+        // fails over together with it, or stays at the other site.
         vm.rules.start_after.retain(|other| state.is_owned(*other));
         Ok(Arriving { replication: replica.id.clone(), id, vm, runs: sent.runs })
     };

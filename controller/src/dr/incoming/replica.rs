@@ -172,8 +172,8 @@ async fn restore(
 ) -> Result<(), Status> {
     let _pin = controller.part::<Activity>().pin(&access.name, &backup.id);
     let target = |stored: &v1::BackupFile| {
-        // Skip a backed-up file that is larger than the replica's file: it is a different disk, and the quota does not
-        // cover it.
+        // Skip a backed-up file that is larger than the replica's file. It is a different disk, and the quota for the
+        // other site's replicas does not cover the extra size.
         let file = vm.files.get(&stored.name).filter(|file| stored.bytes <= file.bytes)?;
         let file = Some(files::reference(&controller.state(), file));
         Some(v1::RestoreTarget { name: stored.name.clone(), file, on_demand: false })
@@ -202,8 +202,8 @@ pub async fn demote(
     Ok(vms)
 }
 
-/// Returns a point that describes this site's own stopped copies of the VMs. Also returns the records of all VMs of the
-/// replication. The record of a VM that never arrived here is unchanged.
+/// Returns a point that describes the VMs as they are stopped at this site. Also returns the replication's `ReplicaVm`
+/// entries, updated to list those VMs' files. The entry of a VM that never arrived here is returned unchanged.
 pub(super) fn as_replica(
     state: &State,
     replication: &Replication,
@@ -218,7 +218,8 @@ pub(super) fn as_replica(
             description: record::of(state, vm).encode_to_vec(),
             consistency: "crash".into(),
             epoch: vm.epoch.0,
-            // The VM was stopped only because it left this site, so a failover to this point should start it.
+            // The VM is stopped here only because it moved to the other site. Record it as running, so that a later
+            // failover to this point starts it.
             runs: true,
             ..<_>::default()
         };

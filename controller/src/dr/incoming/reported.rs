@@ -31,8 +31,8 @@ pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Re
     let kept = state.vms.get(&id).map(|kept| record::sources(state, kept)).unwrap_or_default();
     for listed in &vm.files {
         let path = listed.file.as_ref().map_or("", |file| file.path.as_str());
-        // Use the VM's description and not `listed`, because the description decides whether the VM opens the file for
-        // writing.
+        // Take the writability from the VM's description, not from its list of files, because the description decides
+        // whether the VM opens the file for writing.
         let is_writable = files.iter().any(|it| it.name == listed.name && it.slot.is_some());
         let is_kept = kept.iter().any(|source| {
             source.file.as_ref().is_some_and(|file| file.path == path)

@@ -50,8 +50,9 @@ pub async fn replicate(
     let displaced = controller.part::<Incoming>().begin_stream(&open.id, open.term)?;
     configure(controller, &mut replication, open).await?;
 
-    // Serve the stream in its own task, because nothing polls the reply stream while the link is stalled. The receiving
-    // mover must be able to end even during a stall, because a failover needs the mover's locks.
+    // Serve the stream in its own task, so that it can end even while the link is stalled and nothing polls the reply
+    // stream. The receiving mover must be able to end during such a stall, because a failover needs the locks that it
+    // holds.
     let (answers, queue) = mpsc::channel(ANSWERS_MAX);
     let task = tokio::spawn(serve(Arc::clone(controller), replication, input, answers, displaced));
     let failure = futures::stream::once(task).filter_map(|ended| async move {
@@ -71,7 +72,7 @@ pub(super) fn check_open(
     Ok(replication)
 }
 
-/// Adopts the owner's name and settings.
+/// Updates the replication's name and settings to those that the owner site has sent, and marks it as not paused.
 async fn configure(
     controller: &Controller,
     replication: &mut Replication,

@@ -160,7 +160,8 @@ fn a_site_can_be_limited_to_mapped_networks() {
     let plan = v1::RecoveryPlan { networks: networks.clone(), ..Default::default() };
     local(&state, &vm, Some(&plan)).unwrap();
 
-    // Only a VM whose home is this site may keep an unmapped network that it had before.
+    // A VM may keep a network that it had here before, but that has no mapping, only if its replication was enabled at
+    // this site (`is_home`).
     add(&mut state, web("/here"));
     assert!(local(&state, &vm, None).is_err());
     let (home, sent) = (Replication { is_home: true, ..replication() }, sent(&vm));

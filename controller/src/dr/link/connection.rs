@@ -90,8 +90,9 @@ impl Peer {
     }
 
     /// The cached connection to the other site's leader. `None` if a call on it has failed, or if it trusts a CA other
-    /// than `pin`. A connection with an outdated CA is not reused even if it works: each of its two channels (short
-    /// calls and bulk data) connects only at its first use, so the other channel could still fail.
+    /// than `pin`. A connection with an outdated CA is not reused even if it works. It has two channels (short calls
+    /// and bulk data), and each connects only at its first use, so an unused channel could still fail its TLS
+    /// handshake.
     fn trusted_leader(&self, pin: Option<CaPin>) -> Option<Arc<Connection>> {
         let known = lock(&self.known);
         known.leader.clone().filter(|leader| !known.is_suspect && Some(leader.pin) == pin)

@@ -24,14 +24,15 @@ use crate::dr::link::Links;
 const GAP_MS_MAX: u64 = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When this site last had a leader, on the clock of [`boot_ms`]. A new process starts without this information.
+/// The times at which this site was last seen to have a leader, on the clock of [`boot_ms`]. They are kept only in
+/// memory, so they are `None` after the controller restarts.
 #[derive(Default)]
 pub(super) struct Presence {
-    /// When this controller last led with a quorum, or received a heartbeat. The sender of a heartbeat may lack a
-    /// quorum.
+    /// When this controller last led with a quorum, or received a Raft heartbeat from another leader. That other leader
+    /// may lack a quorum.
     last_seen_at: Option<u64>,
-    /// When the site was last known to be up. At that time a leader had a quorum, and any earlier outage had been
-    /// handled by marking the site's ownership as unconfirmed.
+    /// When the site was last known to be up. That means that a leader had a quorum, and that after any earlier outage
+    /// the site had marked its ownership of the replications as unconfirmed.
     up_at: Option<u64>,
 }
 
@@ -40,8 +41,8 @@ fn is_recent(at: Option<u64>, now: u64) -> bool {
 }
 
 impl Presence {
-    /// Records that this leader has a quorum. That alone does not mark the site as up after downtime; [`doubt_if_down`]
-    /// does.
+    /// Records that this leader has a quorum. After downtime, that does not advance `up_at`: [`doubt_if_down`] must
+    /// first mark the site's ownership as unconfirmed.
     fn note_quorum(&mut self, at: u64) {
         self.last_seen_at = self.last_seen_at.max(Some(at));
         if is_recent(self.up_at, at) {
@@ -75,7 +76,7 @@ impl v1::presence_server::Presence for PresenceService {
     }
 }
 
-/// Records that the leader, another controller, has sent log entries or a heartbeat.
+/// Records that this controller, as a follower, has received log entries or a heartbeat from the leader.
 pub fn note_heartbeat(controller: &Controller) {
     lock(&controller.part::<Links>().presence).last_seen_at = Some(boot_ms());
 }
@@ -104,7 +105,8 @@ pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
     }
 }
 
-/// Merges another controller's presence into this one's. A controller of release 0.2 does not answer.
+/// Asks another controller when it last knew this site to be up, and records that time if it is later than ours. A
+/// controller of release 0.2 does not answer.
 async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
     let (asked_at, mut client) = (boot_ms(), PresenceClient::new(channel));
     if let Ok(Ok(reply)) = timeout(ASK_TIMEOUT, client.get_presence(v1::PresenceRequest {})).await
@@ -121,8 +123,8 @@ pub async fn doubt_if_down(controller: &Arc<Controller>) -> bool {
     if is_recent(lock(presence).up_at, now) {
         return true;
     }
-    // Confirm the leadership first. A partitioned leader does not step down, and its stale state may lack a replication
-    // that the site now owns.
+    // Confirm the leadership first, because a partitioned leader does not step down. Its stale state may lack a
+    // replication that this site now owns, and it would then wrongly find nothing to mark as unconfirmed.
     if controller.raft.confirm_leadership().await.is_err() {
         return false;
     }

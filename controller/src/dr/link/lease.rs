@@ -18,8 +18,9 @@ use crate::dr::{change, find};
 
 const FENCE_MS_MAX: u64 = 3_600_000;
 
-/// Removes from `grants` (the VM leases to renew) each VM for which this site no longer holds a site lease. The VMMs
-/// then pause those VMs.
+/// Removes from `grants` (the VM leases to renew) each VM that has automatic failover between sites, and whose site
+/// lease this site no longer holds. A site lease is the right to run the VM, which the witness or the replica site
+/// grants. The VMMs then pause the removed VMs.
 pub fn withhold_grants(controller: &Arc<Controller>, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
     steps::withhold_grants(&Leading::of(controller), term, grants);
 }
@@ -105,7 +106,7 @@ pub async fn set_witness(
             own.name
         )));
     }
-    // Require a site lease first, because without one the commit would pause the VMs.
+    // Require a site lease first. Once automatic failover is committed, the VMs are paused unless this site has one.
     if !steps::has_lease(&Leading::of(controller), controller.raft.status().term, &own) {
         let peer = controller.state().site_name(own.peer);
         let text = format!("site {peer} has not answered recently; check the link, and retry");
@@ -197,8 +198,9 @@ pub async fn accept_witness(
     commit_mode(controller, own, automatic).await
 }
 
-/// Validates the automatic failover mode that the owner site requests. `given_ms` is how long the owner needs to fence
-/// a node. A switchover makes this site the owner, so that time must also be long enough for this site's nodes.
+/// Validates the automatic failover mode that the owner site requests. `given_ms` is the time that the owner site needs
+/// to fence a node. It must be at least the time that this site needs, because a switchover can make this site the
+/// owner.
 fn checked_mode(
     controller: &Controller,
     own: &Replication,

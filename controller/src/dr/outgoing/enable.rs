@@ -191,7 +191,7 @@ async fn survey(
     Ok((vms, written.into_iter().sum()))
 }
 
-/// Tells the other site of a replication that it does not know yet.
+/// Announces a new replication to the other site, which creates the replica.
 pub async fn announce(
     controller: &Arc<Controller>,
     replication: &Replication,

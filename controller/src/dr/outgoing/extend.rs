@@ -23,7 +23,8 @@ use crate::dr::{change, find, link};
 /// How long a request waits for the other site's answer.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// The other site's answer about the VMs that are joining.
+/// Whether the other site has accepted the VMs that are being added to a consistency group; `None` before its first
+/// answer.
 pub type Answer = Option<Result<(), Status>>;
 
 /// Commits the group's new VMs, and waits until the other site has accepted or refused them; see [`offer_members`].

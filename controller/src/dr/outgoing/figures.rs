@@ -80,7 +80,7 @@ pub fn per_s(bytes: u64, elapsed_ms: u64) -> u64 {
 #[derive(Default)]
 pub struct Meter {
     pub total: u64,
-    /// The bytes counted in each recent second.
+    /// For each recent second, oldest first: its time in seconds, and the bytes counted in it.
     recent: VecDeque<(u64, u64)>,
 }
 
@@ -138,7 +138,8 @@ impl Line {
     pub fn note(&mut self, from_us: u64, to_us: u64, bytes: u64) {
         self.sent.add(to_us / 1_000, bytes);
         if to_us.saturating_sub(from_us) >= WAIT_US_MIN {
-            // Overlapping waits of several streams count once.
+            // Add the time that this frame waited for the link. If frames of several streams waited at once, count the
+            // overlap only once.
             self.sample_us += to_us.saturating_sub(from_us.max(self.waited_until_us));
             (self.sample_bytes, self.waited_until_us) = (self.sample_bytes + bytes, to_us);
         }
@@ -146,8 +147,8 @@ impl Line {
             self.measured_bytes_per_s = per_s(self.sample_bytes, self.sample_us / 1_000);
             (self.sample_bytes, self.sample_us) = (0, 0);
         } else if self.measured_bytes_per_s > 0 {
-            // If the link has become faster, frames no longer wait and no new sample is taken. So raise the estimate to
-            // the rate at which data is being sent.
+            // The bandwidth is measured only while frames wait for the link. If the link has become faster, they no
+            // longer wait, and the estimate would stay too low. So raise it to the rate at which data is being sent.
             let sent_bytes_per_s = self.sent.per_s(to_us / 1_000);
             self.measured_bytes_per_s = self.measured_bytes_per_s.max(sent_bytes_per_s);
         }

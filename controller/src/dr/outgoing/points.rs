@@ -41,7 +41,8 @@ struct Points<'a> {
     /// One sender for each VM, ordered by VM ID. Empty before the first point.
     senders: Vec<Sender>,
     base: Vec<v1::FileBase>,
-    /// When the last point was requested (`asked_ms`), and when the last committed point was (`committed_ms`).
+    /// `asked_ms` is the time at which the newest point was requested. `committed_ms` is the value that `asked_ms` had
+    /// for the newest committed point.
     asked_ms: u64,
     committed_ms: Option<u64>,
 }
@@ -210,7 +211,8 @@ impl Points<'_> {
         let mut figures = self.stream.flow.figures();
         let due_ms = figures.freeze_due_ms(&self.stream.replication.settings);
         let freeze = due_ms.is_some_and(|due_ms| due_ms <= self.asked_ms);
-        // Record the freeze even if the point fails. Otherwise a failing stream would freeze the guests repeatedly.
+        // Record the freeze now, before the point can fail. Otherwise the freeze would remain due, and every retry of a
+        // failing stream would freeze the guests again.
         if freeze {
             figures.frozen_ms = Some(self.asked_ms);
         }

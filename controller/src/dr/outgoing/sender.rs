@@ -204,8 +204,8 @@ impl Sender {
         self.mover.send(Input::Proceed(stage.into())).await;
     }
 
-    /// Returns the VM's part of the point that was just captured. If the request only asked for sizes (`survey`), this
-    /// also returns how many bytes the guest has written since its VMM started.
+    /// Returns this VM's description and file list for the point that was just captured. If the mover's job only asked
+    /// for sizes (its `survey` flag), this also returns how many bytes the guest has written since its VMM started.
     pub async fn files(&mut self, subject: &Subject) -> Result<(v1::ReplicaVm, u64), Status> {
         let mut written_bytes = 0;
         loop {
@@ -241,7 +241,8 @@ impl Sender {
         Ok(last.changed_bytes)
     }
 
-    /// Consumes the job's heartbeats between two points, until the job fails.
+    /// Runs between two points, and discards the data mover's keep-alive messages. Returns only when the mover fails or
+    /// sends anything else.
     pub async fn idle(&mut self) -> Result<(), Status> {
         next_output(&mut self.mover).await?;
         Err(confused(&self.name))
@@ -249,7 +250,8 @@ impl Sender {
 }
 
 fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
-    // Count this as progress, because a long comparison may find nothing to send.
+    // Count the data mover's report as progress even if no pages were sent, because a long comparison with the replica
+    // may find nothing to send.
     let now_ms = stream.note_moved();
     if now_ms >= stream.opened_ms + RECOVERED_AFTER_MS {
         stream.controller.part::<Problems>().clear(&stream.replication.id);

@@ -38,8 +38,8 @@ pub fn mark(switch: &Switch, vm: VmId, count: u64) {
     switch.update(vm, |it| it.memory.marked = count.clamp(it.memory.marked, it.memory.completed));
 }
 
-/// Waits for pieces that the VM's mover has to send. `None` once the file is sealed and the mover has received all
-/// pieces.
+/// Waits for the next batch of pieces that the VM's data mover must send to the other site. Returns `None` once the
+/// state file is sealed and all its pieces have been handed to the mover.
 pub async fn next_pieces(switch: &Switch, vm: VmId) -> Option<v1::MirrorPieces> {
     let has_update =
         |it: &steps::Member<Pieces>| !it.memory.waiting.is_empty() || it.file.is_some();
@@ -69,7 +69,8 @@ fn pages(piece: &v1::MemoryPiece) -> u64 {
     }
 }
 
-/// The handle through which the executor of a VM's `Save` task passes the VM's pre-copy to a switchover.
+/// A handle for the executor of a VM's `Save` task. Through it, the executor reports each piece that the pre-copy has
+/// written, so that the switchover can send the piece to the other site.
 pub struct Mirror {
     switch: Arc<Switch>,
     vm: VmId,
@@ -86,7 +87,8 @@ impl Mirror {
         Some(Self { switch, vm, bytes_per_s })
     }
 
-    /// Queues the pieces from one of the VMM's pre-copy progress messages for the data mover.
+    /// Queues pre-copy pieces, which the data mover will send to the other site. `about` is the VMM's progress message
+    /// that reported them.
     pub fn tell(&self, about: &v1::PreCopyProgress, pieces: Vec<v1::MemoryPiece>) {
         self.switch.update(self.vm, |member| {
             member.memory.path.clone_from(&about.path);
@@ -129,7 +131,7 @@ mod tests {
         (switch, mirrors)
     }
 
-    /// Reports `count` pieces of 2 MiB each.
+    /// Reports to the switchover that a VM's pre-copy is in `phase`, and has written `count` more pieces of 2 MiB each.
     fn tell(mirror: &Mirror, phase: &str, count: usize) {
         let piece = Some(Piece::Segment(v1::SegmentPiece { pages: 512, ..<_>::default() }));
         let about = v1::PreCopyProgress { phase: phase.into(), ..<_>::default() };

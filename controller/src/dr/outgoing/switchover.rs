@@ -29,7 +29,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a switchover waits for a temporary obstacle to clear, such as another task or a broken link.
 const BLOCKED_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// Moves the VMs to the other site. If the task is cancelled before they are being stopped, the switchover is aborted.
+/// Moves the VMs to the other site. Cancelling the task aborts the switchover, unless it has already begun to stop the
+/// VMs.
 pub async fn switchover(
     task: &Task,
     replication: &Replication,
@@ -82,8 +83,8 @@ pub async fn await_switchover(controller: &Controller, id: &str) -> Result<(), S
     if let Some(task) = running {
         let _whatever_its_outcome = task.ended().await;
     }
-    // Also wait for the replicated state to settle: once a switchover is stopping the VMs, it continues even after its
-    // task has ended.
+    // Also wait until the replicated state shows the switchover as aborted, refused or accepted. Once a switchover is
+    // stopping the VMs, it continues even after its task has ended.
     until(controller, |state| steps::is_settled(state, id).then_some(())).await
 }
 
@@ -193,8 +194,8 @@ async fn check_arrival(
     reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status))
 }
 
-/// Reports the progress of a switchover that has begun. It returns, with an error, only if this site has surrendered
-/// the VMs and the other site's answer stays blocked for too long.
+/// Reports the progress of a switchover that has begun. Returns only in one case, with an error: this site has
+/// surrendered the VMs, and a problem such as an unreachable site has delayed the other site's answer for too long.
 async fn watch(
     controller: &Arc<Controller>,
     replication: &Replication,

@@ -42,7 +42,7 @@ pub fn originals_blocked(state: &State, test: &Test) -> Vec<VmId> {
     with_macs.filter_map(|vm| vm.profile.tags.get(ORIGINAL_TAG)?.parse().ok()).collect()
 }
 
-/// The reason why a test should be removed now; `None` if it should stay.
+/// The reason why a test failover should be removed now; `None` if it should stay.
 pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Option<&'static str> {
     let is_here = |vm: VmId| state.replication_of(vm).is_some_and(Replication::owns);
     match test.expires_at {
@@ -52,14 +52,14 @@ pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Op
     }
 }
 
-/// Removes a test. A task that is still working on it fails with `why`.
+/// Removes a test failover. A task that is still working on it fails with the reason `why`.
 pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Result<(), Status> {
     let _claim = controller.part::<Runs>().take_over(name, why).await;
     remove(controller, name).await
 }
 
-/// Removes a test. The caller must have exclusive access to the test (its `Claim`). After a failure the test stays
-/// recorded as expired, so the leader tries again.
+/// Removes a test failover, with its VMs, volumes and networks. The caller must have exclusive access to the test, by
+/// holding its `Claim` guard. If the removal fails, the test stays recorded as expired, so the leader tries again.
 pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Status> {
     let test = controller.state().dr.tests.get(name).cloned();
     let Some(test) = test else { return Ok(()) };

@@ -80,7 +80,8 @@ impl Run<'_> {
         result
     }
 
-    /// Chooses the points and checks the copies. It changes nothing.
+    /// Chooses the recovery points for a test failover, and checks that the copies of their VMs can be created. Changes
+    /// nothing in the cluster.
     async fn draft(&mut self, test: &str) -> Result<Draft, Status> {
         let replications = Vec::from_iter(self.resolved.replications.values().cloned());
         if let Some(owned) = replications.iter().find(|it| it.owns() && self.choice.number == 0) {
@@ -188,7 +189,8 @@ impl Run<'_> {
         self.task.commit(Step::new(RECORDED_STEP, &()), change).await.map(|_| test)
     }
 
-    /// Creates the volumes and the VMs of one point, and returns notes. Clean-up removes what a failure leaves.
+    /// Creates the volumes and the test VMs for one recovery point. Returns notes for the operator about addresses that
+    /// could not be kept. After a failure, the test's clean-up removes whatever was created.
     async fn copy_group(
         &self,
         api: &AdminApi,

@@ -67,8 +67,8 @@ impl Resolved {
         Self { tiers, members, replications, ..Self::default() }
     }
 
-    /// Adds the VMs that the plan omits from its consistency groups, because a group changes site as a whole. Such a VM
-    /// starts in the last tier that has a VM of its group.
+    /// If the plan lists only some VMs of a consistency group, adds the others, because a group changes site as a
+    /// whole. An added VM starts in the last tier that has a VM of its group.
     fn add_unlisted(&mut self) {
         for group in self.replications.values() {
             let listed = self.members.iter().filter(|it| it.replication == group.id);
@@ -97,8 +97,8 @@ pub fn decode(stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
     })
 }
 
-/// Decodes a plan, and updates its VM names to the current ones. A VM that cannot be found by any name is shown by its
-/// ID.
+/// Decodes a plan, and updates its VM names to the current ones. If no name identifies a VM any more, its ID is shown
+/// instead.
 pub fn current(state: &State, stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
     let mut plan = decode(stored)?;
     for typed in plan.tiers.iter_mut().flat_map(|tier| &mut tier.vms) {
@@ -179,8 +179,8 @@ pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Status> {
     check_addresses(state, plan, &resolved.members)
 }
 
-/// Resolves the VM names of a plan. A VM that was changed or removed since the plan was set does not affect the other
-/// VMs.
+/// Resolves the VM names of a plan. A name that no longer resolves, because its VM was changed or removed since the
+/// plan was set, is listed in `missing`. The other VMs are still resolved.
 pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Status> {
     check_name("recovery plan", &plan.name).map_err(refusal)?;
     check_size(plan)?;

@@ -115,7 +115,7 @@ impl Gate {
                 _ => GateResult::Waiting("it is not running".into()),
             };
         };
-        // Ignore a report from an earlier boot.
+        // Ignore a guest agent's report from another epoch, because it describes an earlier run of the VM.
         let guest = guest.filter(|(epoch, _)| *epoch == runner.epoch).map(|(_, info)| info);
         match (&self.condition, guest.filter(|info| info.heartbeat == "ok")) {
             (Condition::Started, _) | (Condition::Heartbeat, Some(_)) => GateResult::Passed,

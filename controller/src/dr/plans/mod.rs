@@ -1,7 +1,8 @@
 //! Test failovers, recovery plans and drills.
 //!
-//! A task records its test or report before it changes anything else. So if a record is unfinished and no task is
-//! working on it, a failed task has left it behind. [`supervise_runs`] cleans up such records.
+//! Before a task changes anything else, it commits a record: the test failover that it starts, or the report of its
+//! run. So if a record is unfinished and no task is working on it, a failed task has left it behind. [`supervise_runs`]
+//! cleans up such records.
 
 mod cleanup;
 mod copies;
@@ -36,7 +37,7 @@ pub use reports::view as report_view;
 pub use run::{Mode, run, test_one};
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// The delay before retrying after the removal of a test failover, or the start of a drill, has failed.
+/// The delay before a retry, if the leader has failed to remove a test failover or to start a drill.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// For each test failover that a task is working on, a channel that tells the task why it should stop.
@@ -60,8 +61,9 @@ struct Claim<'a> {
 }
 
 impl Runs {
-    /// Locks the list of tests that tasks are working on. To find abandoned records, read the replicated state while
-    /// holding this lock. Otherwise work could begin or end between reading the list and reading the state.
+    /// Locks the list of test failovers that tasks are working on. To find test failovers that no task is working on,
+    /// read the replicated state while holding this lock. Otherwise work could begin or end between reading the list
+    /// and reading the state.
     fn claims(&self) -> MutexGuard<'_, Claims> {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -76,8 +78,8 @@ impl Runs {
         Some(Claim { runs: self, subject: subject.into(), stop })
     }
 
-    /// Asks the task that is working on a test to stop, waits until it has stopped, and takes exclusive access to the
-    /// test.
+    /// Takes exclusive access to a test failover. If another task is working on it, asks that task to stop, and waits
+    /// until it has stopped.
     async fn take_over(&self, subject: &str, why: &str) -> Claim<'_> {
         loop {
             if let Some(claim) = self.claim(subject) {
@@ -93,7 +95,7 @@ impl Runs {
 }
 
 impl Claim<'_> {
-    /// Waits until another task asks this one to give up the test, and returns the reason.
+    /// Waits until another task asks this one to give up its exclusive access to the test failover. Returns the reason.
     async fn stopped(&mut self) -> String {
         let why = self.stop.wait_for(Option::is_some).await;
         why.ok().and_then(|why| (*why).clone()).unwrap_or_default()
@@ -110,7 +112,8 @@ fn is_running(controller: &Controller, plan: &str) -> bool {
     Running::of(controller).uses(&controller.state(), &Target::Plan(plan.into()))
 }
 
-/// Removes the tests that are over, closes interrupted runs, and begins drills. Runs while this controller leads.
+/// Removes the test failovers that are over, closes the reports of interrupted recovery plan runs, and begins the
+/// drills that are due. Runs while this controller leads.
 pub async fn supervise_runs(controller: Arc<Controller>) {
     let (mut tasks, mut under_way) = (JoinSet::new(), BTreeMap::<Target, AbortHandle>::new());
     let mut changes = Changes::of(&controller);
@@ -132,7 +135,7 @@ pub async fn supervise_runs(controller: Arc<Controller>) {
     }
 }
 
-/// The tests to remove and the plans to drill, each with the reason.
+/// The test failovers that are due for removal and the recovery plans that are due for a drill, each with the reason.
 fn due(controller: &Controller) -> Vec<(Target, &'static str)> {
     let claims = controller.part::<Runs>().claims();
     let (state, now) = (controller.state(), controller.clock.now_ms());

@@ -21,7 +21,8 @@ use crate::base::commit;
 use crate::dr::{self, Problems, incoming, link};
 use crate::tasks::Progress;
 
-/// If an earlier run began to move some VMs, this is how long a later run waits for them to arrive.
+/// How long a run of a recovery plan waits for the VMs of one tier to arrive at this site. An earlier run may have
+/// begun to move them.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
 
 type Moved = Result<v1::RecoveryReport, Status>;
@@ -48,9 +49,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Adds general warnings about a failover to the report of a plan's dry run. Each VM's data loss is added by
-    /// [`Self::check`]. A dry run of each replication's own failover is not used for either, because it would ignore
-    /// the plan's networks.
+    /// Adds general warnings about a failover to the report of a plan's dry run. [`Self::check`] adds each VM's data
+    /// loss. Neither function dry-runs the failovers of the individual replications, because those dry runs would
+    /// ignore the plan's networks.
     fn warn_of_losses(&mut self, away: &[Replication]) {
         let mut notes = Vec::new();
         for replication in away {
@@ -209,8 +210,8 @@ impl Run<'_> {
         Err(about(&replication.name, &Status::failed_precondition(problem)))
     }
 
-    /// Ends each test failover whose VMs use the MAC addresses of the arriving VMs. Then records the plan's networks
-    /// and addresses.
+    /// Ends each test failover whose VMs use the MAC addresses of the VMs that are about to move to this site. Then
+    /// stores the plan's networks and addresses in the replications of the moving VMs.
     async fn prepare(&mut self, away: &[Replication]) -> Result<(), Status> {
         if !away.is_empty() {
             self.task.check_recent()?;
@@ -218,7 +219,8 @@ impl Run<'_> {
         let tests = blocking_tests(&self.controller.state(), away);
         for test in tests {
             self.progress.step(format!("removing {test}"));
-            // If the test cannot be removed now, only add a note: the recovery is more important.
+            // If the test failover cannot be removed now, only add a note to the report: the recovery is more
+            // important.
             let ended = cleanup::end_test(self.controller, &test, cleanup::ORIGINAL_ARRIVES).await;
             self.report.notes.push(match ended {
                 Ok(()) => format!("{test} was removed, because it had the VMs' MAC addresses"),

@@ -23,7 +23,8 @@ pub fn view(stored: &Report) -> v1::RecoveryReport {
     v1::RecoveryReport { number: stored.number, plan: stored.plan.clone(), ..report }
 }
 
-/// Records the report under the next number, or reuses the number and the time that the previous leader assigned.
+/// Gives the report the next report number, and commits it. If an earlier leader already did that for this task, reuses
+/// that report's number and start time instead.
 pub(super) async fn open(task: &Task, report: &mut v1::RecoveryReport) -> Result<(), Status> {
     const STEP: &str = "open the report";
     let controller = &task.controller;
@@ -61,8 +62,8 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
 /// that it stored in replications. Returns whether all of that succeeded.
 pub async fn tidy(controller: &Controller) -> bool {
     let _beginning = controller.part::<Runs>().beginning.lock().await;
-    // Check the tasks before reading the state for `remains`. A run closes its report before its task ends. So if the
-    // task has ended and the report is still open, the run was interrupted.
+    // Check which plans have a running task before reading the state that is passed to `remains`. A plan's run closes
+    // its report before its task ends. So if the task has ended and the report is still open, the run was interrupted.
     let plans = Vec::from_iter(
         controller.state().dr.reports.iter().filter(|it| !it.has_ended).map(|it| it.plan.clone()),
     );
@@ -95,7 +96,8 @@ fn remains(state: &State, idle: &[String], now_ms: u64) -> Vec<DrChange> {
         record(&v1::RecoveryReport { ended_ms: now_ms, error: error.into(), ..view(stored) })
     }));
     for replication in state.dr.replications.values() {
-        // VMs that are already arriving at this site continue to do so without the run, and they still need the plan.
+        // Keep the arrival plan of VMs that are already moving to this site. Their move continues after the recovery
+        // plan's run has ended, and they still need its networks and addresses.
         let is_unused = !replication.owns() && replication.prepared.is_none();
         if is_unused && arrival_plan(replication).is_some_and(|plan| is_idle(&plan)) {
             changes.push(DrChange::SetArrivalPlan { id: replication.id.clone(), plan: Vec::new() });

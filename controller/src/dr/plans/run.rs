@@ -1,4 +1,4 @@
-//! The logic that recovery plan runs, in every mode, share with test failovers.
+//! The logic that is shared by test failovers and by every mode of running a recovery plan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ const PLAN_STEP: &str = "plan";
 struct FrozenPlan {
     #[prost(bytes, tag = "1")]
     definition: Vec<u8>,
-    /// The ID of each VM, by its name in the definition.
+    /// The ID of each VM, by the name that the plan's definition uses for it.
     #[prost(btree_map = "string, string", tag = "2")]
     vms: BTreeMap<String, String>,
 }
@@ -118,11 +118,11 @@ pub struct Run<'a> {
     pub copies: BTreeMap<VmId, VmId>,
     /// The run's report. It lists the plan's members in order, followed by the VMs that are missing.
     pub report: v1::RecoveryReport,
-    /// How many times the report has been saved for the next leader.
+    /// The number of the last task step (`report N`) that saved the report for the next leader; 0 if there is none.
     kept: usize,
 }
 
-/// A VM of a point, and the VM that a failover would create from it.
+/// A VM as a recovery point stores it, and the VM that a failover would create from it.
 pub struct Recovered {
     pub stored: v1::ReplicaVm,
     pub vm: Vm,
@@ -150,7 +150,8 @@ pub async fn test_one(
     Ok(run.finish(Ok(())))
 }
 
-/// Runs a plan. Once the report has been recorded, a failure is returned inside the report instead of as an error.
+/// Runs a recovery plan, and returns its report. Once the report has been opened in the replicated state, a failure is
+/// returned inside the report instead of as an error.
 pub async fn run(
     task: &Arc<Task>,
     mode: Mode,
@@ -251,7 +252,8 @@ impl<'a> Run<'a> {
         self.task.recall(&format!("report {number}"))
     }
 
-    /// Restores the previous leader's measurements. Whatever failed under that leader is tried again.
+    /// Restores the report that the previous leader saved for this run. The entries of VMs that failed are not
+    /// restored, so those VMs are tried again.
     fn recall_report(&mut self) {
         while self.kept_report(self.kept + 1).is_some() {
             self.kept += 1;
@@ -323,8 +325,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Reads the chosen recovery point of each replication. Returns each point with its VMs, whose file paths are
-    /// placeholders.
+    /// Reads the recovery point that this run uses for each replication. Returns each point with its VMs. The
+    /// specifications of those VMs have placeholders instead of real file paths.
     pub async fn points(
         &self,
         replications: &[Replication],

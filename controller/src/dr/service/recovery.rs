@@ -1,4 +1,4 @@
-//! The `Recovery` service.
+//! The `Recovery` gRPC service, which moves VMs between sites by a switchover or a failover.
 
 use std::sync::Arc;
 

@@ -66,7 +66,7 @@ pub struct FenceDevices {
     /// The task that is rereading the settings, if one is running.
     reload: Option<AbortHandle>,
     schedule: TestSchedule,
-    /// The tests that are under way.
+    /// The running tests of fence devices, by device and node.
     tests: Vec<((Device, NodeId), AbortHandle)>,
     calls: JoinSet<()>,
 }
@@ -152,8 +152,8 @@ fn record_answer(
     });
 }
 
-/// Records a fence device's answer. This calls `record_report` with the time and with whether the node is online. That
-/// closure returns true if the device has begun to report an online host as off, and in that case a warning is logged.
+/// Records a fence device's answer through `record_report`, which receives the current time and whether the node is
+/// online. That closure returns true when the device first reports an online host as off, and a warning is then logged.
 fn record(
     controller: &Controller,
     device: Device,
@@ -162,7 +162,8 @@ fn record(
 ) {
     let now = controller.clock.now_ms();
     let name = controller.state().node_name(node);
-    // Check this only for power devices: a node that is blocked from the storage can still be online.
+    // Only for a power device does an online node contradict a report of "off". A node that is blocked from the storage
+    // can still be online.
     let is_online =
         device == Device::Power && controller.state().nodes.get(&node).is_some_and(Node::is_online);
     note(controller, device, node, |switch| {
@@ -175,8 +176,8 @@ fn record(
     });
 }
 
-/// Reads the fence device settings of all nodes. It runs no fence agent, so all devices are available for fencing
-/// before the first one is tested.
+/// Reads the fence device settings of all nodes. It does not test the devices, so none of them has to wait for
+/// another's test before it can be used for fencing.
 async fn refresh(controller: Arc<Controller>) {
     let nodes: Vec<(NodeId, String)> =
         controller.state().nodes.values().map(|node| (node.id, node.name.clone())).collect();
@@ -229,7 +230,8 @@ pub async fn ask(
     let path = settings(controller, device, name);
     let word = blocking(move || Some(find(&path)?.and_then(is_on))).await?;
     record(controller, device, node, |switch, now, is_online| {
-        // Discard the answer if the device was switched meanwhile, because the recorded status may be newer.
+        // Discard the queried status if the device was told to switch on or off during the query, because the status
+        // that is already recorded may be newer.
         let is_current = !switch.is_switching && before.as_ref() == Some(&*switch);
         is_current && switch.record_test(now, word.clone(), is_online)
     });

@@ -10,14 +10,15 @@ use bellwether_types::NodeId;
 
 use super::Device;
 
-/// The most tests that run at once. By default an sshd accepts ten unauthenticated connections at a time, and the
-/// remaining ones are left for fencing.
+/// The most fence device tests that run at once. Many devices may share one sshd, which by default accepts ten
+/// unauthenticated connections at a time. The tests must leave some of those for fencing.
 const RUNNING_MAX: usize = 4;
-/// The least time between the starts of two tests.
+/// The least time between the starts of any two tests of fence devices.
 const STAGGER_MS: u64 = 100;
 /// The time between two tests of one device.
 const INTERVAL_MS: u64 = 3_600_000;
-/// The time between two tests if the last result is expected to change soon.
+/// The shorter time between two tests of one device. It applies if a storage device's last test failed, or if a power
+/// device seems to control another host.
 const RETRY_MS: u64 = 10_000;
 
 #[derive(Default)]
@@ -26,9 +27,9 @@ pub struct TestSchedule {
 }
 
 impl TestSchedule {
-    /// Returns the device to test now, if any; `running` lists the devices under test. The device with the oldest
-    /// result goes first. Among untested devices, storage devices go first, because a node may be waiting to get its
-    /// storage access back.
+    /// Returns the fence device to test now, if any; `running` lists the devices under test. The device with the oldest
+    /// test result goes first. Among untested devices, those that cut storage access go before those that cut power,
+    /// because a node may be waiting to get its storage access back.
     pub fn start_next(
         &mut self,
         observed: &Observed,
@@ -55,8 +56,8 @@ impl TestSchedule {
 fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &FenceDeviceStatus) -> u64 {
     let Some((at, result)) = &switch.last_query else { return 0 };
     let is_retried = match device {
-        // Retry soon after an error: the node may be blocked from the storage, and its access is restored only after a
-        // test has reported the block.
+        // Retry soon after an error. The node may be blocked from the storage, and the leader unblocks it only after a
+        // successful test of the device has shown that it is blocked.
         Device::Storage => result.is_err(),
         // Retry soon if the device seems to control another host, because an operator may have corrected the settings.
         Device::Power => is_of_another_host(observed, node),

@@ -24,7 +24,8 @@ pub struct Family {
 
 #[derive(Debug)]
 enum Series {
-    /// A row without a value has no series.
+    /// Plain numeric series: one for each entry of `labels`, with the matching entry of `values`. An entry whose value
+    /// is `None` is left out.
     Numbers {
         kind: MetricType,
         labels: Arc<[Labels]>,

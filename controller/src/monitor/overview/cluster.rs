@@ -1,4 +1,5 @@
-//! Overview findings about the controllers, nodes, storages, networks and certificates.
+//! Finds what needs an operator's attention among the controllers, nodes, storages, networks and certificates, for
+//! `GetOverview`.
 
 use std::sync::Arc;
 

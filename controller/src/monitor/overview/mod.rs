@@ -58,7 +58,8 @@ pub async fn overview(
     if rights.has(Permission::ClusterView) {
         add_capacity(controller, &mut overview);
     }
-    // Within a level, causes such as a lost node come before their effects on VMs.
+    // Put the cluster's items first. The sort by severity below is stable, so at equal severity, causes such as a lost
+    // node come before their effects on VMs.
     overview.attention.splice(..0, attention(controller, rights));
     let rank = |level: &str| ["error", "warn"].iter().position(|it| *it == level).unwrap_or(2);
     overview.attention.sort_by_key(|item| rank(&item.level));
@@ -74,8 +75,8 @@ async fn summaries(controller: &Arc<Controller>) -> Result<Arc<vms::ByPool>, Sta
         if is_current || scan.begun > asked_at {
             return Ok(Arc::clone(&scan.summaries));
         }
-        // Wait for a new scan instead of returning the old one, which the client would keep showing until the next
-        // change.
+        // The cached scan of the VMs is out of date, and a client would keep showing it until the next change. So scan
+        // again, but first wait as long as `TIME_PER_SCAN` requires.
         if scan.took > SCAN_NEGLIGIBLE {
             tokio::time::sleep_until(scan.begun + scan.took * TIME_PER_SCAN).await;
         }

@@ -244,7 +244,8 @@ pub fn overview(pools: &ByPool, rights: &Rights) -> v1::Overview {
     if !rights.has(Permission::BackupView) {
         problems.remove(&Problem::BackupFailed);
     }
-    // Reasons need cluster-wide permissions, because they can name other VMs and the capacity of nodes.
+    // Show a problem's reasons only to callers with cluster-wide permissions, because a reason can name other VMs and
+    // the capacity of nodes.
     let shows_reasons = rights.has(Permission::ClusterView) && rights.has(Permission::VmView);
     let items = problems.iter().flat_map(|(problem, it)| {
         let may_see = match problem {

@@ -43,7 +43,7 @@ pub async fn send_command(
         MoveVerb::Switch => {
             ask(Verb::Switch, 0).await?.map(|_| StepEvent::DiskSettled).ok_or_else(unimplemented)
         }
-        // A VMM that does not know the call has nothing to abort.
+        // A VMM that does not implement disk moves has nothing to abort, so `Unimplemented` also counts as success.
         MoveVerb::Abort => ask(Verb::Abort, 0).await.map(|_| StepEvent::DiskSettled),
     }
 }

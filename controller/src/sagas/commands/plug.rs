@@ -21,9 +21,9 @@ const EJECT_MAX: Duration = Duration::from_secs(10);
 /// The interval between polls of the hotplug.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Hotplugs the pending device changes if `ask` is set, and then queries the VM's devices. The query's reply is the
-/// step's result, whichever leader requested the changes. The query also withdraws the removals that the guest has not
-/// completed.
+/// Hotplugs the pending device changes if `ask` is set, and then queries the VM's devices. The step's result is the
+/// reply to that query, so it also covers changes that an earlier leader requested. The query also withdraws the
+/// removals that the guest has not completed.
 pub async fn plug(commands: &Commands, runner: &Runner, ask: bool) -> Result<StepEvent> {
     let problems = if ask { change(commands, runner).await? } else { Vec::new() };
     let reply = order(commands, runner, false).await?;
@@ -31,7 +31,8 @@ pub async fn plug(commands: &Commands, runner: &Runner, ask: bool) -> Result<Ste
     Ok(StepEvent::Plugged { has, problems })
 }
 
-/// Repeats the hotplug request until the guest has released the devices, or until the timeout. Returns the problems.
+/// Repeats the hotplug request until the guest has released the removed devices, or until the timeout. Returns the
+/// reasons why changes could not be made, if any.
 async fn change(commands: &Commands, runner: &Runner) -> Result<Vec<String>> {
     if let Err(problem) =
         nodes::prepare_for(&commands.controller, runner.node, commands.vm()?).await
@@ -56,7 +57,8 @@ async fn change(commands: &Commands, runner: &Runner) -> Result<Vec<String>> {
     }
 }
 
-/// Requests the pending changes from the runner or, without `ask`, only queries its devices.
+/// If `ask` is true, tells the runner to hotplug the VM's pending device changes. Otherwise only queries which devices
+/// the VM has.
 async fn order(commands: &Commands, runner: &Runner, ask: bool) -> Result<v1::PlugReply> {
     let order = commands.order(runner.node, runner.epoch)?;
     let wanted = if ask { Some((&commands.vm()?.to_plug().spec).into()) } else { None };

@@ -21,7 +21,8 @@ use crate::log::Cause::{Aborted, NotStarted};
 use crate::log::{Log, first, until};
 use crate::watch::lock;
 
-/// The most `Claim`s in one call to a witness. It is also the most replications that a witness records for one site.
+/// The most lease requests or queries ([`Claim`]) in one call to a witness site. It is also the most replications that
+/// a witness records for one site.
 pub const CLAIMS_MAX: usize = 4_096;
 
 /// A site's request to a witness. Generation 0 only queries the witness's vote.
@@ -91,8 +92,8 @@ fn by_witness(state: &State, witness: ClusterId) -> String {
 
 // --- the owner ---
 
-/// Extends the site lease for one generation of a replication. The lease is counted from `asked_at`, the time at which
-/// it was requested.
+/// Extends the site lease, which allows the owner site to run the VMs, for one generation of a replication. The lease
+/// is counted from `asked_at`, the time at which it was requested.
 pub(super) fn extend_lease<S: Site>(
     site: &S,
     term: u64,
@@ -171,8 +172,9 @@ fn with_standby<S: Site, T>(
     Ok(action(&mut known.1, now))
 }
 
-/// Promises the owner not to fail over automatically, and returns the promise's duration. The promise is also made in
-/// manual mode, so that the owner already has a lease when it switches to automatic mode.
+/// Promises the owner site not to fail over automatically, and returns the promise's duration. The promise serves as
+/// that site's lease. It is also made in manual mode, so that the owner site already has a lease when it switches to
+/// automatic mode.
 pub fn promise<S: Site>(site: &S, term: u64, own: &Replication) -> Result<u64, S::Error> {
     match own.role {
         Role::Replica | Role::Leaving { .. } | Role::Removing { keeps_vms: false } => {
@@ -216,8 +218,8 @@ pub async fn poll_witness<S: Site>(site: &S, term: u64, witness: ClusterId) {
     let mut claims = Vec::new();
     for own in &replicas {
         let is_silent = with_standby(site, term, own, |it, now| it.is_owner_silent(now));
-        // Request a takeover only if this site can fail over. Otherwise the vote would only stop the witness from
-        // granting leases to the owner.
+        // Ask for the witness's vote only if this site is able to fail over. Otherwise the vote's only effect would be
+        // that the witness stops granting leases to the owner site.
         let is_takeover = is_silent.unwrap_or(false) && can_fail_over(site, own).await;
         let generation = if is_takeover { own.next_generation() } else { 0 };
         claims.push(Claim { is_takeover, ..Claim::of(own, generation) });
@@ -227,8 +229,8 @@ pub async fn poll_witness<S: Site>(site: &S, term: u64, witness: ClusterId) {
     }
     let Ok(answers) = site.ask_witness(witness, claims).await else { return };
     for (own, answer) in replicas.iter().zip(answers) {
-        // A vote for the next generation can only be a vote for this site. A vote for a still higher generation is for
-        // the other site, and the `Sync` exchange will report that.
+        // One site uses even generations and the other odd ones, so a vote for `next_generation` can only be for this
+        // site. A vote for a still higher generation is for the other site, and the `Sync` exchange will report that.
         if answer.generation == own.next_generation() {
             let _outdated = with_standby(site, term, own, Standby::note_vote);
         }
@@ -299,7 +301,8 @@ pub async fn answer_claim<L: Log>(
     let mut verdict = judge(log, (timers, term), &claim, &wanted)?;
     if verdict == WitnessDecision::Commit {
         let vote = DrChange::Vote { id: claim.id.clone(), vote: wanted.clone() };
-        // If this commit fails, refuse only this request. The other requests in the same call still get their leases.
+        // If the vote cannot be committed, refuse only this replication's request instead of returning the error. The
+        // same call may carry requests for other replications, which must still get their leases.
         if change(log, vote).await.is_ok() {
             verdict = judge(log, (timers, term), &claim, &wanted)?;
         }

@@ -61,8 +61,8 @@ pub trait Site: Log {
     /// Asks the replica site to accept the VMs that are joining the group. Returns the reason if it refuses.
     async fn extend_replica(&self, own: &Replication) -> Result<Option<String>, Self::Error>;
     async fn drop_replica(&self, own: &Replication) -> Result<(), Self::Error>;
-    /// Opens a replication stream. The implementation runs [`send_points`], and after [`await_copying`] also a
-    /// [`hand_over`] for each VM.
+    /// Opens a replication stream. The implementation runs [`send_points`]. Meanwhile it waits for a switchover with
+    /// [`await_copying`], and then runs [`hand_over`] for each VM.
     async fn stream(&self, own: &Replication) -> Result<DrChange, Self::Error>;
     /// Tells the other site that this site has surrendered the VMs, and returns the other site's answer.
     async fn offer(&self, own: &Replication) -> Result<PeerView, Self::Error>;
@@ -77,15 +77,16 @@ pub trait Site: Log {
 
     async fn seed(&self, own: &Replication) -> Result<(), Self::Error>;
     async fn has_point(&self, own: &Replication) -> bool;
-    /// Reverts the files to a point, or to the newest for 0. Returns that point, and the changed-block tracking token
-    /// of each of its files.
+    /// Reverts the replica's files to the recovery point `number`, or to the newest point if `number` is 0. Returns
+    /// that point, and the changed-block tracking token of each of its files.
     async fn promote(
         &self,
         own: &Replication,
         number: u64,
     ) -> Result<(Encoded, BTreeMap<String, String>), Self::Error>;
-    /// Commits `Install`, which creates the VM at this site. That commit changes the replication's duty, so the caller
-    /// cancels this call. Any work that follows the commit must survive that cancellation.
+    /// Commits `Install`, which creates the VM at this site. That commit changes the leader's next action for the
+    /// replication (its duty), and the caller cancels this call when the duty changes. Any work that follows the commit
+    /// must survive that cancellation.
     async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Self::Error>;
     /// Turns the disks of the stopped VMs into a replica, and returns the replica's files.
     async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Self::Error>;

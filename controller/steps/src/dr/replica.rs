@@ -47,8 +47,8 @@ pub fn other_vms<L: Log>() -> L::Error {
     Invalid.of::<L>("these are not the VMs of the replication; disable it, and enable it again")
 }
 
-/// Call this before writing a point of the VMs in `sent`. `attempt` is 0 unless it is the final point of a switchover.
-/// Returns the replication as it is now.
+/// Checks that the replica may store a point of the VMs in `sent`, and returns the replication's current record. Call
+/// this before writing the point. `attempt` is the switchover attempt if the point is a final point, and otherwise 0.
 pub async fn admit_point<S: Site>(
     site: &S,
     opened: &Replication,
@@ -95,9 +95,9 @@ pub async fn commit_point<L: Log>(
     Ok(())
 }
 
-/// Adds the VMs that `new_members` returns to the replica. The owner site treats a refusal as proof that this site will
-/// never start these VMs. So if this site may already have failed over with them, the error is [`Aborted`] instead of a
-/// refusal.
+/// Calls `new_members`, and adds the resulting VMs to the replica. The owner site treats a refusal as proof that this
+/// site will never start these VMs. So if this site may already have failed over with them, the error is [`Aborted`]
+/// instead of a refusal.
 pub async fn add_members<L: Log>(
     log: &L,
     own: &Replication,
@@ -183,12 +183,14 @@ pub enum FailoverSource {
 pub struct Failover {
     pub source: FailoverSource,
     pub change: Option<DrChange>,
-    /// The generation whose VMs the caller must wait for, or 0 if there is nothing to wait for.
+    /// The generation in which this site takes the VMs over. The caller must wait for them to arrive. 0 if there is
+    /// nothing to wait for.
     pub awaited: u64,
 }
 
-/// Decides how to fail over a replication, whose role must not be `Leaving`. If the failover needs a recovery point,
-/// `read_point` is run. It returns the point's number and the quarantines that began after the point.
+/// Decides how to fail over a replication, whose role must not be `Leaving`. `read_point` is awaited only if the
+/// failover needs a recovery point. That future yields the point's number, and the quarantines of VMs that began after
+/// the point.
 pub async fn plan_failover<S: Site>(
     site: &S,
     own: &Replication,

@@ -17,10 +17,12 @@ use bellwether_types::{StateFileRef, VmId};
 
 use crate::watch::{Watch, lock};
 
-/// A switchover stops the VMs after a point that took at most this long, or after any point once `READY_MS_MAX` has
-/// passed. During a slower point many new changes accumulate, which would be sent during the downtime.
+/// A switchover stops the VMs once a recovery point has taken at most this long to send. While a slower point is sent,
+/// many new changes accumulate, which would then be sent during the downtime. After the switchover has waited for
+/// `READY_MS_MAX`, it accepts a point of any duration.
 const POINT_MS_MAX: u64 = 500;
-/// Once the VMs are ready to stop, how long a switchover waits for a point that takes at most `POINT_MS_MAX` to send.
+/// Once the VMs are ready to stop, a switchover waits for a recovery point that is sent within `POINT_MS_MAX`. After
+/// this long, it accepts a slower point too.
 pub const READY_MS_MAX: u64 = 30_000;
 
 /// The attempt number of the replication's switchover, if the replication is in the `Switching` role.
@@ -99,7 +101,8 @@ impl<M> Switch<M> {
         self.enter(&[Stage::Beginning], Stage::Copying);
     }
 
-    /// Lets the VMs be sealed or shut down. False if the switchover has failed.
+    /// Enters the stage `Stopping`, in which the VMs are sealed or shut down. Returns false if the switchover has
+    /// failed.
     pub fn stop(&self, now_ms: u64) -> bool {
         self.shared.update(|shared| shared.stopped_ms = now_ms);
         self.enter(&[Stage::Copying], Stage::Stopping)
@@ -132,7 +135,8 @@ impl<M> Switch<M> {
         self.until(|shared| shared.failure()).await
     }
 
-    /// Whether this is the moment to stop the VMs, after a point that took `point_ms`.
+    /// Whether the switchover may stop its VMs now. All must be ready. Also, the last recovery point must have been
+    /// quick (it took `point_ms`), unless the wait for a quick one has timed out.
     pub fn may_stop(&self, now_ms: u64, point_ms: u64) -> bool {
         self.shared.update(|shared| {
             if !shared.members.values().all(|member| member.is_ready) {
@@ -162,7 +166,8 @@ impl<M> Switch<M> {
         }
     }
 
-    /// Claims a VM's pre-copy. It succeeds only once, because pieces of two pre-copies must never be mixed.
+    /// Returns true if the caller is to start this VM's pre-copy. Only one call returns true, because pieces of two
+    /// pre-copies must never be mixed.
     pub fn take_pre_copy(&self, vm: VmId) -> bool {
         self.update(vm, |member| std::mem::take(&mut member.wants_pre_copy)).unwrap_or(false)
     }

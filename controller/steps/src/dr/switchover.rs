@@ -151,8 +151,8 @@ pub fn is_settled(state: &State, id: &str) -> bool {
     !matches!(role, Some(Role::Switching { .. } | Role::Surrendered { .. }))
 }
 
-/// Waits for the outcome of the previous leader's attempt to hand over `generation`. Returns the replication if the VMs
-/// have moved, and `None` if the switchover has to begin again.
+/// Waits for the outcome of the switchover attempt that the previous leader began while the replication was at
+/// `generation`. Returns the replication if the VMs have moved, and `None` if the switchover has to begin again.
 pub async fn await_last_attempt<L: Log>(
     log: &L,
     id: &str,
@@ -168,8 +168,8 @@ pub async fn await_last_attempt<L: Log>(
     }
 }
 
-/// Lets the executor of a VM's `Save` task claim the pre-copy that a switchover has requested, and returns that
-/// switchover. Only the first call succeeds.
+/// Returns the switchover that has requested a pre-copy of this VM, so that the executor of the VM's `Save` task can
+/// run that pre-copy. Only the first call for each VM and switchover returns it.
 pub fn join_pre_copy<S: Site>(site: &S, vm: VmId) -> Option<Arc<Switch<S::Memory>>> {
     let state = site.state();
     let own = state.replication_of(vm)?;

@@ -17,7 +17,8 @@ use crate::log::Log;
 pub struct Report {
     pub view: PeerView,
     pub is_paused: bool,
-    /// In a reply, how long that site promises not to fail over automatically.
+    /// How long the other site promises not to fail over automatically. Used only in a reply to this site's `Sync`
+    /// call.
     pub promise_ms: u64,
 }
 
@@ -54,8 +55,8 @@ pub async fn exchange<S: Site, T>(
     Ok(rest)
 }
 
-/// Commits the changes that follow from a calling site's reports. The caller builds the reply afterwards, with a
-/// [`promise`](super::promise) for each replication.
+/// Commits the changes that follow from the reports in another site's request. The caller of this function builds the
+/// reply afterwards, with a [`promise`](super::promise) for each replication.
 pub async fn answer_sync<L: Log>(log: &L, peer: ClusterId, reports: &Reports) {
     let changes = changes_from_views(&log.state(), peer, reports, None);
     commit_all(log, changes).await;
@@ -69,8 +70,9 @@ async fn commit_all<L: Log>(log: &L, changes: Vec<DrChange>) {
     }
 }
 
-/// Returns the changes to commit, given another site's reports. `doubted` is set if the reports are a reply to this
-/// site's request. It lists the replications whose ownership was already unconfirmed before that request was sent.
+/// Returns the changes to commit, given another site's reports on the shared replications. If the reports answer a
+/// request from this site, `doubted` lists the replications whose ownership was already unconfirmed before that request
+/// was sent. Otherwise it is `None`.
 fn changes_from_views(
     state: &State,
     peer: ClusterId,

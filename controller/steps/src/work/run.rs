@@ -1,4 +1,4 @@
-//! One task on one leader: its record, its steps, its cancellation and its end.
+//! Tracks one long-running task while this leader carries it out, and commits the task's steps, cancellation and end.
 
 use std::future::pending;
 use std::sync::Mutex;
@@ -28,7 +28,7 @@ pub struct Run<L> {
     /// Whether the task should keep running after its client disconnects or the leader changes.
     pub(super) keeps_running: bool,
     pub(super) record: Mutex<Record>,
-    /// The name of the user who cancelled the task locally, without a commit.
+    /// Who cancelled the task, if the cancellation is only in this leader's memory and was not committed.
     stopped_by: Watch<Option<String>>,
     has_given_up: AtomicBool,
     is_reported: AtomicBool,
@@ -156,8 +156,8 @@ impl<L: Log> Run<L> {
     /// Waits until the task is cancelled, and returns who cancelled it.
     pub async fn cancellation(&self) -> String {
         first(until(&self.log, |state| self.canceller(state)), self.stopped()).await;
-        // The wait can end without a canceller: the cancellation came too late, or the controller is stopping. In both
-        // cases, never return.
+        // The wait above can end although the task is not cancelled: the cancellation came too late, or the controller
+        // is stopping. In both cases, never return.
         let Some(who) = self.canceller(&self.log.state()) else { return pending().await };
         who
     }
@@ -194,7 +194,7 @@ impl<L: Log> Run<L> {
         }
     }
 
-    /// For a resumed task, when an earlier leader began it.
+    /// The time at which an earlier leader began this task; `None` unless the task was resumed.
     pub fn first_begun_ms(&self) -> Option<u64> {
         let begun_ms = self.log.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
         begun_ms.filter(|_| self.is_resumed)

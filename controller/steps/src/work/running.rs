@@ -97,7 +97,8 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         lock(&self.tasks).iter().map(of).collect()
     }
 
-    /// Finds the first task or reservation whose conflict with `work` is of the kind `rule`.
+    /// Finds the first conflict that makes `work` wait or be refused, whichever `rule` selects. The conflict can be
+    /// with a task, or with a request that is still being committed (a `Reservation`).
     pub fn obstacle(&self, log: &L, work: &Work, rule: Rule) -> Option<Obstacle> {
         let mut local = self.outlines();
         local.extend(lock(&self.reserved).iter().filter_map(|it| it.upgrade().as_deref().cloned()));
@@ -122,7 +123,8 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
             self.await_ending(&run.log, &obstacle).await;
             self.admit(run, &subject, &work).map_err(|it| refused::<L>(&it))?;
         }
-        // The work is now registered, so no request can remove its targets any more. Check that none has already.
+        // The work is now registered, so no request can delete its VM or take the VM name that it needs. Check that no
+        // request has already done so.
         run.log.state().check_targets(&work).map_err(L::rejected)?;
         work.request.take_if(|_| !run.keeps_running);
         let recorded = match run.log.state().version {

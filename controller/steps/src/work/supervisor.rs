@@ -15,13 +15,15 @@ use crate::log::{Log, commit, first};
 
 /// The pause between checks for orphaned tasks, so that a burst of commits does not cause one check per commit.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often to check for orphaned tasks without a commit, because a task's job can also be dropped without one.
+/// How often to check for orphaned tasks while nothing is committed. A task becomes orphaned when its job is dropped,
+/// and that can happen without a commit.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; check \
                            whether its result exists, and otherwise run the command again";
 
-/// Resumes orphaned tasks, and ends those that cannot be resumed. It runs while this controller leads. `resume` adds a
-/// task to `running` and starts its job, or returns false.
+/// Looks after orphaned tasks, which are active in the replicated state but have no job in `running`. Resumes them, or
+/// ends those that cannot be resumed, for as long as this controller leads. `resume` adds a task to `running` and
+/// starts its job, or returns false if the task cannot be resumed.
 pub async fn supervise<L: Log, T: Deref<Target = Run<L>>>(
     log: &L,
     running: &Running<T>,
@@ -55,14 +57,16 @@ fn unattended<L: Log, T: Deref<Target = Run<L>>>(
     let ids = Vec::from_iter(
         log.state().active_cluster_tasks().filter(|it| !is_attended(it)).map(|it| it.id),
     );
-    // Read the state again, because a task may have ended and left `running` since the first read. It leaves only after
-    // its end is committed, so the new state shows it as ended, and it is not mistaken for an orphan.
+    // Read the state again, because a task may have ended and been removed from `running` since the first read. A task
+    // is removed only after its end is committed. So the new state shows it as ended, and it is not mistaken for an
+    // active task that nothing runs.
     let state = log.state();
     let is_left = |task: &&ClusterTask| ids.contains(&task.id) && !state.is_recovering();
     state.active_cluster_tasks().filter(is_left).cloned().collect()
 }
 
-/// Ends an orphaned task. It counts as successful if it has committed its result.
+/// Ends a task that has no running job and cannot be resumed. The task fails as interrupted, unless it has already
+/// committed its result; in that case `apply` records it as successful.
 async fn end<L: Log>(log: &L, task: &ClusterTask) {
     let (task, outcome, result) = (task.id, Err(INTERRUPTED.into()), Vec::new());
     let end = WorkChange::End { task, outcome, is_cancelled: false, is_reported: false, result };
@@ -82,8 +86,8 @@ pub fn abandoned_volumes(
         let unready = state.catalog.volumes.iter().filter(|(_, it)| it.state != VolumeState::Ready);
         unready.map(|(path, _)| path.clone()).filter(|it| !is_held(it)).collect()
     };
-    // Read the state again, because a request may have completed and released a volume since the first read. It
-    // releases the volume only after that commit, so the new state shows the volume as complete.
+    // Read the state again, because a request may have completed a volume and stopped holding it since the first read.
+    // A request holds its volume until the completion is committed, so the new state shows such a volume as complete.
     let state = log.state();
     let with_state = |path: String| Some((path.clone(), state.catalog.volumes.get(&path)?.state));
     let is_abandoned = |(path, stage): &(String, VolumeState)| match stage {

@@ -23,8 +23,8 @@ use crate::{Error, ErrorKind, Result};
 
 /// With the pauses between them, this many attempts outlast 35 s of errors, such as a server restart.
 const ATTEMPTS: u32 = 12;
-/// The number of attempts while the server has never answered. It is smaller, because a wrong address is then more
-/// likely than an outage.
+/// The number of attempts while the server has never answered. It is smaller than `ATTEMPTS`, because a wrong address
+/// is then more likely than an outage.
 const FIRST_ATTEMPTS: u32 = 5;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// Retrying stops once this many stall timeouts have passed since the first failure.
@@ -250,7 +250,7 @@ impl fmt::Display for S3 {
 
 impl Drop for S3 {
     fn drop(&mut self) {
-        // Dropping a runtime normally would panic in async code.
+        // An ordinary drop of a Tokio runtime panics in async code, so shut the runtime down in the background.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -39,7 +39,7 @@ pub type BoxError = Box<dyn StdError + Send + Sync>;
 pub struct Refusal {
     pub status: StatusCode,
     pub code: String,
-    /// Empty, or S3's message after a colon.
+    /// A colon followed by S3's message, to append to the error's text. Empty if S3 gave no message.
     explanation: String,
 }
 

@@ -51,8 +51,9 @@ fn assert_recovers(target: &Target, repository: &Repository) -> usize {
 
 type Fault = Arc<dyn Fn(bool) -> Result<()> + Send + Sync>;
 
-/// Runs `work` repeatedly from the same state. Run N calls `fault(true)` at the Nth storage request, and `fault(false)`
-/// at every later request. Heartbeats are dropped unless `has_heartbeat` is set.
+/// Runs `work` repeatedly from the same state, and injects a fault one storage request later each time. Run N calls
+/// `fault(true)` at the Nth request, and `fault(false)` at every later one. A backup writer's heartbeats are not
+/// counted as requests, and fail unless `has_heartbeat` is set.
 fn at_each_request(
     target: &Target,
     client: &Client,
@@ -280,7 +281,8 @@ fn a_full_target_fails_the_backup_and_can_be_pruned() {
     target.set_capacity(Some(full));
     prune(&repository);
     assert_eq!(target.bytes("packs/") / CHUNK, 2);
-    // The new backup has as many chunks as were freed, and needs a little more for its map.
+    // The new backup has as many chunks as were freed, and needs a little more space for its map, the hash tree that
+    // lists those chunks.
     target.set_capacity(Some(full + CHUNK / 2));
     back_up(&repository, "new", &disk(seeds("new"))).unwrap();
     target.set_capacity(None);

@@ -8,7 +8,8 @@ use tempfile::TempDir;
 
 use crate::support::*;
 
-/// A test file with compressible and incompressible chunks, zeros, a short last chunk, and a map of two levels.
+/// A test file with compressible and incompressible chunks, zeros, and a short last chunk. It has more than 256 chunks,
+/// so the tree that lists them has two levels.
 fn contents(version: u64) -> Vec<u8> {
     let mut data = vec![0; 257 * CHUNK_BYTES + 1000];
     data[..CHUNK_BYTES].copy_from_slice(&b"bellwether rings".repeat(CHUNK_BYTES / 16));

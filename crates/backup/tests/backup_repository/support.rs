@@ -1,4 +1,4 @@
-//! Test data, and backups in one call.
+//! Test data, and helpers that make, restore, prune or verify backups in one call.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -80,7 +80,8 @@ pub fn prune(repository: &Repository) -> Collected {
     repository.collect_garbage(&Progress::default()).unwrap()
 }
 
-/// Verifies the repository. Returns the sorted names of the VMs with damaged backups, and the notes.
+/// Verifies the repository. Returns the sorted names of the VMs with damaged backups, and the verification's notes for
+/// the operator.
 pub fn verify(repository: &Repository) -> (Vec<String>, Vec<String>) {
     let backups = repository.list().unwrap().backups;
     let verified = repository.verify(&backups, &Progress::default()).unwrap();

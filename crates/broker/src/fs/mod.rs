@@ -27,10 +27,11 @@ use crate::{Service, call, is_jailed};
 /// `CEPH_SUPER_MAGIC`, and `FUSE_SUPER_MAGIC` for ceph-fuse.
 pub const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
 
-/// Whether a file may be on CephFS. It needs no `/proc`, and is also true for other FUSE file systems.
+/// Whether a file may be on CephFS. The result is also true for every FUSE file system. The check works without
+/// `/proc`.
 ///
-/// A Ceph client may cache a file's new length and times until `fsync`; `fdatasync` does not flush them. If its host
-/// fails, Ceph takes the end of the last write as the length.
+/// CephFS needs special care: its client may cache a file's new length and times until `fsync`, and `fdatasync` does
+/// not flush them. If the client's host fails, Ceph takes the end of the last write as the length.
 pub fn may_be_cephfs(file: impl AsFd) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| CEPH_MAGICS.contains(&(found.f_type as u64)))
 }

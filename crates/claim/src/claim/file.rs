@@ -20,11 +20,12 @@ const VANISHED_MAX: u32 = 16;
 /// The user as which a claim file is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
-    /// As this process, with a lock on the whole file.
+    /// Open the file as this process's own user, and lock the whole file.
     Plain,
-    /// As the file's current owner.
+    /// Open the file as the user who currently owns it.
     CurrentOwner,
-    /// As the owner that this runner used before. A runner that was shut out must not regain access as the new owner.
+    /// As this uid, which the runner used before. A runner that was shut out must not regain access by using the uid of
+    /// the file's new owner.
     Owner(u32),
 }
 

@@ -144,8 +144,8 @@ impl HeldClaim {
             }
             Change::Begin => {
                 self.carried = None;
-                // The VMM has locked its disks since it took the claim. With fencing by ownership, another runner may
-                // have taken over meanwhile; either branch below then fails.
+                // Between taking the claim and this call, the VMM has locked its disks. With fencing by ownership,
+                // another runner may have taken over in that time. Both branches below fail in that case.
                 if self.slot.handover.is_some() {
                     self.put(Slot { handover: None, ..self.next(ours) }, terms)
                 } else {

@@ -70,8 +70,9 @@ impl HeldLock {
 impl Drop for HeldLock {
     fn drop(&mut self) {
         if let Some(lun) = self.reserved.take() {
-            // Release the LUN before unlocking the file. The LUN sees only hosts, so it cannot tell this runner from a
-            // later one on the same host. If the release fails, the next runner preempts the reservation.
+            // Release the LUN before unlocking the file. The LUN tells only hosts apart, so a later release could
+            // remove the reservation of the next runner on the same host. If the release fails, the next runner
+            // preempts the reservation.
             let _given_back = lun.release_if_taken();
         }
         // If this fails, the lock ends with the last descriptor of the file: late, but safe.

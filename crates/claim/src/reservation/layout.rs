@@ -12,19 +12,23 @@ use std::path::{Path, PathBuf};
 /// How many device-mapper devices may be stacked on a LUN.
 const DEPTH_MAX: usize = 8;
 
-/// How a block device relates to LUNs. Paths are directories of block devices in sysfs.
+/// Whether a block device is a whole LUN, and how it is reached. File paths in this type are directories of block
+/// devices in sysfs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Layout {
-    /// A whole device with one path.
+    /// A whole LUN behind a multipath device of multipath-tools. The field is the multipath device's directory in
+    /// sysfs.
     Whole,
     /// A whole LUN behind a multipath device of multipath-tools. The path is that device's directory.
     Multipath(PathBuf),
-    /// Not exactly one whole device. The text describes it for an error message.
+    /// The block device is not exactly one whole LUN; for example, it is a partition. The text says what the device is,
+    /// for an error message.
     Part(&'static str),
 }
 
 impl Layout {
-    /// The layout of the block device with this directory in sysfs.
+    /// Finds out whether a block device is a whole device, a multipath device or neither. `device` is its directory in
+    /// sysfs.
     pub fn of(device: &Path) -> io::Result<Self> {
         let mut device = device.to_owned();
         for _ in 0..DEPTH_MAX {

@@ -59,7 +59,8 @@ impl Lun {
         Ok(Self { file: file.try_clone()?, layout: Layout::of(&sysfs)?, paths: BTreeSet::new() })
     }
 
-    /// Opens the paths that are up now. With a single path the stricter type of reservation is used.
+    /// Opens the SAN paths to the LUN that are up now. A LUN without multipath uses the reservation type
+    /// `WriteExclusive`, which is stricter than `RegistrantsOnly`.
     fn open_paths(&mut self) -> io::Result<Paths<ScsiPath>> {
         let Layout::Multipath(map) = &self.layout else {
             let file = self.file.try_clone()?;
@@ -80,8 +81,8 @@ fn device_number(file: &File) -> io::Result<String> {
     Ok(format!("{}:{}", major(metadata.rdev()), minor(metadata.rdev())))
 }
 
-/// Opens the device node of a SAN path. Returns `None` if the path has failed, or if the node's name now belongs to
-/// another device.
+/// Opens the device file in `/dev` of one SAN path. Returns `None` if the path has failed, or if that file's name now
+/// belongs to another device.
 fn open_path(sysfs: &Path) -> Option<File> {
     let node = Path::new("/dev").join(sysfs.file_name()?);
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(node).ok()?;
@@ -133,7 +134,8 @@ impl HeldLun {
         super::raise(&paths?, reservation, key)
     }
 
-    /// Releases the LUN if it had no reservation before we took it. Invalidates all handles in any case.
+    /// Releases our reservation if the LUN had none before we reserved it. In either case, this handle and its clones
+    /// do nothing afterwards.
     pub(crate) fn release_if_taken(&self) -> io::Result<()> {
         reserved().retain(|other| !Arc::ptr_eq(&other.0, &self.0));
         let Some((mut lun, reservation)) = self.lock().take() else { return Ok(()) };

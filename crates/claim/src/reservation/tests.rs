@@ -212,11 +212,12 @@ fn killed_runners_reservation_is_taken_over_on_the_same_host() {
     let lun = RefCell::default();
     let host = Host::new(1, &lun);
     ours(&host, key(7, 4));
-    // The runner was killed without releasing the LUN.
+    // Take the LUN under the next epoch, as if the first runner had been killed without releasing it.
     ours(&host, key(7, 5));
 }
 
-/// Epoch 5 is granted the claim. Its host then stalls between any two commands, while epoch 6 takes over.
+/// The runner with epoch 5 is granted the claim. Its host then stalls between two commands to the LUN, while the runner
+/// with epoch 6 takes over. The test tries each position of the stall.
 #[test]
 fn stalled_runner_cannot_preempt_its_successor() {
     for steps in 0..8 {

@@ -29,7 +29,8 @@ type FileId = (u32, u32, u64);
 struct Opened {
     path: PathBuf,
     owner: Option<u32>,
-    /// False once the disk has been unplugged. If it is plugged in again, it may have another owner.
+    /// False once the disk has been unplugged. `owner` is then out of date, because another uid may own the file when
+    /// the disk is plugged in again.
     is_granted: bool,
 }
 
@@ -49,7 +50,8 @@ impl Disks {
         }
     }
 
-    /// Opens a granted disk. A file on one of `storages` is opened as its owner.
+    /// Opens a granted disk. A file on one of `storages` is opened under the uid that owns the file, for fencing by
+    /// ownership.
     pub fn open(
         &self,
         path: &Path,
@@ -70,8 +72,8 @@ impl Disks {
             Some(Some(ours)) => match ownership::owner_of(&handle)? {
                 now if now == ours => Some(ours),
                 now if OWNERS.contains(&now) => return Err(shut_out()),
-                // The owner is not one that a runner assigns. So this is a new file, which has reused the inode number
-                // of the file that was opened before.
+                // A takeover would have assigned a uid in `OWNERS`, so there was none. This is a new file, which has
+                // reused the inode number of the file that was opened before.
                 _ => Some(ownership::ensure_owner(&handle)?),
             },
             None if kind.is_file() && ownership::is_on(storages, path)? => {
@@ -126,7 +128,7 @@ impl Disks {
 
     pub fn unlock(&self, number: u64) {
         let held = lock(&self.locks).remove(&number);
-        // Drop the lock only after the table is unlocked, because dropping it waits for the storage.
+        // Dropping the disk lock waits for the storage, so drop it only after the mutex of `locks` is released.
         drop(held);
     }
 

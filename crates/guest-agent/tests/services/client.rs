@@ -1,4 +1,4 @@
-//! An operator's requests, while the poller runs.
+//! Tests an operator's requests to the guest agent, made while the background polling runs.
 
 use std::time::Duration;
 

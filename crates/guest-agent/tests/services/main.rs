@@ -1,4 +1,5 @@
-//! The guest services against a scripted agent, on tokio's paused clock, and against the real qemu-ga.
+//! Tests a VM's integration services (`GuestServices`). The tests use either a scripted guest agent and tokio's paused
+//! clock, or the real qemu-ga.
 #![allow(clippy::unwrap_used)]
 
 mod client;

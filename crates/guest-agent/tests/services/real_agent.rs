@@ -79,7 +79,7 @@ impl Drop for RealAgent {
     }
 }
 
-/// Relays data between the agent's socket and the pipe, as the virtio device does.
+/// Relays data between the guest agent's socket and the host's end of its port (`rig.pipe`), as the virtio device does.
 async fn carry(mut socket: UnixStream, rig: Arc<Rig>) -> std::io::Result<()> {
     let mut buffer = [0; 4096];
     loop {

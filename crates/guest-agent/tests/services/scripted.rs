@@ -1,4 +1,4 @@
-//! An agent that behaves as the test tells it to.
+//! A fake guest agent, whose replies and delays the test sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,7 +24,7 @@ pub struct Script {
 pub struct Agent(Arc<Mutex<Script>>);
 
 impl Agent {
-    /// Opens the port.
+    /// Starts the scripted guest agent, and opens its port to the host.
     pub fn start(rig: &Arc<Rig>) -> Self {
         let agent = Self::default();
         tokio::spawn(agent.clone().serve(Arc::clone(rig)));

@@ -46,13 +46,14 @@ impl Companions {
         Self { files, package: Some(package) }
     }
 
-    /// The only file with this name.
+    /// The file with this name; `None` if no file or more than one has it.
     pub(crate) fn named(&self, name: &str) -> Option<&Image> {
         let mut found = self.files.iter().filter(|file| file.name == name);
         found.next().filter(|_| found.next().is_none())
     }
 
-    /// Resolves a `name` in `image` to one of the allowed files. The named path itself is never opened.
+    /// Finds the allowed file that `image` refers to as `name`, for example as its backing file. The path in `name` is
+    /// never opened.
     pub(crate) fn find(
         &self,
         image: &Image,
@@ -79,7 +80,8 @@ impl Companions {
                 let metadata = listed.file.metadata();
                 metadata.is_ok_and(|it| (it.dev(), it.ino()) == (named.dev(), named.ino()))
             }),
-            // The path leads nowhere, because the image was downloaded or moved. So match by the file name alone.
+            // The path that the image names cannot be resolved, because the image was downloaded or moved. So match by
+            // the file name alone.
             None => name.file_name().and_then(|last| self.named(&last.to_string_lossy())),
         };
         found.ok_or_else(|| Error::Unlisted { file: image.name.clone(), role, path })

@@ -11,7 +11,8 @@ use super::{Image, big_endian, little_endian};
 use crate::job::length;
 use crate::{Error, Format, Job};
 
-/// The size limit of an image's table. No image that `qemu-img` opens has a larger one.
+/// The size limit of a metadata table in an image, such as a qcow2 L1 table. No image that `qemu-img` opens has a
+/// larger one.
 const TABLE_BYTES_MAX: u64 = 256 << 20;
 
 const QCOW2_OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
@@ -25,7 +26,8 @@ const VMDK_DIRECTORY_AT_END: u64 = u64::MAX;
 const VMDK_FLAG_MARKERS: u64 = 1 << 17;
 const VMDK_FLAG_COMPRESSED: u64 = 1 << 16;
 
-/// Checks an image, or one sparse extent of a VMDK. `data` is the external data file of a qcow2 image.
+/// Checks that an image, or one sparse extent of a VMDK, is not truncated. `data` is the external data file of a qcow2
+/// image.
 pub(super) fn check(
     job: &Job,
     image: &Image,
@@ -184,7 +186,7 @@ fn vmdk_hosted(file: &Bounded<'_>) -> Result<(), Error> {
     file.require(sectors(sector), bytes)
 }
 
-/// Checks a snapshot of ESXi on VMFS 5.
+/// Checks that a VMDK snapshot, as ESXi writes it on VMFS 5, is not truncated.
 fn vmdk_vmfs(file: &Bounded<'_>) -> Result<(), Error> {
     let header = file.read(0, 28)?;
     let field = |at: usize| little_endian(&header[at..at + 4]);

@@ -8,7 +8,7 @@ use super::{Image, little_endian};
 use crate::job::length;
 use crate::{Error, Format, Job};
 
-/// The disk type in a VHD footer, and the image type in a VDI header.
+/// The values that mark a differencing image, in a VHD footer's disk type and in a VDI header's image type.
 const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
 const VDI_DIFFERENCING: [u8; 4] = [4, 0, 0, 0];
 

@@ -8,8 +8,8 @@ use super::{Appliance, Configurations, Devices, Machine, only_descriptor, parse,
 use crate::chain::Package;
 use crate::{Error, Image, Job};
 
-/// Describes an appliance by reading only its OVF descriptor. An ISO that the description lists may therefore be
-/// missing from the appliance.
+/// Describes an appliance by reading only its OVF descriptor. The other files are not checked, so the description may
+/// list an ISO that the appliance does not contain.
 pub fn describe(
     job: &Job,
     image: &Image,

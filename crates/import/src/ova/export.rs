@@ -32,7 +32,7 @@ struct Disk {
 }
 
 impl Export {
-    /// Fails early if `qemu-img` is missing. The machine's name becomes part of the members' names.
+    /// Fails early if `qemu-img` is missing. The files in the OVA are named after the machine.
     pub fn new(job: &Job, machine: Machine) -> Result<Self, Error> {
         Qemu::new(job)?;
         Ok(Self { machine, disks: Vec::new() })

@@ -34,7 +34,7 @@ const HOST_ONLY_LINUX_NAMES: [&str; 16] = [
     "oracle_",
     "archlinux",
 ];
-/// Substrings of the guest OS names, in VMware and VirtualBox, of Linux systems that are not in
+/// Substrings that identify a guest OS name from VMware or VirtualBox as Linux, in addition to those in
 /// `HOST_ONLY_LINUX_NAMES`.
 const LINUX_NAMES: [&str; 4] = ["linux", "ubuntu", "debian", "coreos"];
 

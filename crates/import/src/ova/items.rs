@@ -78,12 +78,12 @@ fn list(ids: &[impl AsRef<str>]) -> String {
     Vec::from_iter(ids.iter().map(|id| format!("`{}`", excerpt(id.as_ref())))).join(", ")
 }
 
-/// One device or resource, which several elements may describe together.
+/// One device or resource of an OVF descriptor. Several XML elements may describe it together.
 pub(super) struct Item<'a>(Vec<Node<'a, 'a>>);
 
 impl<'a> Item<'a> {
-    /// The value of a field. An element for the chosen configuration overrides a general element, and a later element
-    /// overrides an earlier one.
+    /// The value of a field. An XML element that applies to the chosen OVF configuration overrides one without a
+    /// `configuration` attribute. Otherwise a later element overrides an earlier one.
     pub fn field(&self, name: &str) -> Option<&'a str> {
         let values = self.0.iter().filter_map(|node| Some((*node, field(*node, name)?)));
         values.max_by_key(|(node, _)| is_specific(*node)).map(|(_, value)| value)
@@ -104,8 +104,8 @@ impl<'a> Item<'a> {
     }
 
     /// Whether `node` describes the same device as this item. An equal `InstanceID` is not enough: hand-written
-    /// descriptors can repeat one by mistake, and merging two disks would lose one. So one of the elements must also be
-    /// specific to a configuration.
+    /// descriptors can repeat one by mistake, and merging two disks would lose one. So `node` or one of this item's XML
+    /// elements must also have a `configuration` attribute.
     fn is_continued_by(&self, node: Node<'_, '_>) -> bool {
         let kind = field(node, "ResourceType").and_then(|it| it.parse().ok());
         let has_same_id =

@@ -40,7 +40,7 @@ pub(super) struct Disk {
     /// The format according to the descriptor. A signature in the file overrides it, because oVirt has labelled qcow2
     /// images as VMDK.
     pub format: Option<Format>,
-    /// The disk's capacity; 0 if only the image gives it.
+    /// The disk's capacity, or 0 if the descriptor does not state it and it must be read from the image.
     pub bytes: u64,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct FileRef {
     pub bytes: u64,
 }
 
-/// A parsed descriptor, for one configuration.
+/// An OVF descriptor, parsed for one of the configurations that the appliance offers, such as `small` or `large`.
 pub(super) struct Descriptor {
     pub machine: Machine,
     pub configurations: Configurations,

@@ -1,4 +1,4 @@
-//! Image formats, and the files that images name.
+//! Tests the import of each image format, and of images that refer to other files, such as backing files and extents.
 
 use std::ops::ControlFlow;
 

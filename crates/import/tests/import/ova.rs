@@ -9,7 +9,8 @@ use bellwether_types::vm::{
 
 use crate::{Bench, assert_refused};
 
-/// Makes the members of an OVA whose disk is a gzip-compressed descriptor with a flat extent.
+/// Creates the files of an OVA. Its disk is a VMDK that consists of a gzip-compressed descriptor and one flat extent
+/// file.
 fn members(bench: &Bench) {
     std::fs::write(bench.path("a.ovf"), include_str!("appliance.ovf")).unwrap();
     bench.sh("qemu-img convert -f raw -O vmdk -o subformat=monolithicFlat disk.raw disk.vmdk; gzip -f disk.vmdk
@@ -57,7 +58,7 @@ fn an_appliance_gives_its_hardware_and_its_disks_in_controller_order() {
     }
 }
 
-/// Writes the descriptor with these replacements, beside the other members.
+/// Writes the OVF descriptor with these text replacements, into the directory of the appliance's other files.
 fn rewrite(bench: &Bench, replacements: &[(&str, &str)]) {
     let text =
         replacements.iter().fold(include_str!("appliance.ovf").to_owned(), |text, (old, new)| {

@@ -24,12 +24,14 @@ impl Default for Cpu {
     }
 }
 
-/// Applies the CPU weight and limit. Returns the lock on the `cpu` cgroup, if that is a separate directory.
+/// Applies the CPU weight and limit. Under cgroup v1, the `cpu` group is a separate directory: if the process gets such
+/// a group, the lock on that directory is returned.
 ///
 /// On a kernel with CONFIG_RT_GROUP_SCHED, a v1 group admits real-time threads only if it is given a fixed part of the
 /// host's real-time budget, and those threads stall when that part is used up. On such a kernel, a process therefore
-/// gets a cpu group only if it has non-default settings. The real-time threads that it already has stay outside the
-/// group. Its other threads cannot become real-time, so `be_prompt` gives them short time slices instead.
+/// gets a cpu group only if it has non-default settings. The process's existing real-time threads stay outside the
+/// group. Threads inside the group cannot become real-time, so `bellwether_schedule::be_prompt` gives them short time
+/// slices instead.
 pub fn set(group: &Directories, cpu: Cpu) -> io::Result<Option<File>> {
     if !(1..=10_000).contains(&cpu.weight) || cpu.limit_percent == Some(0) {
         let text = "the CPU weight must be from 1 to 10000, and the limit at least 1 percent";

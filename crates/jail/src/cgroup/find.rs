@@ -10,8 +10,8 @@ use super::{Directories, PROCS, create_directory, write};
 const LEAF: &str = "main";
 const MOVE_ATTEMPTS: usize = 8;
 
-/// Moves a process that has no cgroup of its own, such as a jailer, into `guests_group`, or into that cgroup's child
-/// `main`.
+/// Moves a process that has no cgroup of its own, such as a jailer, into `guests_group`. If that cgroup has a child
+/// named `main`, the process goes into the child instead.
 pub fn join_guests_group(guests_group: &Path, pid: u32) -> io::Result<()> {
     let leaf = guests_group.join(LEAF);
     write(if leaf.exists() { &leaf } else { guests_group }, PROCS, pid)

@@ -1,8 +1,9 @@
 //! A cgroup for each jailed process, under cgroup v2 or v1 (`cgroups(7)`).
 //!
 //! Groups are named `bellwether-NAME`, and are created in a cgroup that already belongs to the agent, so the limits of
-//! that parent keep applying. Several agents may share that parent. A sweep removes only groups that are empty and
-//! unlocked, and the creator holds a `flock` on a group's directories until it drops the [`Group`].
+//! that parent keep applying. Several agents may share that parent, so the clean-up of leftover groups (`sweep`)
+//! removes only those that are empty and unlocked. A group's creator protects it by holding a `flock` on its
+//! directories until it drops the [`Group`].
 
 mod cpu;
 mod find;
@@ -31,7 +32,7 @@ pub struct Limits {
     pub cpu: Cpu,
 }
 
-/// One cgroup's directory for each controller. Under v2 they are the same.
+/// One cgroup's directory in the hierarchy of each cgroup controller. Under cgroup v2 they are all the same directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Directories {
     is_v2: bool,
@@ -50,7 +51,7 @@ impl Directories {
     }
 }
 
-/// The cgroup in which an agent creates groups.
+/// The parent cgroup, in which an agent creates the cgroups (*groups*) of its jailed processes.
 #[derive(Clone, Debug)]
 pub struct Groups(Directories);
 
@@ -58,7 +59,8 @@ impl Groups {
     /// Finds and prepares the parent cgroup, and removes abandoned groups from it. The error says why no usable parent
     /// exists.
     ///
-    /// Under v2 the parent is `guests_group`, whose own processes move to a leaf: see [`join_guests_group`].
+    /// Under cgroup v2 the parent is `guests_group`. A v2 cgroup cannot have both processes and children with limits,
+    /// so the parent's processes are moved into a child cgroup: see [`join_guests_group`].
     pub fn find(guests_group: Option<&Path>) -> Result<Self, String> {
         let groups = Self(find::parent(guests_group)?);
         groups.sweep();
@@ -236,7 +238,8 @@ mod tests {
     #[ignore = "needs root and cgroup v1"]
     fn a_cgroup_limits_its_process_and_is_removed_only_when_abandoned() {
         let (groups, name) = (Groups::find(None).unwrap(), format!("test-{}", std::process::id()));
-        // Start the child before the group exists, so that it never inherits the group's locks.
+        // Start the child before the cgroup exists, so that the child never inherits the `flock`s on the cgroup's
+        // directories.
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let created = groups.create(&name, &LIMITS).unwrap();
         groups.sweep();
@@ -258,8 +261,8 @@ mod tests {
         assert_eq!(read(cpu, "cpu.cfs_quota_us"), "-1");
 
         child.wait().unwrap();
-        // Retry, because a process leaves its cgroup only shortly after its exit, and until then the group cannot be
-        // removed.
+        // Retry, because a process stays in its cgroup for a moment after it exits, and the group cannot be removed
+        // until it is empty.
         eventually("the group was not swept", || {
             groups.sweep();
             !group.directories.all().iter().any(|path| path.exists())

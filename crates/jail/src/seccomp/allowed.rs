@@ -173,7 +173,7 @@ pub fn calls(profile: Profile) -> AllowList {
         Profile::Swtpm => add_swtpm(&mut list),
         Profile::Mover { .. } | Profile::Downloader | Profile::Converter => {
             list.always(&[libc::SYS_setpriority]);
-            // A VMM does not get the lock commands, because its jailer takes its locks.
+            // These profiles may lock files themselves. A VMM may not, because its jailer takes its locks.
             for command in [libc::F_OFD_GETLK, libc::F_OFD_SETLK] {
                 list.when(libc::SYS_fcntl, &[is(1, command)]);
             }

@@ -86,7 +86,8 @@ impl Filter {
     }
 }
 
-/// Filters the calling thread and those that it starts. Returns false if refusals are only logged.
+/// Installs the seccomp filter for the calling thread and the threads that it starts. Returns false if forbidden system
+/// calls are only logged, not blocked.
 pub fn install(profile: Profile) -> Result<bool, JailError> {
     Filter::compile(profile)
         .and_then(|filter| filter.apply().map(|()| !filter.only_logs))
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn only_a_mover_takes_its_own_locks() {
         fn lock(file: &File, command: libc::c_int) -> io::Result<()> {
-            // Zeros ask for a read lock on the whole file.
+            // A `flock` of all zeros requests a read lock on the whole file.
             let mut lock = libc::flock { l_type: 0, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
             // SAFETY: both commands take a pointer to a `flock`, which outlives the call.
             match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {

@@ -13,7 +13,8 @@ fn quarantine(allow: &[&str]) -> Policy {
     Policy::Quarantine(allow.iter().map(|text| text.parse().unwrap()).collect())
 }
 
-/// Sets the firewall policy of `vm2`. The NICs with the neighbouring addresses get a policy that accepts everything.
+/// Sets the firewall policy of `vm2` on every node. The NICs whose MAC addresses are one below and one above that of
+/// `vm2` get a policy that accepts everything.
 fn filter(world: &mut World, policy: &Policy) -> Vec<String> {
     let policies = [(1, rules(&[])), (2, policy.clone()), (3, rules(&[]))];
     let filters = policies.map(|(last, policy)| NicFilter { mac: mac(1, last), policy });

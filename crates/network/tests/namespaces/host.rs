@@ -1,4 +1,4 @@
-//! The host's other networks, and its own firewall.
+//! Tests how managed networks coexist with the host's unmanaged networks and with its own firewall.
 
 use bellwether_network::firewall_problems;
 
@@ -33,7 +33,8 @@ fn a_gateway_does_not_become_a_router_between_the_hosts_networks() {
         node.sh(&format!("echo 0 > {FORWARDING}"));
         let [bridged, neighbour] = add_bridge(&world);
         world.add_network(1, true);
-        // Apply the configuration again, as a restarted agent would. It must still know that it turned forwarding on.
+        // Apply the configuration again, as a restarted agent would. Such an agent must still know that Bellwether
+        // turned IP forwarding on.
         world.change(|_| {});
         assert!(world.guest(0, 1, 2).pings("192.0.2.100"));
         assert!(

@@ -1,4 +1,4 @@
-//! DHCP, DNS, tunnels, routing and its limits.
+//! Tests `nat` and `isolated` networks: DHCP, DNS, tunnels between nodes, and what guests can and cannot reach.
 
 use bellwether_network::Forward;
 use bellwether_types::network::Protocol;

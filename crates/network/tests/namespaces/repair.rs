@@ -61,8 +61,8 @@ fn removal_leaves_the_hosts_own_configuration() {
         world.change(|config| (config.overlays, config.filters) = (Vec::new(), Vec::new()));
         assert_eq!(inventory(), before);
 
-        // Without its record directory, the agent does not touch an existing table, even one with our name. Another
-        // agent on this kernel may own that table.
+        // The agent's directory that records what it has set up is now gone. So the agent does not touch an existing
+        // table, even one with our name, because another agent on this kernel may own that table.
         host.sh("nft add table inet bellwether '{ chain digest { return; }; }'");
         world.change(|_| {});
         assert!(

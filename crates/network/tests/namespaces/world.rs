@@ -96,7 +96,7 @@ impl Host {
         self.try_sh(command).unwrap()
     }
 
-    /// Gets a lease, and describes it.
+    /// Gets a DHCP lease. Returns a line with its address, router, DNS servers, MTU and domain.
     pub fn dhcp(&self) -> Result<String, String> {
         self.try_sh("busybox udhcpc -i eth0 -f -q -n -t 2 -T 1 -s /run/dhcp-script")
     }
@@ -248,7 +248,8 @@ impl World {
         }
     }
 
-    /// A guest without an address, whose port has the name that a VMM gives its tap.
+    /// Connects a new guest, which has no IP address yet, to a node's bridge. The bridge port is named like a VMM's tap
+    /// device.
     pub fn plug(&self, node: usize, network: u8, last: u8) -> Host {
         let (name, mac) = (format!("vm{network}-{last}"), mac(network, last));
         let (guest, tap) = (Host::new(&name), tap_prefix(mac));

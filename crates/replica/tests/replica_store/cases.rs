@@ -110,7 +110,8 @@ fn an_apply_interrupted_halfway_is_repeated() {
         ["record.0", "record.1", "staging"].map(|it| (it, fs::read(site.path(it)).unwrap()));
     receiver.apply().unwrap();
     drop(receiver);
-    // Simulate a crash in which the undo data became durable, but the record and the first page did not.
+    // Simulate a crash during the apply: the undo data became durable, but the replica's updated record and the disk's
+    // first page did not.
     for (name, contents) in committed {
         fs::write(site.path(name), contents).unwrap();
     }

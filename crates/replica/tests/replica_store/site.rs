@@ -130,7 +130,8 @@ impl Site {
         v1::ReplicaPoint { vms: vec![vm], ..<_>::default() }
     }
 
-    /// Begins a point, and returns the pages that differ, one frame for each block.
+    /// Begins a point on `receiver`, and returns the pages in which this site's files differ from the replica's, one
+    /// frame for each block.
     pub fn offer(&self, receiver: &mut Receiver, point: &v1::ReplicaPoint) -> Vec<v1::Pages> {
         let (mut hashes, mut frames) = (BTreeMap::<String, Vec<u8>>::new(), Vec::new());
         let collect = |message: v1::PageHashes| {
@@ -209,7 +210,7 @@ impl Site {
     }
 }
 
-/// The files at the paths of a point.
+/// Reads the files of a recovery point's first VM, and returns their contents by name.
 pub fn read(point: &v1::ReplicaPoint) -> Files {
     let read = |file: &v1::ReplicaFile| fs::read(&file.file.as_ref().unwrap().path).unwrap();
     point.vms[0].files.iter().map(|file| (file.name.clone(), read(file))).collect()

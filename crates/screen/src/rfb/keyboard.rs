@@ -102,7 +102,8 @@ mod tests {
         assert_eq!(keysyms(&['a'.into()]), "+1e -1e");
         assert_eq!(keysyms(&['A'.into()]), "+2a +1e -2a -1e");
         assert_eq!(keysyms(&[0xffe2, 'A'.into()]), "+36 +1e -1e -36");
-        // On a German keyboard, `/` needs Shift and `@` needs AltGr.
+        // A user with a German keyboard holds Shift for `/` and AltGr for `@`. The guest must get the keys of a US
+        // keyboard.
         assert_eq!(keysyms(&[0xffe2, '/'.into()]), "+36 -36 +35 +36 -35 -36");
         assert_eq!(keysyms(&[0xfe03, '@'.into()]), "+2a +3 -2a -3");
         assert_eq!(keysyms(&[0xffe5, 'ü'.into()]), "");

@@ -162,8 +162,8 @@ impl Server {
         self.updates.apply(part)
     }
 
-    /// Notes that further frames come from a new stream from the VMM, so an outstanding frame request will not be
-    /// answered.
+    /// Call this when the stream from the VMM has been replaced by a new one. Forgets the outstanding frame request,
+    /// which the new stream will not answer.
     pub fn restart_frames(&mut self) {
         self.updates.restart_frames();
     }

@@ -1,4 +1,4 @@
-//! Rectangles, and the set of those that a viewer has not seen yet.
+//! Rectangles, and regions made of them. A region tracks the parts of the screen that a viewer has not seen yet.
 
 /// A region with more rectangles than this collapses into its bounding box.
 const RECTS_MAX: usize = 256;

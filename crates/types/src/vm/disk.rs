@@ -19,7 +19,7 @@ pub const BURST_MS: u32 = 1000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskFormat {
-    /// Sector n of the guest is at byte 512 n of the file.
+    /// A plain image: the guest's sector n is at byte offset 512 × n of the file.
     Raw,
     /// QEMU's format, for read-only disks.
     Qcow2,
@@ -160,7 +160,7 @@ enum Access {
         read_only: bool,
         options: FirstOptions,
     },
-    /// Like `Special`, plus the slot and the cache mode.
+    /// A disk with the options of the variant `Special`, and also a slot and a cache mode.
     More {
         read_only: bool,
         options: FirstOptions,
@@ -177,7 +177,8 @@ enum Access {
     },
 }
 
-/// The disk options that the variant `Access::Special` stores. Later options are separate fields of later variants.
+/// The first disk options that were added, as `Access::Special` stores them. Options that were added later are separate
+/// fields of the later variants of `Access`.
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstOptions {
     serial: String,
@@ -286,7 +287,7 @@ impl Words {
             ("on-error", Some(word)) => set(&mut self.on_error, DiskErrorPolicy::from_word(word)),
             ("discard", Some(word)) => set(&mut self.discard, Discard::from_word(word)),
             ("cache", Some(word)) => set(&mut self.cache, DiskCache::from_word(word)),
-            // The released spelling of `bandwidth`, which takes no unit.
+            // The name that earlier releases use for `bandwidth`. Its value is a plain number, without a unit.
             ("mib-s", Some(number)) => set(&mut self.mib_s, positive(number)),
             ("iops", Some(number)) => set(&mut self.iops, positive(number)),
             ("burst-ms", Some(number)) => set(&mut self.burst_ms, positive(number)),

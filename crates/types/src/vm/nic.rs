@@ -106,7 +106,7 @@ lowercase_names!(LinkState { Up => "up", Down => "down" });
 /// The handling of packets whose source MAC address is not the NIC's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Spoofing {
-    /// Packets with another source address are dropped.
+    /// Packets whose source MAC address is not the NIC's are dropped.
     #[default]
     Deny,
     /// Packets with another source address are forwarded, for guests that act as bridges or share an address.
@@ -119,8 +119,8 @@ lowercase_names!(Spoofing { Deny => "deny", Allow => "allow" });
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "NicRecord", into = "NicRecord")]
 pub struct NicSpec {
-    /// The Linux bridge that it is attached to, which must exist on every node that may run the VM. Empty if it
-    /// uses a tap device.
+    /// The Linux bridge that the NIC is attached to. The bridge must exist on every node that may run the VM. Empty if
+    /// the NIC uses a tap device instead.
     pub bridge: String,
     /// The NIC's MAC address. If `None`, it is derived from the VM's ID.
     pub mac: Option<Mac>,
@@ -164,7 +164,7 @@ enum Rest {
         mac: Option<Mac>,
         options: FirstOptions,
     },
-    /// Like `Special`, with the link down.
+    /// A NIC whose link is down. The fields are the same as in `Special`.
     Unplugged {
         mac: Option<Mac>,
         options: FirstOptions,
@@ -194,7 +194,8 @@ enum Rest {
     },
 }
 
-/// The NIC options that the variant `Rest::Special` stores. Later options are separate fields of later variants.
+/// The NIC options that `Rest::Special` and the variants after it all store. Options that were added later are separate
+/// fields in the newer variants of `Rest`.
 #[derive(Clone, Serialize, Deserialize)]
 struct FirstOptions {
     tap: String,
@@ -284,7 +285,7 @@ impl FromStr for NicSpec {
                 }
                 "vlan" => options.vlan = value.parse().ok().filter(is_vlan).ok_or_else(bad)?,
                 "bandwidth" if !seen.contains("mbit-s") => options.mbit_s = mbit_per_s(value)?,
-                // The released spelling of `bandwidth`, which takes no unit.
+                // The name that earlier releases use for `bandwidth`. Its value is a plain number, without a unit.
                 "mbit-s" if !seen.contains("bandwidth") => {
                     let limit = value.parse().ok().filter(|limit| *limit > 0);
                     options.mbit_s = limit.ok_or_else(bad)?;

@@ -95,8 +95,9 @@ struct VmRecord {
     rest: Rest,
 }
 
-/// Takes the place of the original field `restart: RestartPolicy` without breaking old data: the first two variants
-/// have the same encoding as those of `RestartPolicy`. Options that are added later need a new variant.
+/// The last field of a `VmRecord`: the restart policy and the VM's options. That field was originally `restart:
+/// RestartPolicy`. Old data still decodes, because the first two variants have the same encoding as those of
+/// `RestartPolicy`. Options that are added later need a new variant.
 #[derive(Clone, Serialize, Deserialize)]
 enum Rest {
     Restart,

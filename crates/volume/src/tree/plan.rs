@@ -1,4 +1,5 @@
-//! Lists a storage, so that what cannot be copied is refused before anything is written.
+//! Lists the files of a storage before it is copied. If one of them cannot be copied, the copy is refused before
+//! anything is written.
 
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
@@ -37,7 +38,7 @@ pub(super) enum Kind {
 }
 
 impl Plan {
-    /// Lists everything except the marker file `mark`. `from` must be canonical.
+    /// Lists everything below `from`, except the marker file `mark` and `lost+found`. `from` must be canonical.
     pub(super) fn new(from: &Path, to: &Path, mark: &str, report: Report) -> Result<Self> {
         let mut plan = Self::default();
         let mut directories = vec![PathBuf::new()];

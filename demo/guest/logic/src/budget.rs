@@ -27,7 +27,8 @@ impl Budget {
         *self = Self::new(mib_s);
     }
 
-    /// Adds the credit for the elapsed time.
+    /// Refills the token bucket with the credit that `elapsed_ns` earns at the configured rate, up to the bucket's
+    /// capacity.
     pub fn accrue(&mut self, elapsed_ns: u64) {
         let rate = u128::from(self.mib_s) << 20;
         let most = (rate * u128::from(CREDIT_NS_MAX)).max(2 * PAGE_COST);

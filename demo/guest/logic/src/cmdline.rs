@@ -31,7 +31,7 @@ pub struct Params {
     pub device: u64,
     /// The host's vsock port to connect to; 0 disables vsock.
     pub vsock: u64,
-    /// Whether to run only the load generator.
+    /// 1 runs only the load generator, and 0 runs the guest normally.
     pub bench: u64,
     pub power_off_on_fatal: bool,
 }

@@ -62,7 +62,7 @@ impl Default for LineReader {
 }
 
 impl LineReader {
-    /// Adds a byte. Calls `line` if it completes a line that is not empty.
+    /// Adds a byte of input. If the byte completes a line that is not blank, passes that line to the callback `line`.
     pub fn push<R>(&mut self, byte: u8, line: impl FnOnce(&str) -> R) -> Option<R> {
         if byte != b'\n' && byte != b'\r' {
             if let Some(slot) = self.bytes.get_mut(self.len) {

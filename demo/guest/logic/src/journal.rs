@@ -26,7 +26,8 @@
 //!      `--read-only--> Closed      `-----error-+---------error----'  (the same record again)
 //! ```
 //!
-//! The machine's loop owns the journal. It lives in memory only: after a crash the scan rebuilds it.
+//! The machine's loop owns this state machine. Its state is only in memory: after a crash, the scan of the disk
+//! rebuilds it.
 
 use crate::journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode, encode};
 
@@ -97,7 +98,8 @@ pub struct Journal {
     /// The sequence number of the newest record that was acknowledged or found at boot. `previous` is its checksum.
     last: u64,
     previous: u64,
-    /// The highest boot number found so far. After the scan, this boot's number, which is higher.
+    /// While the journal is scanned at boot, this is the highest boot number in the records read so far. The end of the
+    /// scan adds 1, which makes it the number of this boot.
     boot: u64,
     /// The record that is being written. It stays unchanged until it is acknowledged, so a retry writes the same bytes.
     pending: Option<[u8; SECTOR_BYTES]>,

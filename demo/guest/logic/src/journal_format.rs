@@ -39,7 +39,8 @@ pub enum BadRecord {
     Blank,
     Magic,
     Checksum,
-    /// The checksum matches but the filler is wrong, so the data was already corrupt when it was checksummed.
+    /// The checksum matches, but the pseudo-random bytes that fill the sector are wrong. So the data was already
+    /// corrupt when it was checksummed.
     Filler,
 }
 

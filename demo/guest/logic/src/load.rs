@@ -1,4 +1,5 @@
-//! Writes of random data to the part of the disk that follows the journal. No I/O happens here.
+//! Generates the test guest's disk load: requests to write random data to the part of the disk after the journal. The
+//! caller does the I/O.
 
 use crate::journal_format::SECTOR_BYTES;
 
@@ -8,7 +9,8 @@ pub const WRITE_BYTES: u64 = 4096;
 pub const EXTENT_BYTES: u64 = 256 * 1024;
 
 const NS_PER_S: u64 = 1_000_000_000;
-/// After a pause, the load catches up on missed writes, but on at most this many nanoseconds' worth.
+/// After a pause, the steady write load catches up on the writes that it missed. It counts at most this many
+/// nanoseconds of the pause.
 const BACKLOG_NS_MAX: u64 = 100_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +57,8 @@ impl Load {
         self.due_ns = now_ns;
     }
 
-    /// Begins to rewrite a percentage of the area, rounded up to whole extents.
+    /// Begins to rewrite a percentage of the disk area after the journal. The amount is rounded up to a multiple of
+    /// `EXTENT_BYTES`.
     pub fn change(&mut self, percent: u64, now_ns: u64) {
         let extents = (self.count * WRITE_BYTES / EXTENT_BYTES * percent.min(100)).div_ceil(100);
         // Mix in the time, or a guest that has rebooted would write the same data to the same offsets again.
@@ -63,7 +66,8 @@ impl Load {
         self.change = Some(Change { extents, written: 0 });
     }
 
-    /// The time at which `next_request` will next return a request.
+    /// The time at which `next_request` will next return a request: 0 if one is due at once, and `None` if no writes
+    /// are scheduled.
     pub fn due_ns(&self) -> Option<u64> {
         match self.change {
             Some(_) => Some(0),

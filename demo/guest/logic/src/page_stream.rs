@@ -1,7 +1,8 @@
-//! The content of a patterned page: the generation, the page's number, and a stream that depends on both.
+//! The content of a patterned page: its generation (how often it was rewritten), its number, and a pseudo-random stream
+//! that depends on both.
 //!
-//! Every byte can be computed from the key alone, so a stale, torn, shifted or misplaced page
-//! is detected at the first byte that differs. The stream is incompressible.
+//! Every byte can be computed from the page's [`Key`] alone, so a stale, torn, shifted or misplaced page is detected at
+//! the first byte that differs. The stream is incompressible.
 
 pub const WORDS: usize = 512;
 

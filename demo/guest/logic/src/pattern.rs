@@ -200,7 +200,7 @@ impl Fill {
         !self.is_writing()
     }
 
-    /// Begins a verification of everything that was filled.
+    /// Begins a pass that verifies every page written so far.
     pub fn start_verifying(&mut self) {
         self.verify_next = Some(0);
     }

@@ -1,4 +1,4 @@
-//! Parameters and commands.
+//! Tests how the test guest parses its kernel command line and its commands.
 
 use bellwether_guest_logic::cmdline::{Params, Refused};
 use bellwether_guest_logic::command::{Command, LineReader};

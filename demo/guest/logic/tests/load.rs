@@ -1,4 +1,4 @@
-//! The disk load.
+//! Tests the generator of the test guest's disk writes.
 
 use bellwether_guest_logic::load::{EXTENT_BYTES, Load, Request};
 

@@ -1,4 +1,4 @@
-//! Patterned memory, rates, and the arithmetic of the clock.
+//! Tests the guest's memory patterns, its rate limiter and its kvm-clock arithmetic.
 
 use bellwether_guest_logic::budget::Budget;
 use bellwether_guest_logic::page_stream::{Key, WORDS};
@@ -93,7 +93,7 @@ fn exchanged_pages_are_found() {
 #[test]
 fn rewriting_does_not_hide_a_wrong_byte() {
     let (memory, mut pattern) = pattern(2);
-    // SAFETY: the first page of the allocation.
+    // SAFETY: `memory` points to the first page of the allocation, which is never freed.
     unsafe { (*memory).0[300] ^= 1 };
     assert!((0..2).any(|_| pattern.rewrite_next().is_err()));
 }

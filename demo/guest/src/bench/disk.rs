@@ -32,7 +32,7 @@ pub struct Disk {
     /// The disk position at which the next sequential request starts.
     position: u64,
     random: u64,
-    /// The first block of each slot's request.
+    /// The first disk block of each request in flight, indexed by the request's slot in the ring.
     first_blocks: [u64; DEPTH_MAX as usize],
 }
 

@@ -16,7 +16,7 @@ impl Dma {
     pub fn take(ram: &mut Ram, len: u64) -> Result<Self, Reason> {
         let address = ram.take_contiguous(len.div_ceil(PAGE_BYTES)).ok_or("too little memory")?;
         let dma = Self { address, len };
-        // SAFETY: the pages were just taken, and are mapped.
+        // SAFETY: the pages were just allocated, and are mapped.
         unsafe { dma.at::<u8>(0).write_bytes(0, len as usize) };
         Ok(dma)
     }

@@ -1,4 +1,4 @@
-//! Network jobs, with the offloads of checksums and of TCP segmentation.
+//! The load generator's network jobs. They offload checksums and TCP segmentation to the device.
 //!
 //! Receive buffers are laid out as in Linux: single pages if the device supports mergeable buffers, and otherwise
 //! chains of pages that hold the longest frame.

@@ -33,10 +33,10 @@ pub struct Ring {
     descriptors: Dma,
     available: Dma,
     used: Dma,
-    /// The slots' indirect tables.
+    /// The indirect descriptor tables, one for each request that can be in flight. `None` if they are not used.
     tables: Option<Dma>,
     chain_max: u64,
-    /// The number of the queue's descriptors that each slot owns.
+    /// The number of the queue's descriptors that are set aside for each request slot.
     stride: u64,
     has_event_index: bool,
     notifier: QueueNotifier,
@@ -171,7 +171,8 @@ impl Ring {
     }
 }
 
-/// Writes a chain into the table at offset `start`, from the index `first` on.
+/// Writes a descriptor chain, beginning at descriptor number `first`. The descriptor table begins at byte offset
+/// `start` of `table`.
 fn write_chain(table: &Dma, start: u64, first: u64, buffers: impl Iterator<Item = Buffer>) {
     let mut buffers = (first..).zip(buffers).peekable();
     while let Some((index, buffer)) = buffers.next() {

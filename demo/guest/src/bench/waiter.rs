@@ -8,7 +8,7 @@ use core::sync::atomic::Ordering;
 /// The period of the timer that detects a hung device. One long period covers many waits, because arming the timer for
 /// each wait would cost more than a request.
 const WATCH_NS: u64 = 1_000_000_000;
-/// A device that is silent for this many periods has lost a request or an interrupt.
+/// A device that is silent for this many periods of `WATCH_NS` has lost a request or an interrupt.
 const SILENT_PERIODS_MAX: u32 = 10;
 
 pub struct Waiter {

@@ -31,14 +31,15 @@ pub struct Balloon {
     /// The pages that the balloon can use. The first `given` of them currently belong to the host.
     spare: PageSet,
     given: u64,
-    /// The end of the range `given..returning`: pages that the guest is taking back from the balloon. The host has not
-    /// acknowledged them yet.
+    /// The guest is taking the pages `given..returning` of `spare` back from the balloon. The host has not acknowledged
+    /// that yet.
     returning: u64,
 }
 
 impl Balloon {
-    /// Starts the driver, which takes over the `spare` pages. With `gives_hints`, the driver first writes to all of
-    /// those pages. Returns `None` if there is no balloon device. Call this function only once.
+    /// Starts the driver, which may give the pages in `spare` to the host. If `gives_hints` is true, it also uses free
+    /// page hinting, and first writes to all of those pages. Returns `None` if there is no balloon device. Call this
+    /// function only once.
     pub fn start(spare: PageSet, gives_hints: bool) -> Option<Self> {
         let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE)?;
         match Self::begin(function, spare, gives_hints) {

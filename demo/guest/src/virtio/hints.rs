@@ -76,18 +76,19 @@ impl Hints {
     /// Writes a marker to every page whose number is a multiple of `of`.
     fn write(&self, of: u64, command: u32) {
         for (page, word) in self.words().filter(|(page, _)| page % of == 0) {
-            // SAFETY: the page is RAM that was allocated for the balloon. A balloon that sends hints gives no page to
-            // the host.
+            // SAFETY: the page is RAM that was allocated for the balloon. The guest still owns the page, because a
+            // balloon that sends hints never inflates.
             unsafe { word.write_volatile(mark(page, command)) };
         }
     }
 
-    /// Checks that reused pages kept their new marker, and that the others have their old marker or were zeroed.
+    /// Checks the pages that were reported as free. A page that the guest wrote to after the report must hold the
+    /// marker of that write. Any other page must hold its old marker or zero.
     fn look(&self) {
         let (mut kept, mut lost) = (0, 0);
         for (page, word) in self.words() {
-            // SAFETY: the page is RAM that was allocated for the balloon. A balloon that sends hints gives no page to
-            // the host.
+            // SAFETY: the page is RAM that was allocated for the balloon. A balloon that sends hints never inflates, so
+            // the page still belongs to the guest.
             let found = unsafe { word.read_volatile() };
             let is_taken = page % TAKEN_BACK == 0;
             if found == mark(page, if is_taken { self.command } else { 0 }) {
@@ -109,7 +110,7 @@ impl Hints {
     }
 }
 
-/// A page's marker, which is never zero.
+/// The value that the guest writes into a page, to check later whether the host preserved the page. It is never zero.
 fn mark(page: u64, command: u32) -> u64 {
     1 << 63 | u64::from(command) << 40 | page
 }

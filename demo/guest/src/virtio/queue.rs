@@ -1,7 +1,8 @@
 //! A split virtqueue that carries one request at a time, always in the same descriptors.
 //!
-//! The journal writes its records in order, so it needs no more than that. A single request also makes every unexpected
-//! completion visible: a device that completes a request twice, or completes an unknown one, is faulty.
+//! The guest writes its journal records to the disk in order, so one request at a time is enough. A single request also
+//! makes every unexpected completion visible: a device that completes a request twice, or completes an unknown one, is
+//! faulty.
 
 use core::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering, fence};
 

@@ -115,8 +115,8 @@ impl Stream {
             }
             RESPONSE => {
                 self.bytes[..GREETING.len()].copy_from_slice(GREETING);
-                // `passed` must count only bytes that came from the host. Sending the greeting will add its length to
-                // `passed`, so subtract that length now.
+                // `passed` (vsock's `fwd_cnt`) must count only echoed bytes, which came from the host. Sending
+                // `GREETING` will add its length to `passed`, so subtract that length now.
                 self.len = GREETING.len();
                 self.passed = self.passed.wrapping_sub(GREETING.len() as u32);
             }
@@ -157,7 +157,7 @@ pub struct Vsock {
     /// The host's port to which the guest connects.
     call: u32,
     streams: [Option<Stream>; STREAMS],
-    /// The pending reply to a packet for a stream that does not exist.
+    /// The reset that has yet to be sent in reply to a packet for a stream that does not exist.
     refused: Option<Header>,
 }
 

@@ -20,8 +20,8 @@ const RPO: Duration = Duration::from_secs(5);
 const EAST: usize = 0;
 const WEST: usize = 1;
 
-/// Runs all steps, and returns the two sites. With `keep`, a last step connects the sites directly, because the
-/// simulated link ends with this process.
+/// Runs all steps, and returns the two sites. `keep` means that the sites keep running afterwards. A last step then
+/// connects them directly, because the simulated link ends with this process.
 pub async fn all(report: &mut Report, keep: bool) -> Result<[Cluster; 2]> {
     let mut demo = Demo::create(report).await?;
     demo.replicate(report).await?;

@@ -96,8 +96,8 @@ impl Demo {
 
     async fn migrate(&mut self, report: &mut Report) -> Result<()> {
         let home = self.cluster.home_of(VM).await?;
-        // Avoid the leader as the destination. A later step kills the VM's node, and the loss of the leader is measured
-        // separately.
+        // Do not migrate to the leader's node. A later step kills the VM's node, and must not kill the leader too,
+        // because the loss of the leader is measured separately.
         let leader = self.cluster.leader().await?;
         let to = self.cluster.other_than(&[home, leader])?;
         report.step(&format!("Live-migrate the VM to node{to} under load"));

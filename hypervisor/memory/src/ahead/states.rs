@@ -11,14 +11,14 @@ pub(super) struct ChunkState {
     pub(super) want: u64,
     /// The pages that are present in memory, whether valid or stale.
     pub(super) filled: u64,
-    /// The pages that are present in memory and equal to the sealed file.
+    /// The pages that are present in memory and have the same contents as in the sealed file.
     pub(super) good: u64,
 }
 
 impl ChunkState {
-    /// Updates the state of the page that the mask `bit` selects. `newest` is the page's newest version in the sealed
-    /// file, or `None` if no pre-copy round after round 0 wrote the page. `round` is the round whose version is in
-    /// memory.
+    /// Compares one page in memory with the sealed file, and updates its bit in the three bitmaps. The mask `bit`
+    /// selects the page. `newest` is the page's newest version in the sealed file, or `None` if no pre-copy round after
+    /// round 0 wrote the page. `round` is the round whose version is in memory.
     pub(super) fn judge(
         &mut self,
         bit: u64,
@@ -70,7 +70,8 @@ impl States {
         }
     }
 
-    /// Applies `change` to a chunk's state, and updates the summaries. The chunk must exist.
+    /// Applies `change` to a chunk's state, and updates the count of wanted pages and the set of chunks with stale or
+    /// missing pages. The chunk must exist.
     pub(super) fn change(&mut self, chunk: u64, change: impl FnOnce(&mut ChunkState)) {
         let state = &mut self.all[chunk as usize];
         self.wanted_pages -= u64::from(state.want.count_ones());
@@ -93,7 +94,7 @@ impl States {
         chunks.filter(|(_, pages)| *pages != 0)
     }
 
-    /// The total size of the non-zero pages.
+    /// The total size of the pages that are not zero in the sealed file.
     pub(super) fn wanted_bytes(&self) -> u64 {
         self.wanted_pages * PAGE_SIZE
     }

@@ -17,11 +17,12 @@ use super::*;
 /// Maps each page of a round to the byte that fills it.
 type Round = BTreeMap<u64, u8>;
 
-/// The last chunks of both regions are short.
+/// The number of pages in each memory region. Both regions end with a partial chunk.
 const REGION_PAGES: [u64; 2] = [70, 131];
 const PAGES: u64 = REGION_PAGES[0] + REGION_PAGES[1];
 
-/// The contents of a save: round 0, then later rounds in segments of at most `segment_pages` pages.
+/// The memory that a pre-copy writes. `first` holds the fill byte of every page in the first round. The later `rounds`
+/// are written in segments of at most `segment_pages` pages.
 #[derive(Clone, Debug)]
 struct Save {
     first: Vec<u8>,
@@ -141,8 +142,8 @@ fn content(ram: &GuestRam) -> Vec<u8> {
     ram.regions().into_iter().flat_map(pages).map(&mut seed).collect()
 }
 
-/// Prefetches, checks that the fast and the full comparison agree, loads the missing pages, and returns the
-/// resulting memory.
+/// Prefetches the pieces, and compares the prefetched memory with the sealed file, both incrementally and in full.
+/// Checks that the two results agree, loads the missing pages, and returns the resulting memory.
 fn check(
     sealed: &SealedFile,
     pieces: [&[Piece]; 2],
@@ -186,7 +187,7 @@ fn save() -> impl Strategy<Value = Save> {
         proptest::collection::vec(seed(), PAGES as usize),
         proptest::collection::vec(any::<bool>(), PAGES.div_ceil(CHUNK_PAGES) as usize),
     );
-    // Include all-zero chunks, which are never announced.
+    // Include all-zero chunks, which the source never announces for prefetching.
     let first = first.prop_map(|(seeds, in_use): (Vec<u8>, Vec<bool>)| {
         let seed = |(page, seed)| if in_use[page / CHUNK_PAGES as usize] { seed } else { 0 };
         seeds.into_iter().enumerate().map(seed).collect()
@@ -195,8 +196,8 @@ fn save() -> impl Strategy<Value = Save> {
         .prop_map(|(first, rounds, segment_pages)| Save { first, rounds, segment_pages })
 }
 
-/// Generates a sequence of pieces to prefetch. Most are valid, because a single bad piece can force a comparison of all
-/// chunks, which would leave the incremental comparison untested.
+/// Generates a sequence of pieces to prefetch. Most are valid, because a single bad piece can force all chunks to be
+/// compared with the sealed file, which would leave the incremental comparison untested.
 fn placings() -> impl Strategy<Value = Vec<Placing>> {
     let placing = |rarely: u32| {
         let wrong = move || prop_oneof![40 => Just(false), rarely => Just(true)];

@@ -10,7 +10,8 @@ use tonic::Status;
 use crate::gate::{Gate, Hold};
 use crate::pc::Input;
 
-/// How long a key press waits for the guest, and the polling interval of that wait.
+/// How long a key press waits until the guest runs and its keyboard queue has room, and the polling interval of that
+/// wait.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit on keys held down at once, which is more than a keyboard has.
@@ -121,7 +122,8 @@ impl<'a> Controls<'a> {
         self.loss.clone().map_or(Ok(()), Err)
     }
 
-    /// The stream's final status when the VM leaves this VMM.
+    /// The final status of the viewer's stream when the VM leaves this VMM: an error if the guest has not received the
+    /// latest key press.
     pub fn interrupted(&self) -> Result<(), Status> {
         if self.is_behind {
             Err(Status::unavailable(

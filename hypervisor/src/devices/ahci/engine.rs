@@ -47,7 +47,7 @@ pub struct Running {
     is_queued: bool,
     is_pio_in: bool,
     lba: u64,
-    /// The result in the count register.
+    /// The value of the ATA count register that is reported to the driver when the command completes.
     count: u8,
     bytes: u32,
     prds: usize,
@@ -221,7 +221,8 @@ impl Port {
         }
         if running.is_pio_in {
             let mut fis = self.task_file(FIS_INTERRUPT | FIS_TO_HOST, running.lba, running.count);
-            // Fill in the status before the last block of data, the status after that block, and the block's length.
+            // Set three fields of the PIO Setup FIS: the device's status before the last block of data, its status
+            // after that block, and the block's length.
             (fis[1], fis[14]) = (READY | DATA_REQUEST, READY);
             fis[15..17].copy_from_slice(&512u16.to_le_bytes());
             self.receive(memory, PIO_SETUP, &fis);

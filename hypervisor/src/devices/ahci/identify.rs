@@ -93,8 +93,8 @@ pub fn disk(disk: &Disk, sectors: u64, settings: &AtaV1) -> Vec<u8> {
     // Sectors of 512 bytes.
     words.set(106, &[VALID]);
     if disk.unmaps() {
-        // TRIM is supported, with one block of ranges. Also report a non-rotating disk, because Windows trims no
-        // others.
+        // TRIM is supported, with one 512-byte block of LBA ranges per command. Also report a non-rotating disk,
+        // because Windows sends TRIM only to such disks.
         words.set(105, &[1]);
         words.set(169, &[1]);
         words.set(217, &[1]);

@@ -1,7 +1,7 @@
 //! The data with which the CD drive describes itself and its medium (SPC-3, MMC-5).
 //!
-//! A medium is a finalised disc with one session and one data track. `None` means that a field of the command is
-//! invalid.
+//! A medium is a finalised disc with one session and one data track. The functions that build a reply return `None` if
+//! the guest's command has an invalid field.
 
 use super::atapi::big_endian;
 use crate::devices::block::Disk;
@@ -71,7 +71,8 @@ pub fn toc(packet: &Packet, blocks: u32) -> Option<Vec<u8>> {
         (0, LEAD_OUT) => track(LEAD_OUT, blocks),
         // The first track of the last session.
         (1, _) => track(1, 0),
-        // The raw table: first track, last track, lead-out, and the track itself.
+        // The raw table of contents. Its entries are the first track's number, the last track's number, the start of
+        // the lead-out, and the start of the only track.
         (2, 0 | 1) => {
             let only = [0, 1, 0, 0];
             [point(0xa0, only), point(0xa1, only), point(0xa2, msf(blocks)), point(1, msf(0))]
@@ -149,13 +150,13 @@ pub fn configuration(packet: &Packet, blocks: Option<u32>) -> Option<Vec<u8>> {
         (0x00, ALWAYS, &[0, PROFILE_DVD, has_dvd, 0, 0, PROFILE_CD, has_cd, 0]),
         // Core: the interface is ATAPI
         (0x01, ALWAYS, &[0, 0, 0, 2]),
-        // Morphing: events are polled
+        // Morphing (the drive reports events such as a change of disc): the guest must poll for them
         (0x02, ALWAYS, &[0; 4]),
         // Removable medium
         (0x03, ALWAYS, &[MECHANISM, 0, 0, 0]),
         // Random readable: the block size, and how many blocks are read together
         (0x10, has_cd | has_dvd, &[0, 0, 8, 0, 0, if has_dvd == 1 { 16 } else { 1 }, 1, 0]),
-        // CD read, DVD read
+        // The features "CD Read" and "DVD Read"
         (0x1e, has_cd, &[0; 4]),
         (0x1f, has_dvd, &[]),
     ];

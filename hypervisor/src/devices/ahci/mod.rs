@@ -1,8 +1,8 @@
-//! The AHCI 1.3 controller of `pc-1`, with the CD drive on port 0 and a SATA disk on port 1 + its slot.
+//! The AHCI 1.3 controller of `pc-1`. The CD drive is on port 0, and the SATA disk in slot N is on port N + 1.
 //!
-//! It does no I/O itself. It turns commands into requests for each disk's worker ([`Block::submit`]), which checks the
-//! gate and the limits and tracks changes as it does for virtio. Only ports with a device are implemented, so firmware
-//! and drivers do not wait for empty ports.
+//! The controller does no I/O itself. It turns commands into requests for each disk's worker ([`Block::submit`]), which
+//! checks the gate and the limits and tracks changes as it does for virtio. Only ports with a device are implemented,
+//! so firmware and drivers do not wait for empty ports.
 //!
 //! One lock covers all ports. A worker takes that lock to complete a request, so no thread may wait for a worker while
 //! holding the lock.

@@ -28,7 +28,7 @@ const OVERRIDE_BUSY: u32 = 1 << 3;
 pub const RECEIVE: u32 = 1 << 4;
 const RECEIVE_RUNNING: u32 = 1 << 14;
 const LIST_RUNNING: u32 = 1 << 15;
-/// ST, FRE, ATAPI and DLAE.
+/// The bits of the port's command register (PxCMD) that the driver can write: ST, FRE, ATAPI and DLAE.
 const CMD_WRITABLE: u32 = START | RECEIVE | 3 << 24;
 const IE_WRITABLE: u32 = 0xfdc0_00ff;
 const LIST_ALIGNMENT: u64 = 1024;

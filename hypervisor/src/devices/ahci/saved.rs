@@ -49,7 +49,7 @@ pub struct RegistersV1 {
     pub link_control: u32,
     /// PxSACT
     pub active: u32,
-    /// PxCI
+    /// PxCI: one bit for each slot in which the driver has issued a command.
     pub issued: u32,
     /// The NCQ commands that the device has accepted and not completed.
     pub queued: u32,
@@ -71,7 +71,7 @@ pub struct AtaV1 {
     /// The size that IDENTIFY has reported.
     pub identified_sectors: Option<u64>,
     pub is_cache_disabled: bool,
-    /// The argument of SET FEATURES for the DMA mode, or 0.
+    /// The DMA mode that the driver has selected with SET FEATURES, or 0 if it has selected none.
     pub dma_mode: u8,
     /// The argument of SET MULTIPLE MODE.
     pub multiple: u8,
@@ -94,7 +94,7 @@ pub struct DriveV1 {
     pub sense: [u8; 3],
     /// The next command is to fail with "medium may have changed".
     pub has_attention: bool,
-    /// The media event that has not been reported, as an MMC event code, or 0.
+    /// The media event that has not been reported yet, as an MMC event code; 0 if no event is pending.
     pub event: u8,
     pub is_tray_open: bool,
     pub is_tray_locked: bool,

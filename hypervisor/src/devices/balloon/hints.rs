@@ -32,7 +32,7 @@ struct State {
     last: u32,
     /// The command ID that the driver has sent last. The hints that follow belong to that command.
     received: u32,
-    /// The bitmap that records the hints of the current command.
+    /// The bitmap that records the pages which the guest reports as free. `None` while no hints are requested.
     pages: Option<Arc<FreePages>>,
 }
 
@@ -72,7 +72,7 @@ impl Hints {
         self.state().received = command;
     }
 
-    /// Records a free page hint, if it belongs to the current command.
+    /// Records a free page hint, if the driver sent it under the command ID that the device currently offers.
     pub fn note(&self, ram: &GuestRam, piece: &Piece) {
         let state = self.state();
         let Some(pages) = state.pages.as_ref().filter(|_| state.received == state.command) else {

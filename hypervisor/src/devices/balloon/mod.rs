@@ -269,8 +269,8 @@ impl BalloonBackend {
         }
     }
 
-    /// Reads the guest's memory statistics from their buffer. Returning the buffer asks the guest for new statistics,
-    /// so it stays in the queue until new ones are wanted.
+    /// Reads the memory statistics from the buffer that the guest has queued. Marking that buffer as used asks the
+    /// guest for new statistics, so the buffer is put back into the queue until new ones are wanted.
     fn process_stats(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
         let Some(chain) = queues.pop(STATS)? else { return Ok(()) };
         let mut bytes = [0; STATS_BYTES_MAX];

@@ -13,7 +13,8 @@ use bellwether_statefile::AlignedBuf;
 /// requests.
 const BYTES_MAX: usize = 4 << 20;
 const BYTES_MIN: usize = 4096;
-/// The arena is allocated in units of this size, so that one `u64` has a bit for each unit.
+/// The arena, one memory block that is shared by the buffers, is divided into 64 units of this size. One `u64` can then
+/// record which units are in use.
 const UNIT_BYTES: usize = BYTES_MAX / u64::BITS as usize;
 
 /// A page-aligned buffer, as direct I/O requires.
@@ -22,7 +23,8 @@ pub enum Buffer {
     Slice(Slice),
 }
 
-/// A run of adjacent units of an arena. Slices never overlap.
+/// A contiguous part of an `Arena`, the memory from which buffers are allocated in units of `UNIT_BYTES`. Slices never
+/// overlap.
 pub struct Slice {
     arena: Arc<Arena>,
     units: u64,
@@ -33,9 +35,10 @@ struct Arena {
     _memory: AlignedBuf,
 }
 
-// SAFETY: `start` points into a mapping that the arena owns, and only slices, which do not overlap, use it.
+// SAFETY: `start` points into a mapping that the arena owns. The mapping is accessed only through `Slice`s, which never
+// overlap.
 unsafe impl Send for Arena {}
-// SAFETY: as above.
+// SAFETY: as for `Send`: the arena owns the mapping, and only slices, which do not overlap, use it.
 unsafe impl Sync for Arena {}
 
 impl Arena {
@@ -48,7 +51,8 @@ impl Arena {
 impl Slice {
     fn bytes(&self) -> NonNull<[u8]> {
         let offset = self.units.trailing_zeros() as usize * UNIT_BYTES;
-        // SAFETY: a slice has at least one unit, so the offset is within the arena.
+        // SAFETY: `units` has one bit for each unit of the arena, and a slice has at least one bit set. So the offset
+        // of the slice's first unit is within the arena.
         let start = unsafe { self.arena.start.add(offset) };
         NonNull::slice_from_raw_parts(start, self.units.count_ones() as usize * UNIT_BYTES)
     }

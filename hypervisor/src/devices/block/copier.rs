@@ -37,7 +37,7 @@ pub struct Copier<'a> {
     mirror: &'a Mirror,
     limit: Option<RateLimit>,
     /// A signal that is never set, and serves only for sleeping. No sleep needs interrupting: each lasts at most a
-    /// second, and the mirror's stage is checked afterwards.
+    /// second, and the copier then checks which stage the disk move is in.
     timer: StopSignal,
     room: SpaceReserve,
     buffer: AlignedBuf,
@@ -112,8 +112,9 @@ impl<'a> Copier<'a> {
         ))
     }
 
-    /// Makes the guest's requests wait, and copies the remaining dirty blocks. Returns true once the copy has been
-    /// reported as complete (`Stage::Promised`), and false if the requests were released before that.
+    /// Holds back the guest's disk requests, and copies the remaining dirty blocks. Returns true once the VMM has
+    /// reported the copy as complete (`Stage::Promised`), and false if the guest's requests were allowed to continue
+    /// before that.
     fn finish(&mut self, drain: &dyn Fn()) -> io::Result<bool> {
         self.limit = None;
         self.mirror.pass(&Stage::Copying, Stage::Holding);

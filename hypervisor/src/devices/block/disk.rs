@@ -120,7 +120,8 @@ pub struct Disk {
     /// While a checkpoint is being taken, its copy of this disk. Old data is saved there before the guest overwrites
     /// it.
     old: RwLock<Option<Arc<OldContent>>>,
-    /// The active points of backups and replications. Old data is saved for them too before the guest overwrites it.
+    /// The active points of backups and replications. Before the guest overwrites data, the old data is saved for each
+    /// of these points.
     preserved: RwLock<Vec<Weak<Preserved>>>,
     /// Set while the disk is being moved.
     mirror: RwLock<Option<Arc<Mirror>>>,
@@ -217,8 +218,9 @@ impl Disk {
         })
     }
 
-    /// Checks before a boot that a raw disk has no header of another image format, and that a CD is an ISO image.
-    /// (A running guest may write anything to its first sector.)
+    /// Checks that a raw disk has no header of another image format, and that a CD is an ISO image. Call this only
+    /// before the guest has used the disk, at boot or hotplug, because a running guest may write anything to its first
+    /// sector.
     pub fn check_format(&self) -> Result<(), DiskError> {
         if self.bus == DiskBus::Cdrom {
             return self.check_iso();
@@ -402,7 +404,8 @@ impl Disk {
 
     /// Preserves the old data of `range` for checkpoints and points. Call it before every change to the disk.
     pub fn is_to_change(&self, range: &Range<u64>) {
-        // Count at most 4 MiB per request. In practice, larger requests are discards, which write no data.
+        // Add at most 4 MiB per request to the count of written bytes. In practice, larger requests are discards, which
+        // write no data.
         self.written_bytes.fetch_add((range.end - range.start).min(4 << 20), Ordering::Relaxed);
         let points = self.preserved.read().unwrap_or_else(PoisonError::into_inner);
         for preserved in points.iter().filter_map(Weak::upgrade) {

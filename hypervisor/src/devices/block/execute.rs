@@ -217,8 +217,8 @@ impl<'a> Executor<'a> {
             Ok(()) => Step::Answer(STATUS_OK),
             // Repairing the storage cannot recover lost writes, so the guest must see the error.
             Err(error @ SyncError::Lost) => self.invalid(&format!("flush: {error}")),
-            // If cached writes were lost, retrying the flush would report an error to the guest. In that case only an
-            // operator may trigger the retry.
+            // If this failure has lost cached writes, a retry of the flush would return an I/O error to the guest. So
+            // in that case the flush is not retried automatically, but only when an operator resumes the VM.
             Err(SyncError::Failed(error)) => {
                 let may_repeat = !self.shared.disk.has_lost();
                 return Err(Fault { may_repeat, ..self.refused("a flush", error) });

@@ -49,8 +49,8 @@ impl DiskFaults {
             tracing::error!(disk, why, "guest paused: disk request failed");
         }
         faults.insert(disk, fault);
-        // Set the gate's hold while the faults are locked, so that the status never shows a paused guest without a
-        // reason.
+        // Close the gate while still holding the mutex of `faults`, so that the status never shows a paused guest
+        // without a reason.
         self.gate.hold(Hold::DiskError);
     }
 
@@ -94,7 +94,8 @@ impl DiskFaults {
         }
     }
 
-    /// The cause of the fault in the lowest disk slot, or an empty string.
+    /// The cause of a disk fault, or an empty string if there is none. If several disks have a fault, the one in the
+    /// lowest slot is reported.
     pub fn reason(&self) -> String {
         self.lock().values().next().map(|fault| fault.why.clone()).unwrap_or_default()
     }

@@ -39,9 +39,10 @@ pub struct Filling {
 
 struct State {
     map: Map,
-    /// Where the next batch begins.
+    /// The disk offset at which the search for the next missing blocks to fetch begins.
     cursor: u64,
-    /// The last request that had to wait, and when.
+    /// The byte range of the last request that had to wait for blocks that were not restored yet, and the time of that
+    /// request.
     awaited: Option<(Range<u64>, Instant)>,
 }
 
@@ -139,7 +140,8 @@ impl Filling {
             state.map.missing.is_empty()
         });
         if is_complete {
-            // Close the restore map before removing it. NFS only renames a file that is removed while it is open.
+            // Close the restore map before removing it. If the file were still open, NFS would rename it instead of
+            // deleting it.
             *own = None;
             restoring::remove(path)?;
             *self.state() = None;

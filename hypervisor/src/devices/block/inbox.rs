@@ -20,7 +20,7 @@ pub trait DiskController: Send + Sync {
     fn detach(&self, disk: &Block);
 }
 
-/// A controller that submits requests.
+/// An emulated disk controller, such as AHCI, that submits requests to a disk.
 pub trait Client: Send + Sync {
     /// The request with this tag has ended. Called by the worker, inside the gate.
     fn complete(&self, tag: u32, is_ok: bool);
@@ -47,7 +47,7 @@ impl Inbox {
 
 /// The interface for emulated controllers. These methods do nothing on a virtio disk.
 impl Block {
-    /// Sets the controller that is notified of completed requests.
+    /// Sets the emulated disk controller that is notified of completed requests.
     pub fn set_client(&self, client: Weak<dyn Client>) {
         if let Source::Inbox(inbox) = &self.shared.source {
             *lock(&inbox.client) = Some(client);

@@ -30,7 +30,7 @@ impl Limits {
         self.bytes.wait(now).max(self.requests.wait(now))
     }
 
-    /// Charges a request to both buckets.
+    /// Charges a request to the token buckets of both limits: bandwidth and IOPS.
     pub fn pay(&mut self, now_ns: u64, request: &Request) {
         let bytes = request.data.iter().map(|piece| u64::from(piece.len)).sum();
         let now = Duration::from_nanos(now_ns);

@@ -6,8 +6,8 @@
 //!      +------ after HOLD_MAX -----+--------------------------+             any of them --> Failed
 //! ```
 //!
-//! Guest requests wait in the stages `Holding`, `Synced` and `Promised`, but only in `Promised` without a time limit.
-//! The worker never touches the target file. It only marks the blocks that it has written to the source. So a slow or
+//! Guest requests wait in the stages `Holding` and `Synced` for a limited time, and in `Promised` without a limit. The
+//! worker never touches the target file. It only marks the blocks that it has written to the source. So a slow or
 //! broken target can delay the guest's requests for a bounded time, but can never make one fail.
 
 use std::ops::Range;
@@ -23,8 +23,8 @@ const HOLD_MAX: Duration = Duration::from_secs(2);
 const THROTTLE_STALL_MAX: Duration = Duration::from_secs(1);
 /// After this long without progress, the copy has failed.
 const STALL_MAX: Duration = Duration::from_secs(120);
-/// Guest requests are held back or throttled only while someone is waiting for the copy, which means that its progress
-/// was polled within this time.
+/// For how long after a poll of its progress the disk copy counts as being waited for. Guest requests are held back or
+/// throttled only during that time.
 const POLL_AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -173,16 +173,17 @@ impl Mirror {
     /// Records that `bytes` more have been copied.
     pub(super) fn advance(&self, bytes: u64) {
         let mut state = self.state();
-        // Guest writes are not throttled while the copy stalls, so dirty bytes can pile up above `ceiling_bytes`. Raise
-        // the ceiling to match, or the guest would have to wait until all those bytes are copied.
+        // Guest writes normally wait while at least `ceiling_bytes` are dirty. They do not wait while the copy stalls,
+        // so dirty bytes can pile up above that ceiling. Raise the ceiling to match, or the guest would have to wait
+        // until all those bytes are copied.
         let has_stalled = state.advanced_at.elapsed() >= THROTTLE_STALL_MAX;
         let floor = if has_stalled { state.dirty_bytes } else { 0 };
         state.ceiling_bytes = state.ceiling_bytes.map(|it| it.max(floor).saturating_sub(bytes / 2));
         state.advanced_at = Instant::now();
     }
 
-    /// Locks the state. If guest requests have been held for longer than `HOLD_MAX`, this first returns to `Copying`,
-    /// which releases them. The stage therefore cannot advance to `Promised` after the time limit.
+    /// Locks the state. If guest requests have been held for longer than `HOLD_MAX`, this also resets the stage to
+    /// `Copying`, which releases them. So the copy cannot be reported as complete (`Promised`) after that time limit.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(state.stage, Stage::Holding | Stage::Synced)

@@ -1,13 +1,14 @@
-//! A disk, its worker, and the virtio block device (virtio 1.2, 5.2) on top. A disk on another bus gets its
-//! requests from an inbox instead of virtqueues (`inbox.rs`); everything after that is the same.
+//! A disk, its worker thread, and the virtio block device (virtio 1.2, 5.2) that presents the disk to the guest. A disk
+//! on another bus gets its requests from an inbox instead of virtqueues (`inbox.rs`), and processes them in the same
+//! way.
 //!
 //! Each disk has one worker thread. It takes requests from the queues, keeps several in flight, and adds each to the
 //! used ring on completion. It leaves the vCPU gate only when no request is in flight, so a disk is *drained* once its
 //! worker has left. Multiple queues avoid contention between vCPUs; they are served round-robin and share one doorbell.
 //!
-//! The PCI transport negotiates with the driver. The worker has the queues to itself while it is inside the gate. It
-//! leaves when nothing is left to do, the gate closes or the device is reset. [`Block::save`] accesses the queues only
-//! while the worker is outside the gate.
+//! The PCI transport negotiates with the driver. While the worker is inside the gate, no other thread accesses the
+//! queues. The worker leaves when nothing is left to do, the gate closes or the device is reset. [`Block::save`]
+//! accesses the queues only while the worker is outside the gate.
 
 mod buffers;
 mod copier;

@@ -33,7 +33,7 @@ pub struct OldContent {
     /// The disk's length at the checkpoint's instant.
     bytes: u64,
     room: SpaceReserve,
-    /// A bit for each block.
+    /// A bit for each block, set once the block has been copied.
     copied: Vec<AtomicU64>,
     /// Set if the file system cloned the whole disk (reflink).
     is_cloned: AtomicBool,

@@ -14,7 +14,7 @@ const SPIN_NS: u64 = 50_000;
 /// The maximum backoff exponent. Even after many misses, one in `2^BACKOFF_MAX` waits still polls.
 const BACKOFF_MAX: u32 = 8;
 
-/// The recent success of polling for one kind of event.
+/// Decides whether to spin for one kind of event, depending on whether recent spins succeeded.
 #[derive(Default)]
 pub struct Polling {
     backoff: u32,

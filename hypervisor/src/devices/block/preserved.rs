@@ -164,8 +164,8 @@ impl Preserved {
     }
 }
 
-/// Returns the longest runs of blocks within `range` that are in `set`. If `is_in` is false, returns the runs that are
-/// not in `set`. The range must be aligned to blocks.
+/// Returns the blocks within `range` that are in `set`, with adjacent blocks merged into runs. If `is_in` is false,
+/// returns the blocks that are not in `set`. The range must be aligned to blocks.
 fn runs(set: &Bitmap, range: &Range<u64>, is_in: bool) -> Vec<Range<u64>> {
     let (unit, mut runs) = (set.block_bytes(), Vec::<Range<u64>>::new());
     for start in range.clone().step_by(unit as usize) {

@@ -114,7 +114,7 @@ pub enum RequestError {
     NoStatus,
 }
 
-/// Reads the chain once and parses it into a request for a disk of `sectors`.
+/// Reads the descriptor chain once and parses it into a request. `sectors` is the size of the disk.
 pub fn parse<M>(chain: DescriptorChain<M>, memory: &GuestMemory, sectors: u64) -> Parsed
 where
     M: Deref<Target = GuestMemory>,

@@ -95,8 +95,8 @@ impl Ring {
                 refused.push(submission);
                 continue;
             }
-            // For `fallocate`, NFS checks the process's credentials rather than those of the open file. If it refuses,
-            // retry with a plain system call instead of io_uring.
+            // For `fallocate`, NFS checks the process's credentials rather than those of the open file, so it may
+            // refuse a jailed VMM. Retry without io_uring: `allocate` falls back to the jailer if it is refused too.
             if result == -libc::EACCES
                 && let Submission::One(_, Io::Allocate { how, range }) = &submission
             {

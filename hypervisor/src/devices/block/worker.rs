@@ -114,7 +114,7 @@ struct Worker<'a> {
     /// Requests that wait for the next sync.
     unsynced: Vec<Job>,
     is_syncing: bool,
-    /// Set if a request has failed with a storage error in this pass.
+    /// Set if a request has failed with a storage error during the current call of `serve`.
     is_refused: bool,
     /// For each queue, whether it has completed requests that the driver has not been notified of.
     has_answered: [bool; QUEUES_MAX],
@@ -123,7 +123,7 @@ struct Worker<'a> {
     suppressed: Suppressed,
     /// Polling state for waits with requests in flight.
     storage_polling: Polling,
-    /// Polling state for waits without requests in flight.
+    /// Polling state for when no request is in flight, and the worker waits for the guest's driver to submit one.
     driver_polling: Polling,
 }
 
@@ -165,8 +165,8 @@ impl<'a> Worker<'a> {
 
     /// Serves requests until none is left, the gate closes or the limits are reached.
     fn serve(&mut self) -> Pass {
-        // `_pass` is dropped last, which leaves the gate. A thread that waits for this worker to leave therefore finds
-        // the used ring complete and the interrupt sent.
+        // The worker leaves the gate when `_pass` is dropped, which happens last. A thread that waits for this worker
+        // to leave therefore finds the used ring complete and the interrupt sent.
         let Some(_pass) = self.shared.faults.gate().try_enter(self.despite) else {
             return Pass::Closed;
         };
@@ -232,8 +232,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Takes requests while there is capacity. If the worker must take no more before it leaves the gate, returns the
-    /// reason.
+    /// Takes requests from the queues while there is capacity. Returns a reason if the worker must stop taking requests
+    /// and leave the vCPU gate.
     fn take(&mut self, active: &mut Active) -> Option<Pass> {
         while self.has_room() {
             if self.is_refused || !self.may_submit() {
@@ -388,7 +388,8 @@ impl<'a> Worker<'a> {
     }
 
     /// Queues a request to be restarted from the beginning. While failed requests are being retried, it goes to the
-    /// front of the queue, so that the reported fault still describes the request that is retried next.
+    /// front of the queue, so that the disk error that the VMM reports still describes the request that is retried
+    /// next.
     fn put_aside(&mut self, active: &mut Active, job: Job) {
         self.under_way -= 1;
         let request = (job.origin, job.request);

@@ -1,13 +1,13 @@
-//! The CMOS memory and real-time clock (MC146818A), from which firmware reads the time and the values that it
-//! cannot probe.
+//! The CMOS memory and real-time clock (MC146818A), from which firmware reads the time and the values that it cannot
+//! probe.
 //!
 //! ```text
 //! 0x70  index; bit 7 masks the NMI         0x00..0x0a  the time, UTC      0x34, 0x5b  sizes of memory
 //! 0x71  the register that it selects       0x0a..0x0e  control            0x5f        CPUs
 //! ```
 //!
-//! The clock raises no interrupt, so ACPI reports it as absent. Operating systems use kvm-clock. `pc-1` uses
-//! only the memory, behind its own [clock](super::rtc).
+//! The clock raises no interrupt, so ACPI reports it as absent. Operating systems use kvm-clock. `pc-1` has its own
+//! [clock](super::rtc), which uses this device only for the registers that are plain memory.
 
 mod saved;
 
@@ -64,7 +64,7 @@ impl Cmos {
         registers[CPU_COUNT] = vcpus.saturating_sub(1);
     }
 
-    /// Reads a byte of the CMOS memory. The RTC of `pc-1` calls this, because it serves the I/O ports itself.
+    /// Reads a byte of the CMOS memory. On `pc-1`, the RTC device serves the CMOS's I/O ports, and calls this.
     pub fn byte(&self, index: u8) -> u8 {
         self.lock().registers[usize::from(index & INDEX_MASK)]
     }

@@ -1,4 +1,4 @@
-//! The offsets and bits of the registers, under the manual's names (section 13).
+//! The offsets and bits of the registers, named as in section 13 of Intel's manual for the 82540EM.
 
 use std::ops::Range;
 

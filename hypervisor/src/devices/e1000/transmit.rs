@@ -1,4 +1,5 @@
-//! Assembles packets from legacy, context and data descriptors (section 3.3).
+//! Assembles outgoing packets from the three kinds of transmit descriptor: legacy, context and data (section 3.3 of
+//! Intel's manual).
 
 use super::offload;
 use super::receive::{ADDRESSES_BYTES, LONG_WIRE_BYTES_MAX};

@@ -16,7 +16,7 @@ use crate::gate::{Gate, Hold};
 use crate::layout;
 use crate::nvram::Area;
 
-/// A VM that is about to boot, with a template in its flash.
+/// A VM that is about to boot. Its flash holds a template of the UEFI variable store.
 struct Rig {
     flash: Flash,
     block: Arc<Block>,

@@ -26,7 +26,7 @@ pub enum Stored {
     Unread,
     /// The disk has no variable store yet.
     Blank,
-    /// The disk matches the flash, except for the pending blocks.
+    /// The NVRAM disk matches the flash, except for the changed blocks that are not durable yet (`FlashV1::pending`).
     Formatted,
 }
 

@@ -21,7 +21,7 @@ fn header() -> Vec<u8> {
     block
 }
 
-/// The stored content; `None` if the area is blank.
+/// Reads the flash's content from the NVRAM disk. Returns `None` if the disk's UEFI area is still blank.
 pub fn read(nvram: &Nvram) -> io::Result<Option<Vec<u8>>> {
     nvram.check()?;
     let mut found = vec![0; BLOCK_BYTES + VARIABLES_BYTES as usize];
@@ -44,7 +44,8 @@ pub fn read(nvram: &Nvram) -> io::Result<Option<Vec<u8>>> {
     Err(io::Error::new(ErrorKind::InvalidData, message))
 }
 
-/// Fills a blank area. The header is written last, so the area still counts as blank after a crash midway.
+/// Writes the flash's content to the blank UEFI area of an NVRAM disk. The header is written last, so the area still
+/// counts as blank after a crash midway.
 pub fn format(nvram: &Nvram, content: &[u8]) -> io::Result<()> {
     write_durably(nvram, CONTENT_AT, content)?;
     write_durably(nvram, 0, &header())

@@ -18,7 +18,8 @@ pub struct Announce {
 }
 
 impl Announce {
-    /// Schedules an announcement, because the guest may be on another host now.
+    /// Notes that the guest must be asked to announce its addresses to the network, because it may be on another host
+    /// now.
     pub fn set_due(&self) {
         self.is_due.store(true, Ordering::SeqCst);
     }

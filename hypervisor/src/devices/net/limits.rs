@@ -11,7 +11,7 @@ const BURST: Duration = Duration::from_millis(100);
 
 /// One queue pair's handle to the NIC's rate limits.
 pub(crate) struct Limits {
-    /// The receive and transmit buckets, shared by all pairs.
+    /// The token buckets for receiving and transmitting, shared by all queue pairs of the NIC.
     rates: Arc<[Option<Mutex<Bucket>>; 2]>,
     /// For each queue of this pair, whether the rate limit has made it wait. The thread must return to such a queue by
     /// itself, because the guest will not send another notification for it.
@@ -26,7 +26,7 @@ impl Limits {
         Self { rates: Arc::new([rate(), rate()]), put_off: Cell::default() }
     }
 
-    /// Creates a handle to the same buckets for another pair.
+    /// Creates a handle for another queue pair of the NIC. Both handles use the same token buckets.
     pub fn share(&self) -> Self {
         Self { rates: Arc::clone(&self.rates), put_off: Cell::default() }
     }
@@ -36,7 +36,8 @@ impl Limits {
         self.rates[0].is_some()
     }
 
-    /// Whether the rate limit makes a queue wait. If so, the queue is recorded as deferred, for [`Limits::rest`].
+    /// Whether the rate limit makes a queue wait. If so, the queue is recorded as deferred, so that [`Limits::rest`]
+    /// can report when it may continue.
     pub fn put_off(&self, queue: usize, now_ns: u64) -> bool {
         let waits = self.rest_of(queue, now_ns).is_some_and(|rest| !rest.is_zero());
         let mut put_off = self.put_off.get();
@@ -52,14 +53,15 @@ impl Limits {
         }
     }
 
-    /// The time until a deferred queue can continue, which may be zero. `None` if no queue is deferred.
+    /// The time until the first queue that the rate limit has deferred can continue, which may be zero. `None` if no
+    /// queue is deferred.
     pub fn rest(&self, now_ns: u64) -> Option<Duration> {
         let put_off = self.put_off.get();
         let queues = (0..put_off.len()).filter(|queue| put_off[*queue]);
         queues.filter_map(|queue| self.rest_of(queue, now_ns)).min()
     }
 
-    /// Clears the record of deferred queues. Call this before each pass over all queues.
+    /// Forgets which queues the rate limit has made wait. Call this before each pass over all queues.
     pub fn begin(&self) {
         self.put_off.set([false; 2]);
     }
@@ -79,7 +81,8 @@ mod tests {
 
     const SECOND_NS: u64 = 1_000_000_000;
 
-    /// Without this retry, a NIC would stall forever if its delay expired between two reads of the clock.
+    /// A queue that the rate limit has deferred must be retried even if its delay has already expired. Otherwise a NIC
+    /// would stall forever whenever the delay expired between two reads of the clock.
     #[test]
     fn deferred_queue_is_retried_even_if_its_delay_has_expired() {
         let limits = Limits::new(8);

@@ -46,8 +46,9 @@ use vectored::{Body, HEAD_BYTES, LONG_BYTES};
 /// VLAN tag.
 const SHORT_BYTES: usize = HEADER_BYTES + 1518;
 
-/// The indices of the queues within one queue pair's engine. Only the first pair's engine has `CONTROL`, and uses it
-/// only if the NIC has a single pair or the driver has negotiated multiqueue.
+/// The indices of the queues within a virtio `Engine`, of which each queue pair has its own. Only the first pair's
+/// engine has the `CONTROL` queue. That queue is used only if the NIC has a single pair or the driver has negotiated
+/// multiqueue.
 pub(super) const RECEIVE: usize = 0;
 pub(super) const TRANSMIT: usize = 1;
 const CONTROL: usize = 2;
@@ -80,7 +81,7 @@ pub(super) const BURST: usize = 64;
 
 /// One NIC.
 pub struct Net {
-    /// One engine for each queue pair.
+    /// One engine for each queue pair. An engine serves its queues in its own thread.
     engines: Engines,
     doorbells: Vec<EventFd>,
     /// Number of queues offered to the driver.
@@ -160,7 +161,7 @@ impl Net {
     }
 }
 
-/// The engines of the queue pairs. Their threads end when the NIC is dropped.
+/// The engines, each of which serves one queue pair on its own thread. The threads end when the NIC is dropped.
 #[derive(Default)]
 struct Engines(Vec<Arc<Engine>>);
 
@@ -264,7 +265,8 @@ impl Cable {
         &self.ends.uplink.taps[self.pair]
     }
 
-    /// Whether this pair's thread polls the bridge port. Only the first pair's does.
+    /// Whether this queue pair's thread polls the bridge port, to notice when it starts forwarding. Only the first
+    /// pair's thread does.
     fn watches_port(&self) -> bool {
         self.pair == 0
     }
@@ -456,8 +458,8 @@ impl VirtioDevice for Net {
         &QUEUE_SIZES[..self.queues()]
     }
 
-    /// A guest that was saved by an older VMM version was offered either all the queues of this version, or a single
-    /// pair without a control queue. Only in the second case is the number of queues reduced.
+    /// Reduces the NIC to one receive and one transmit queue, without a control queue, if an older VMM version offered
+    /// the restored guest only those. Any other saved guest was offered all the queues of this version.
     fn limit_queues(&self, queues: usize) {
         if queues == QUEUES_WITHOUT_CONTROL {
             self.queues.store(queues, Ordering::SeqCst);

@@ -36,8 +36,8 @@ pub fn numbers_of(pair: usize, pairs: usize) -> Vec<usize> {
 pub struct Ends {
     pub uplink: Uplink,
     in_use: AtomicUsize,
-    /// The engines of the queue pairs, which are woken when the number of active pairs changes. Set when the NIC is
-    /// created.
+    /// For each queue pair, the state shared with the thread that serves it. The threads are woken when the number of
+    /// active pairs changes. Set when the NIC is created.
     pub engines: OnceLock<Vec<Arc<Engine>>>,
 }
 
@@ -72,12 +72,13 @@ impl Ends {
     }
 }
 
-/// Takes one engine's queues out of the list of all the device's queues.
+/// Takes the queues that one queue pair's [`Engine`] serves out of the list of all the device's queues.
 pub fn share<T>(engine: &Engine, all: &mut [Option<T>]) -> Vec<Option<T>> {
     engine.numbers().iter().map(|number| all.get_mut(*number).and_then(Option::take)).collect()
 }
 
-/// Merges the saved states of all engines into one with `queues` queues.
+/// Saves the state of each engine, which serves some of the NIC's queues, and merges the results into one state with
+/// `queues` queues.
 pub fn save(engines: &[Arc<Engine>], queues: usize) -> EngineV1 {
     let mut all = EngineV1 { features: 0, is_broken: false, queues: None };
     for engine in engines {
@@ -95,7 +96,8 @@ pub fn save(engines: &[Arc<Engine>], queues: usize) -> EngineV1 {
     all
 }
 
-/// The doorbell eventfds of all engines, ordered by queue index.
+/// The eventfds through which the guest notifies the NIC's queues, collected from the engines that serve them and
+/// ordered by queue index.
 pub fn doorbells(engines: &[Arc<Engine>]) -> io::Result<Vec<EventFd>> {
     let pairs = engines.iter().flat_map(|engine| engine.numbers().iter().zip(engine.doorbells()));
     let mut pairs: Vec<_> = pairs.collect();

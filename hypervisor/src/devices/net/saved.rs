@@ -11,13 +11,13 @@ pub struct NetV3 {
     pub mac: Mac,
     /// The state of the queues of all pairs, and of the control queue.
     pub engine: EngineV1,
-    /// How many pairs the driver uses.
+    /// How many pairs of receive and transmit queues the driver uses.
     pub pairs: u16,
     /// Set if the driver has been asked to announce the guest's addresses, and has not acknowledged that yet.
     pub is_asked_to_announce: bool,
 }
 
-/// Version 2, in which a NIC with one pair has no control queue.
+/// Version 2, in which a NIC with only one queue pair has no control queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetV2 {
     pub mac: Mac,

@@ -77,13 +77,14 @@ impl Uplink {
         up
     }
 
-    /// When to call [`Self::announce_if_forwarding`] next.
+    /// How long to wait before calling [`Self::announce_if_forwarding`] again. `None` if no announcement is waiting for
+    /// the bridge port to forward.
     pub fn port_poll_interval(&self) -> Option<Duration> {
         self.awaits_port.load(Ordering::SeqCst).then_some(PORT_POLL_INTERVAL)
     }
 
-    /// Once the bridge port forwards, repeats the announcement that the bridge dropped while STP blocked the port.
-    /// Returns whether the announcement was repeated.
+    /// Announces the guest's MAC address again once the bridge port forwards, because the bridge dropped the first
+    /// announcement while STP blocked the port. Returns whether the announcement was repeated.
     pub fn announce_if_forwarding(&self) -> bool {
         let is_due = self.awaits_port.load(Ordering::SeqCst) && self.taps[0].is_forwarding();
         if is_due {
@@ -113,7 +114,8 @@ impl Uplink {
         self.send_by(queue, packet, packet.len(), |tap| tap.send(packet));
     }
 
-    /// Like `send`, for a packet of `len` bytes that the closure writes. The packet must begin with `head`.
+    /// Like `send`, for a packet of `len` bytes that the closure writes to the tap. `head` must hold the packet's first
+    /// bytes, because the source address is checked there.
     pub fn send_by(
         &self,
         queue: usize,

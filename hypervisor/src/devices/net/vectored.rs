@@ -17,7 +17,8 @@ use crate::devices::virtio::Piece;
 
 /// The minimum length of a packet that uses vectored I/O. Shorter packets are cheaper to copy.
 pub const LONG_BYTES: usize = 8192;
-/// The part of a packet that is copied: the virtio header and the Ethernet header fit into it.
+/// How many bytes at the start of a packet go through the VMM's own buffer, even with vectored I/O. They cover the
+/// virtio header and the Ethernet header.
 pub const HEAD_BYTES: usize = 64;
 
 /// A buffer in guest memory, without its first [`HEAD_BYTES`].
@@ -62,8 +63,9 @@ impl<'a> Body<'a> {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Receives a packet, if there is one, and returns its length. The packet's head goes to the start of `own`, and
-    /// the rest goes to this buffer in guest memory. Any bytes that do not fit there follow the head in `own`.
+    /// Receives a packet, if there is one, and returns its length. The first [`HEAD_BYTES`] go to the start of `own`,
+    /// the VMM's private buffer, and the rest goes to this buffer in guest memory. Any bytes that do not fit in guest
+    /// memory go to the remainder of `own`.
     pub fn receive(mut self, tap: &Tap, own: &mut [u8]) -> io::Result<Option<usize>> {
         let (head, excess) = own.split_at_mut(HEAD_BYTES);
         self.vectors[0] = vector(head);

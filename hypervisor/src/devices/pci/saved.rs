@@ -18,7 +18,7 @@ impl SavedForm for PciHostV1 {
 /// The hotplug registers, one bit per slot. Part of the section `devices`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlugPortsV1 {
-    /// The slots that have a new device, until the guest reads this register.
+    /// Slots with a new device. A slot's bit stays set until the guest reads this register.
     pub come: u32,
     /// Slots with a removal request that the guest has not read yet.
     pub leaving: u32,

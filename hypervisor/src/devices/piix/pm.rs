@@ -61,7 +61,7 @@ struct State {
 /// The PM timer. Like the TSC, it runs during a pause, and continues from its saved value after a restore.
 struct Timer {
     start_ticks: u64,
-    /// CLOCK_BOOTTIME at `start_ticks`.
+    /// The CLOCK_BOOTTIME at which the timer's count was `start_ticks`.
     start_ns: u64,
     /// The tick count at which the timer's top bit next changes, which raises the timer's ACPI event.
     overflow_at: u64,
@@ -174,7 +174,8 @@ impl Timed for PowerManagement {
     }
 }
 
-/// The function's I/O ports are the SMBus registers. Without them, Linux logs an error at every boot.
+/// The I/O ports of this PCI function are the SMBus registers. Without those registers, Linux logs an error at every
+/// boot.
 impl PciDevice for PowerManagement {
     fn config_read(&self, register: u8, data: &mut [u8]) {
         self.lock().config.read(register, data);

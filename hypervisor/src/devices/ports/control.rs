@@ -32,7 +32,7 @@ const PORT_NAME: u16 = 7;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlV1 {
     pub owes_add: bool,
-    /// Set if the device has yet to send the message that gives the port's name, or marks it as a console.
+    /// Whether the device has yet to send `PORT_NAME` or, for a console port, `PORT_IS_CONSOLE`.
     pub owes_name: bool,
     pub owes_open: bool,
     /// Whether a process in the guest has the port open.

@@ -20,7 +20,8 @@ const COMMAND_RESET: u8 = 0xfe;
 
 impl PortDevice for I8042 {
     fn read(&self, _offset: u16, data: &mut [u8]) {
-        // Read as an absent controller, so that firmware and drivers stop probing for a keyboard.
+        // Return all ones, as if there were no keyboard controller, so that firmware and drivers stop probing for a
+        // keyboard.
         data.fill(0xff);
     }
 

@@ -74,14 +74,16 @@ impl Ps2 {
         }
     }
 
-    /// Releases the keys that would otherwise stay down after a pause or a restore. The caller is inside the gate.
+    /// Releases the keys that would otherwise stay down after a pause or a restore. The caller must have entered the
+    /// vCPU gate.
     pub fn release_stuck_keys(&self) {
         let mut state = self.lock();
         state.release_stuck_keys();
         self.update(&mut state.controller);
     }
 
-    /// False while the guest has many scan codes left to read.
+    /// Whether the keyboard's queue has room for more keys. It has none while the guest has many scan codes left to
+    /// read.
     pub fn has_room(&self) -> bool {
         self.lock().controller.keyboard.has_room()
     }

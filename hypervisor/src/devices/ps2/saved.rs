@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::devices::saved::SavedForm;
 
-/// One of the controller's two ports.
+/// One of the i8042's two ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Channel {
     Keyboard,

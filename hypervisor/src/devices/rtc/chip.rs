@@ -33,7 +33,7 @@ const HOURS_24: u8 = 0x02;
 
 const AFTERNOON: u8 = 0x80;
 const ALARM_ANY: u8 = 0xc0;
-/// How long before each update of the time the update-in-progress flag is set.
+/// The update-in-progress flag is set this long before each update of the clock.
 const UPDATE_NS: u64 = 500_000;
 
 impl DateV1 {
@@ -134,7 +134,7 @@ impl RtcV1 {
         periodic.into_iter().chain(update).min().filter(|_| !self.is_interrupting())
     }
 
-    /// Reads the selected register, after [`Self::advance`].
+    /// Reads the selected register. The caller must call [`Self::advance`] first.
     pub(super) fn read(&mut self) -> u8 {
         const INTERRUPTING: u8 = 0x80;
         const BATTERY_GOOD: u8 = 0x80;
@@ -156,7 +156,8 @@ impl RtcV1 {
         }
     }
 
-    /// Writes the selected register, after [`Self::advance`]. The weekday always follows from the date.
+    /// Writes the selected register. Call [`Self::advance`] first. A write to the weekday is ignored, because the
+    /// weekday is computed from the date.
     pub(super) fn write(&mut self, value: u8) {
         match self.index {
             index @ (1 | 3 | 5) => self.alarm[usize::from(index / 2)] = value,

@@ -36,7 +36,7 @@ pub const BUFFER: u64 = 0x80;
 const VALID_AND_NOT_ESTABLISHED: u32 = 1 << 7 | 1;
 /// The interface ID. It says that CRB version 1 is supported, selected and active, with transfers of up to 64 bytes.
 const ONLY_CRB: u32 = 1 | 1 << 4 | 3 << 11 | 1 << 14 | 1 << 17;
-/// Device 1 of IBM, the vendor that swtpm reports.
+/// The value of the device ID register: device ID 1, and the vendor ID of IBM, which is the vendor that swtpm reports.
 const IBM_DEVICE: u32 = 0x0001_1014;
 
 const TPM_ST_NO_SESSIONS: u16 = 0x8001;

@@ -1,8 +1,8 @@
 //! The TPM's permanent state on the NVRAM disk (docs/reference/formats.md, "TPM state").
 //!
-//! There are two copies, and a change is written and flushed to one after the other. A crash can therefore leave only
-//! one copy half written. The guest sees a change complete only once both copies have it, so damage to one copy loses
-//! nothing.
+//! There are two copies. A change is written and flushed to one copy, and then to the other, so a crash leaves at most
+//! one copy half written. The guest is told that a change is complete only once both copies have it, so damage to one
+//! copy loses nothing.
 
 use std::io;
 
@@ -13,11 +13,12 @@ use crate::nvram::{AREA_BYTES, Area, BLOCK_BYTES, Nvram};
 
 const MAGIC: [u8; 8] = *b"BWTPM2.0";
 const VERSION: u32 = 1;
-/// The size of a copy's header: the magic, the checksum, the version, the state's length and the sequence number.
+/// The TPM's state is stored twice. This is the size of each copy's header: the magic, the checksum, the version, the
+/// state's length and the sequence number.
 const HEADER_BYTES: usize = 32;
 /// The checksum covers everything from here to the end of the state.
 const CHECKED_FROM: usize = 16;
-/// The space for each of the two copies, which is also the offset of the second.
+/// The space for each of the two copies of the TPM's state. It is also the offset of the second copy.
 pub const COPY_BYTES: u64 = AREA_BYTES / 2;
 pub const STATE_BYTES_MAX: usize = COPY_BYTES as usize - HEADER_BYTES;
 
@@ -95,7 +96,7 @@ impl Found {
 
 pub struct Store {
     medium: Box<dyn Medium>,
-    /// The state that both copies are known to hold, if any.
+    /// The TPM state that both copies on the NVRAM disk are known to hold, if any.
     stored: Option<Vec<u8>>,
 }
 
@@ -127,13 +128,14 @@ impl Store {
         Ok(Some(state))
     }
 
-    /// Makes this state durable in both copies, unless it already is.
+    /// Writes `state` durably to both of its copies on the NVRAM disk, unless they already hold it.
     pub fn save(&mut self, state: &[u8]) -> Result<(), StoreError> {
         if self.stored.as_deref() == Some(state) {
             return Ok(());
         }
         self.stored = None;
-        // Flush first. An interrupted earlier save may have left a copy that reads back correctly but is not durable.
+        // Flush first. If an earlier call was interrupted, one of the two copies of the state may read back correctly
+        // without being durable.
         self.medium.flush().map_err(|error| self.failed(error))?;
         let copies = self.read_both()?;
         if copies.iter().any(|copy| matches!(copy, Found::Invalid { .. })) {

@@ -69,7 +69,8 @@ impl Uhci {
     /// The controller's interrupt pin, INTD.
     pub const PIN: u8 = 4;
 
-    /// The controller after power-on. Frames run by themselves once its [`Ticker`] is started.
+    /// Creates the USB controller in its power-on state. Once its [`Ticker`] is started, the controller processes USB
+    /// frames as time passes.
     pub fn new(line: Line, memory: GuestMemory, gate: Arc<Gate>) -> Self {
         let mut config = ConfigSpace::new(VENDOR_INTEL, DEVICE_PIIX3_USB, CLASS_UHCI);
         config.add_io_bar(IO_BAR, IO_BYTES.into());
@@ -193,7 +194,8 @@ impl PciDevice for Uhci {
         if !was_running {
             state.frame_start_ns = None;
         }
-        // A write to the status register only acknowledges an interrupt, so it does not indicate a new transfer.
+        // A register write may announce a new transfer, so switch from the idle period to one tick per frame. The
+        // exception is the status register, where a write only acknowledges an interrupt.
         if offset != registers::STATUS {
             self.hurry(&mut state);
         }

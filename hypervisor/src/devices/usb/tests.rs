@@ -24,7 +24,8 @@ const TIMEOUT: u32 = 1 << 18;
 /// The status of a new transfer descriptor: active, with an interrupt, three attempts and short packet detection.
 const NEW: u32 = ACTIVE | 1 << 24 | 3 << 27 | 1 << 29;
 
-/// A fake driver. Every frame of its schedule has one queue, which links to itself as for bandwidth reclamation.
+/// A fake UHCI driver. Every frame of its schedule has one queue. The queue links to itself, like the loop that real
+/// drivers build for bandwidth reclamation.
 struct Driver {
     uhci: Arc<Uhci>,
     ram: GuestRam,

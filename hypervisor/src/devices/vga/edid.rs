@@ -31,13 +31,14 @@ pub fn edid() -> [u8; BYTES] {
         // 640x480, 800x600 and 1024x768 at 60 Hz.
         &[0x21, 0x08, 0],
         modes.as_flattened(),
-        // The preferred mode: 65 MHz, 1024 + 320 by 768 + 38, its sync pulses, and 271 by 203 mm for 96 dpi.
+        // The preferred mode: a 65 MHz pixel clock, 1024 pixels plus 320 of blanking, 768 lines plus 38 of blanking,
+        // the sync pulses, and a size of 271 by 203 mm, which gives 96 dpi.
         &[0x64, 0x19, 0x00, 0x40, 0x41, 0x00, 0x26, 0x30, 24, 136, 0x36, 0],
         &[0x0f, 0xcb, 0x10, 0, 0, 0x18],
         // The limits: 50 to 75 Hz, 30 to 100 kHz, 200 MHz.
         &[0, 0, 0, 0xfd, 0, 50, 75, 30, 100, 20, 0],
         b"\n      ",
-        // The name.
+        // The monitor's name.
         &[0, 0, 0, 0xfc, 0],
         b"Bellwether\n  ",
         // An unused descriptor, and no extension blocks.

@@ -21,7 +21,8 @@ pub fn render(dispi: &DispiV1, palette: &Palette, ram: &VideoRam, screen: &mut [
     }
 }
 
-/// Converts each group of `N` bytes, in reverse order if `swap` is set.
+/// Fills `row` by converting each group of `N` bytes with the function `to`. If `swap` is set, the bytes of each group
+/// are reversed first.
 fn convert<const N: usize, T>(bytes: &[u8], row: &mut [T], swap: bool, to: impl Fn([u8; N]) -> T) {
     for (group, pixel) in bytes.as_chunks::<N>().0.iter().zip(row) {
         let mut group = *group;

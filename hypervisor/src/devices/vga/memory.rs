@@ -15,7 +15,7 @@ use crate::layout::{VIDEO_RAM, VIDEO_RAM_BYTES};
 
 pub type Cell = [u8; 4];
 
-/// The number of cells in the 256 KiB of an original VGA.
+/// The number of cells in the 256 KiB of an original VGA. A cell is four bytes, one from each plane.
 pub const LEGACY_CELLS: usize = 1 << 16;
 
 /// Video RAM. It is part of guest memory, so writes appear in the dirty log. During a restore, an access may wait until
@@ -58,7 +58,8 @@ impl VideoRam {
 enum Target {
     /// A byte of video RAM that is accessed directly, bypassing the graphics controller.
     Byte(u64),
-    /// A cell, the plane that a read returns, and a mask of the planes that a write can change.
+    /// A cell, which is one byte of each of the four planes. `read` is the plane that a read returns, and `written` is
+    /// a mask of the planes that a write can change.
     Cell { index: u64, read: usize, written: u8 },
 }
 

@@ -62,8 +62,8 @@ const BLANK_SIZE: (u32, u32) = (720, 400);
 pub type MapVideo = Box<dyn Fn(Option<u64>) -> Result<(), KvmError> + Send + Sync>;
 
 pub struct Vga {
-    /// The configuration space has its own lock. Every access to any BAR reads it, and must not wait for `state`, whose
-    /// holder can block on video RAM.
+    /// The configuration space has its own lock, because every access to any BAR reads the configuration space. Such an
+    /// access must not wait for the `state` lock, whose holder can block on video RAM.
     config: Mutex<ConfigSpace>,
     state: Mutex<State>,
     ram: VideoRam,
@@ -104,7 +104,8 @@ impl Vga {
         }
     }
 
-    /// The screen's width and height. This blocks while a vCPU waits for video RAM.
+    /// The screen's width and height. This may block, because a vCPU holds the same lock while it waits for a page of
+    /// video RAM to be restored.
     pub fn size(&self) -> (u32, u32) {
         self.state().size().unwrap_or(BLANK_SIZE)
     }

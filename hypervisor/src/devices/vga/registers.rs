@@ -79,7 +79,8 @@ impl RegistersV1 {
             0x3cc => self.misc,
             0x3ce => self.graphics_index,
             0x3cf => get(&self.graphics, self.graphics_index),
-            // The input status responds at both ports, because some drivers use the colour port without selecting it.
+            // The input status register responds at both its monochrome and its colour port, because some drivers use
+            // the colour port without selecting colour addressing.
             0x3ba | 0x3da => {
                 self.attribute_takes_data = false;
                 // The retrace bit toggles on each read, so that a guest that waits for either state continues.

@@ -31,10 +31,10 @@ pub struct RegistersV1 {
     pub crtc: [u8; 25],
     /// The attribute controller's index register, including the bit that turns the picture on.
     pub attribute_index: u8,
-    /// The flip-flop of port 0x3c0.
+    /// The flip-flop of port 0x3c0: true if the next write is a register's value, and false if it is an index.
     pub attribute_takes_data: bool,
     pub attribute: [u8; 21],
-    /// One byte of each plane, from the last read of the window.
+    /// One byte of each plane, loaded by the guest's last read of the VGA memory window.
     pub latches: [u8; 4],
     pub dac: DacV1,
 }
@@ -51,7 +51,7 @@ pub struct DacV1 {
     pub component: u8,
     /// The components of a colour that is being written.
     pub pending: [u8; 3],
-    /// 256 colours.
+    /// The palette's 256 colours, each as red, green and blue.
     pub colors: Vec<[u8; 3]>,
 }
 

@@ -44,8 +44,9 @@ impl Driver {
 
     /// One of the BIOS's modes, with a palette in which bits 0 to 2 of a colour are blue, green and red.
     fn in_mode(mode: u8) -> Self {
-        // Clocking and memory mode; graphics mode and memory map; columns, overflow, maximum scan line, last
-        // line, offset and addressing; attribute mode and panning.
+        // The register values of each mode. Sequencer: clocking and memory mode. Graphics controller: mode and memory
+        // map. CRTC: columns, overflow, maximum scan line, last line, offset and addressing. Attribute controller: mode
+        // and panning.
         let (sequencer, graphics, crtc, attribute) = match mode {
             0x03 => ([0, 2], [0x10, 0x0e], [79, 0x1f, 0x4f, 0x8f, 40, 0xa3], [0x0c, 8]),
             0x04 => ([9, 2], [0x30, 0x0f], [39, 0x1f, 0xc1, 0x8f, 20, 0xa2], [0x01, 0]),
@@ -191,8 +192,8 @@ fn the_four_write_modes_combine_data_with_the_latches() {
     let latched = [0x0f, 0x33, 0x55, 0xff];
     driver.draw(0, &latched);
     driver.peek(0xa_0000);
-    // Each case has the registers (set/reset, its enable, rotation and function, write mode, bit mask), the byte that
-    // is written, and the resulting cell.
+    // Each case has the register values (set/reset, enable set/reset, rotation and function, write mode, bit mask), the
+    // byte that is written, and the resulting byte in each of the four planes.
     for (registers, byte, cell) in [
         ([0b0001, 0b0011, 0x01, 0, 0xff], 0x03, [0xff, 0x00, 0x81, 0x81]),
         ([0, 0, 0x08, 0, 0xff], 0x11, [0x01, 0x11, 0x11, 0x11]),

@@ -40,7 +40,7 @@ pub enum ChainError {
 }
 
 impl Chain {
-    /// Reads every descriptor once.
+    /// Copies the chain out of guest memory, reading each descriptor only once, and validates it.
     pub fn read<M>(chain: DescriptorChain<M>) -> Result<Self, ChainError>
     where
         M: Deref<Target = GuestMemory>,
@@ -56,7 +56,8 @@ impl Chain {
         let mut missing_bytes = writable_bytes;
         let mut pieces = Self { head: chain.head_index(), ..Self::default() };
         let mut ended = false;
-        // The iterator is bounded by the queue's size, or by the size of one indirect table.
+        // The iterator is bounded only by the queue's size, or by the size of one indirect table. The guest chooses the
+        // size of that table, so limit the number of descriptors here too.
         for (count, descriptor) in chain.enumerate() {
             if count >= usize::from(PIECES_MAX) {
                 return Err(ChainError::Broken);

@@ -4,11 +4,11 @@
 //! wait for a doorbell or the host -> enter the gate -> serve until nothing is left -> interrupt -> leave
 //!                                       | closed
 //!                                       v
-//!                                  wait for it; what waits in the queues stays there
+//!                                  wait until the gate opens; requests stay in the queues
 //! ```
 //!
-//! The thread returns every chain that it has taken before it leaves the gate. So while the thread is outside the gate,
-//! no request is outstanding. A save relies on that.
+//! The thread returns every descriptor chain that it has taken before it leaves the vCPU gate. So while the thread is
+//! outside the gate, no request is outstanding. A save relies on that.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -57,7 +57,8 @@ pub trait Backend: Send {
     }
     /// Whether to suppress the driver's notifications while the queues are being served.
     const SUPPRESSES: bool = false;
-    /// Processes a batch of work, and returns true if there may be more. It must return every chain that it has taken.
+    /// Processes a batch of work, and returns true if there may be more. Every descriptor chain that it takes from a
+    /// queue must be handed back, with `push` or `unpop`.
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken>;
 }
 
@@ -80,7 +81,7 @@ impl Queues<'_> {
         self.pop_for(queue, usize::MAX)
     }
 
-    /// Like `pop`, but ignores the descriptors after the first `writable_bytes`.
+    /// Like `pop`, but stops reading the chain once its writable descriptors add up to at least `writable_bytes` bytes.
     pub fn pop_for(
         &mut self,
         queue: usize,
@@ -142,7 +143,7 @@ impl Chain {
 pub struct EngineV1 {
     pub features: u64,
     pub is_broken: bool,
-    /// One entry for each queue, if a driver uses the device.
+    /// One entry for each queue; `None` if no guest driver has activated the device.
     pub queues: Option<Vec<Option<QueueV1>>>,
 }
 
@@ -338,8 +339,8 @@ impl Engine {
 
     /// Enters the gate and serves the queues.
     fn pass<B: Backend>(&self, backend: &mut B) -> Pass {
-        // `_pass` is dropped last, which leaves the gate. A thread that waits for this one to leave therefore finds the
-        // interrupts already sent.
+        // This thread leaves the gate when `_pass` is dropped, which happens last. So the interrupts have already been
+        // sent when another thread sees that it has left.
         let Some(_pass) = self.gate.try_enter(None) else { return Pass::Closed };
         let mut active = self.active();
         let Some(active) = active.as_mut().filter(|active| self.serves(active)) else {
@@ -375,7 +376,8 @@ impl Engine {
         }
     }
 
-    /// Serves the queues until they are idle. Returns whether there may be more to do.
+    /// Serves the queues until they are idle, and then returns false. Returns true if it stops early, because another
+    /// thread waits for the queues, the gate has closed, or the device needs a reset.
     fn serve_while_busy(
         &self,
         backend: &mut impl Backend,
@@ -405,7 +407,8 @@ impl Engine {
         used != 0
     }
 
-    /// Whether the device is still working. A broken queue stops the whole device, including its other engines.
+    /// Whether the device is still working. One broken queue stops the whole device, including the queues that its
+    /// other threads serve.
     fn serves(&self, active: &Active) -> bool {
         !active.is_broken && !self.link.needs_reset()
     }

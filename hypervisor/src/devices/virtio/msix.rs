@@ -1,4 +1,4 @@
-//! MSI-X (PCI 3.0, 6.8.2): the vector table, masking, pending bits, and the routes behind it.
+//! MSI-X (PCI 3.0, 6.8.2): the vector table, masking, pending bits, and the KVM interrupt route of each vector.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

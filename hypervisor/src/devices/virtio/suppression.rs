@@ -1,7 +1,7 @@
 //! Suppresses notifications in both directions, by the flags of a split virtqueue (virtio 1.2, 2.7.7 and 2.7.10).
 //!
-//! The flags need no feature bit. A device sets its flag only while its thread is inside the gate and holds the queues,
-//! so the flag is never set during a save or a reset.
+//! The flags need no feature bit. A device sets its "do not notify" flag only while its thread has entered the vCPU
+//! gate and holds the queues. So that flag is never set during a save or a reset.
 
 use std::sync::atomic::{Ordering, fence};
 

@@ -23,7 +23,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// The next client, if one waits.
+    /// Accepts the next client. Fails with `WouldBlock` if no client is waiting.
     pub fn accept(&self) -> io::Result<UnixStream> {
         let (client, _) = self.socket.accept()?;
         client.set_nonblocking(true)?;

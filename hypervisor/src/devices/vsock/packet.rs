@@ -6,7 +6,7 @@ pub const HEADER_BYTES: usize = 44;
 pub const HOST_CID: u64 = 2;
 pub const GUEST_CID: u64 = 3;
 
-/// The only type: a stream.
+/// The socket type of a stream, which is the only type that this device supports.
 pub const STREAM: u16 = 1;
 
 /// The packet operations.

@@ -99,7 +99,8 @@ impl Watchdog {
     fn watch(&self) {
         loop {
             self.gate.wait_open();
-            // If the guest was paused just as the timer expired, the VM is stopped when the guest resumes.
+            // If the guest was paused just as the timer expired, `hold_if_open` fails. The loop then waits for the
+            // guest to resume, and ends the VM at that point.
             if self.wait() && self.gate.hold_if_open(Hold::Ended) {
                 tracing::warn!("guest watchdog expired");
                 return (self.on_end)(GuestEnd::Watchdog);

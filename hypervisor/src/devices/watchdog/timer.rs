@@ -1,12 +1,13 @@
 //! The two-stage timer of Intel's 6300ESB (document 300641). It reads no clock: the caller passes the elapsed time.
+//! Each stage ends when its own timeout has passed.
 //!
 //! ```text
 //! off --on--> first stage --its time--> second stage --its time--> the guest has hung
 //!                  ^------- reload ---------/
 //! ```
 //!
-//! Each write to a memory-mapped register must be preceded by writing 0x80 and 0x86 to the reload register, so that
-//! a runaway program cannot reload the timer by accident.
+//! Each write to a memory-mapped register must be preceded by writing 0x80 and 0x86 to the reload register, so that a
+//! runaway program cannot reload the timer by accident.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +22,7 @@ const EXPIRED: u32 = 1 << 9;
 
 /// The counter has 20 bits, all set after power-on.
 const TICKS_MAX: u32 = 0xf_ffff;
-/// The duration of a PCI clock cycle. A tick is a power of two of these.
+/// The duration of a PCI clock cycle. One tick of the timer lasts 2^5 or 2^15 cycles, depending on the mode.
 const CYCLE_NS: u64 = 30;
 
 /// The timer's settings, from the registers in its configuration space.

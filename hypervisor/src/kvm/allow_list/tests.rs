@@ -1,4 +1,4 @@
-//! The CPUID and MSR policy on the tables of real servers.
+//! Tests the CPUID and MSR policy against the CPUID tables of real servers.
 
 use bellwether_types::CpuModel;
 
@@ -162,14 +162,16 @@ fn every_guest_has_arat_and_its_own_cache_topology() {
     }
 }
 
-/// Checks with `Processor::refusal`, which both the planner and a loading VMM call on the CPU that a host reports.
+/// The test decides acceptance with `Processor::refusal`, because both the planner and a loading VMM call that method
+/// on the CPU that a host reports.
 #[test]
 fn host_accepts_guests_that_booted_without_the_allow_list() {
     for (server, feature) in
         [(SAPPHIRE_RAPIDS, "amx_tile"), (GRANITE_RAPIDS, "ibt"), (GENOA, "perfctr_core")]
     {
         let earlier_guest = server.supported().into_iter().map(|mut leaf| {
-            // Nested virtualization was hidden from guests even without the allow-list.
+            // Clear the VMX and SVM bits, because nested virtualization was hidden from guests even before the
+            // allow-list existed.
             match leaf.function {
                 0x1 => leaf.ecx &= !(1 << 5),
                 0x8000_0001 => leaf.ecx &= !(1 << 2),
@@ -185,7 +187,8 @@ fn host_accepts_guests_that_booted_without_the_allow_list() {
 
 #[test]
 fn msrs_are_saved_only_with_their_features() {
-    // CET and XFD; AMD's global counter control, a core counter, and CET.
+    // The MSRs of Granite Rapids belong to CET (two) and XFD. Those of Genoa are AMD's global counter control, a core
+    // counter, and a CET register.
     for (server, msrs) in
         [(GRANITE_RAPIDS, [0x6a0, 0x6a7, 0x1c4]), (GENOA, [0xc000_0301, 0xc001_0200, 0x6a0])]
     {

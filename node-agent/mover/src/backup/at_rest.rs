@@ -17,12 +17,13 @@ use crate::failure::{Result, parse_vm};
 
 pub struct AtRest {
     source: Source,
-    /// The file's version when it was opened; `None` for a block device.
+    /// The file's inode, size and modification time when it was opened; `None` for a block device.
     version: Option<DiskVersion>,
 }
 
 impl AtRest {
-    /// Opens the file and plans its upload. `slot` is set only for a writable disk.
+    /// Opens the file and plans its upload. `slot` is the VM's disk slot if the file is a writable disk, and otherwise
+    /// `None`.
     pub fn open(job: &v1::BackupJob, file: File, slot: Option<u32>) -> Result<(Self, Upload)> {
         let vm = parse_vm(&job.vm_id)?;
         let (storage, source) = (Path::new(&job.storage), Source::open(&file.path)?);
@@ -40,8 +41,9 @@ impl AtRest {
                 .map_err(|doubt| doubt.to_string()),
             None => Err("only writable disks are tracked".into()),
         };
-        // Reuse the previous backup's changed-block tracking token. The next backup then gets all changes since the
-        // previous backup. That is safe, because they include all changes since this one.
+        // Record the previous backup's changed-block tracking token for this backup too. The next backup then reads
+        // every block that has changed since the previous backup. That is safe, because those blocks include all that
+        // change after this backup.
         let token = if changed.is_ok() { token.clone() } else { String::new() };
         let data = data_blocks(source, CHUNK)?;
         let upload = file.plan(Survey { bytes: source.bytes, changed, data, token, version });
@@ -68,7 +70,7 @@ pub fn is_unchanged(recorded: &str) -> bool {
     original_path(recorded).and_then(now).is_some_and(|now| now == recorded)
 }
 
-/// Extracts the file's path from a version string that a backup has recorded.
+/// Extracts a file's path from the string in which a backup recorded the file's version, epoch and path.
 pub fn original_path(recorded: &str) -> Option<&Path> {
     recorded.split_once(" path=").map(|(_, path)| Path::new(path))
 }

@@ -113,8 +113,8 @@ impl Upload {
         runs(&self.read, self.record.bytes, u64::MAX).map(|run| run.end - run.start).sum()
     }
 
-    /// Call this after the upload. Returns a warning if the comparison found a change that changed-block tracking had
-    /// not reported.
+    /// Call this after the upload. If the whole file was compared with the previous backup, returns a warning about any
+    /// changed chunks that changed-block tracking had not reported.
     pub fn missed_changes(&self, writer: &Writer, vm: &str) -> Option<String> {
         let (claimed, name) = (self.claimed.as_ref()?, &self.record.name);
         let is_missed = |chunk: &u64| !claimed.any(&(chunk * CHUNK..(chunk + 1) * CHUNK));

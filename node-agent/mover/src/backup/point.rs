@@ -37,7 +37,7 @@ pub fn plan(
     }
     let plan = |((slot, mut file), disk): ((u32, File), v1::PointDisk)| {
         // `everything` is set if any disk must be compared in full. The VMM then preserves all data of every disk until
-        // that data has been read, so read every disk in full.
+        // that data has been read. Read every disk in full, so that the VMM can stop preserving it.
         file.distrust = file.distrust.or(everything.then_some("another disk had to be compared"));
         let changed = Bitmap::from_bytes(CHUNK, &disk.changed);
         let survey = Survey {

@@ -21,7 +21,7 @@ use crate::failure::{Failure, Result, parse_vm};
 /// The most state files in one stream: one for each VM of the largest consistency group.
 const FILES_MAX: usize = 32;
 
-/// The state files of one stream. The caller holds the replica's lock.
+/// The state files that arrive from the other site over one replication stream. The caller holds the replica's lock.
 pub struct Incoming {
     directory: PathBuf,
     prefix: String,
@@ -36,7 +36,7 @@ struct Part {
 }
 
 impl Incoming {
-    /// Creates an empty set, after removing any incomplete state files that an earlier stream of this replication has
+    /// Prepares to receive state files, and removes any incomplete ones that an earlier stream of this replication has
     /// left. `storage` is the default storage.
     pub fn new(storage: &Path, replication: &str, state_key: &[u8]) -> Self {
         let (directory, prefix) = (state_directory(storage), incoming_prefix(replication));
@@ -71,8 +71,8 @@ impl Incoming {
     }
 
     /// Verifies a VM's state file from the other site, and makes it usable in this cluster. The VM may then resume from
-    /// it, but only with the current versions of `disks`. That list must include the read-only disks. Returns `None` if
-    /// no state file was sent for the VM.
+    /// it, but only while the files in `disks` stay as they are now. `disks` must include the read-only disks. Returns
+    /// `None` if no state file was sent for the VM.
     pub fn finish(&mut self, vm_id: &str, disks: &[PathBuf]) -> Result<Option<v1::StateFile>> {
         let vm = parse_vm(vm_id)?;
         let Some(part) = self.parts.get(&vm) else { return Ok(None) };

@@ -60,8 +60,8 @@ impl<'a> Stream<'a> {
         'a: 's,
     {
         let (mut hashing, link) = (None, self.link);
-        // Answer `mark` frames on another thread, because sending can block and this thread must not. The output queue
-        // may be full of hashes, and it drains only while this thread keeps reading the input.
+        // Answer `mark` frames on another thread, because sending blocks while the output queue is full of hashes. That
+        // queue drains only while this thread keeps reading the input, so blocking here would deadlock.
         let (marks, to_answer) = std::sync::mpsc::channel();
         let answer =
             move || to_answer.iter().try_for_each(|mark| link.send_frame(Frame::Mark(mark)));
@@ -107,7 +107,8 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Waits for the next frame, skipping kinds that this release does not know. Returns `None` if hashing has failed.
+    /// Waits for the next frame, skipping kinds that this release does not know. Returns `None` if the thread that
+    /// hashes the replica's blocks has failed.
     fn next(&mut self) -> Result<Option<Frame>> {
         let (inputs, failed) = (&mut self.inputs, &self.signals.failed);
         self.link.wait(async {

@@ -30,7 +30,7 @@ struct FileState {
     path: PathBuf,
     bytes: u64,
     version: Option<DiskVersion>,
-    /// The epoch of the last runner, for a writable disk.
+    /// For a writable disk, the epoch of the VM's last runner; 0 for any other file.
     epoch: u64,
 }
 
@@ -54,9 +54,9 @@ impl Sender<'_> {
                     changes_at_rest(&self.storage, (vm, slot as usize), disk, &base.token);
                 Some((base, changed.ok()?))
             });
-            // Reuse the changed-block tracking token of the replica's current version (`base`). The next recovery point
-            // then gets all changes since `base`. That is safe, because they include all changes since this recovery
-            // point.
+            // Give this recovery point the same changed-block tracking token as `base`, the replica's current version.
+            // The next recovery point will then get all changes since `base`, rather than since this point. That is
+            // safe, because the former include the latter.
             if let Some((base, mut changed)) = tracked {
                 file.token.clone_from(&base.token);
                 changed.add(&unpack_blocks(&base.also, bytes).map_err(malformed)?);

@@ -15,7 +15,8 @@ use super::{Offer, malformed};
 use crate::failure::{Failure, Result};
 use crate::link::{Inputs, Link};
 
-/// The size of one read, and roughly of one frame. Reading, sending and staging overlap.
+/// The most that is read from a disk at once, and roughly the size of one frame. Working in such pieces lets reading,
+/// sending and the replica's staging overlap.
 const RUN_BYTES: u64 = 256 << 10;
 const RANGES_MAX: usize = 4096;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,8 +36,8 @@ impl<'a> Comparison<'a> {
         Self { vm_id, inputs, link, sent, reported_at: Instant::now(), changes }
     }
 
-    /// Compares all candidate blocks of one file, and sends the pages that differ. `read` is called at most once for
-    /// each block.
+    /// Compares the blocks of one file that may differ from the replica's (`offer.candidates`), and sends the pages
+    /// that do differ. `read` is called at most once for each block.
     pub fn send(
         &mut self,
         offer: &Offer,

@@ -40,7 +40,8 @@ struct Sender<'a> {
     vmm_socket: &'a str,
     inputs: Inputs,
     link: &'a Link,
-    /// For each file that no VMM was writing, the file's state at the last point. The key is the file's name.
+    /// The files that no VMM was writing when the last point was sent, by name. Each has the size, version and content
+    /// hash that it had then.
     seen: BTreeMap<String, Seen>,
 }
 

@@ -16,7 +16,8 @@ const TAG: &str = "ETag: \"a\"";
 const DATED: &str =
     "Date: Tue, 02 Jan 2024 00:00:00 GMT\r\nLast-Modified: Mon, 01 Jan 2024 00:00:00 GMT";
 
-/// The file of the first download. The part that is stored ends with a hole.
+/// The file that the interrupted download was fetching. Its first `STORED` bytes, which that download stored, end with
+/// a hole.
 fn original() -> Vec<u8> {
     [vec![1; STORED / 2], vec![0; STORED / 2], vec![2; BYTES - STORED]].concat()
 }
@@ -42,7 +43,8 @@ struct Download {
 }
 
 impl Download {
-    /// Begins to download the original, which is served with these headers, and cancels the job.
+    /// Begins to download the file that `original` returns, which is served with these headers. Then cancels the job
+    /// partway.
     async fn interrupted(headers: &str) -> Self {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let download = Self { dir: tempfile::tempdir().unwrap(), server };
@@ -92,7 +94,8 @@ impl Download {
         (connection, headers)
     }
 
-    /// Runs the job again, and gives it one response for each request. Returns the requests' range headers.
+    /// Runs the download job again, and answers its HTTP requests with `responses`, in order. Checks that the
+    /// downloaded file equals `contents`. Returns the range headers of each request.
     async fn finish(&self, responses: &[Vec<u8>], contents: &[u8]) -> Vec<Vec<String>> {
         let (running, mut requests) = (self.start(), Vec::new());
         for response in responses {

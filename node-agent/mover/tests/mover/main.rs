@@ -71,8 +71,8 @@ impl Running {
         }
     }
 
-    /// Lets the job pass all stages, and returns its result. The backups listed after the last stage are added to the
-    /// result's `backups`.
+    /// Lets the job proceed at each [`BackupStage`] where it waits, and returns its result. The backups that the job
+    /// lists after its last wait are added to the result's `backups`.
     async fn finish(mut self) -> Result<v1::BackupProgress, Status> {
         let mut listed = Vec::new();
         loop {
@@ -100,7 +100,8 @@ impl Running {
 }
 
 impl Site {
-    /// Creates a site whose disk has data in its first and its ninth MiB, and in its last sector.
+    /// Creates a storage and a repository. The VM's disk has data in its first and its ninth MiB, and in its last
+    /// sector.
     async fn new() -> Self {
         let site = Self { dir: tempfile::tempdir().unwrap(), hours: AtomicU64::new(1) };
         for name in ["repository", "claims", "state"] {

@@ -8,14 +8,15 @@ use bellwether_input::{has_extension, read_text};
 use bellwether_simulation::script::{Played, Script, with_log};
 use serde_json::json;
 
-/// Runs the named files, or all of the crate's own. Returns true if all passed.
+/// Runs the named scenario files or, if none are named, all those in `simulation/golden`. Returns true if all passed.
 pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     let paths = chosen(names, "golden")?;
     let mut results = Vec::new();
     for path in &paths {
         let text = read_text(path).with_context(|| format!("read {}", path.display()))?;
         let script = Script::parse(&text).with_context(|| path.display().to_string())?;
-        // When recording, drop the old log first: a log from release 0.1 would change how the scenario runs.
+        // With `--bless`, run the scenario without the log that its file has recorded. If that log came from release
+        // 0.1, `play` would adapt the scenario to match that release.
         let played =
             if bless { Script { recorded: None, ..script.clone() }.play() } else { script.play() };
         let blessed = bless && write_log(path, &text, &played)?;
@@ -42,7 +43,7 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     Ok(failed == 0)
 }
 
-/// The named files or, if none is named, all files in the crate's `directory`.
+/// The named files or, if none is named, all scenario files in the given subdirectory of `simulation/`.
 pub fn chosen(names: &[String], directory: &str) -> Result<Vec<PathBuf>> {
     if !names.is_empty() {
         return Ok(names.iter().map(PathBuf::from).collect());

@@ -15,7 +15,7 @@ use bellwether_simulation::search::{
 use bellwether_simulation::{Run, RunResult, Scenario, recovery, rotation, sites, work};
 use serde_json::json;
 
-/// A set of at least this many seeds must cover every expected case.
+/// A run of at least this many seeds fails unless it reaches every expected case of the coverage table.
 const STANDARD_SET: u64 = 1_000;
 
 const HELP: &str = "\
@@ -183,7 +183,8 @@ fn one(seed: u64, json: bool) -> Result<bool> {
     Ok(second.map_or(held, |(name, result)| print_second(seed, name, &result)))
 }
 
-/// Prints the decision log of the extra run that some seeds have (see `run_second_caught`). Returns whether it passed.
+/// Prints the decision log of a seed's second simulation, such as two sites or a CA rotation (see `run_second_caught`).
+/// Returns whether that simulation passed.
 fn print_second(seed: u64, name: &str, result: &Run) -> bool {
     println!("\nseed {seed}, {name}:");
     result.log.iter().for_each(|line| println!("{line}"));

@@ -88,7 +88,8 @@ impl Run {
         let vm_id = self.subject.watch.vm_id().to_owned();
         self.kill(victim, home, &vm_id).await?;
         if victim != Victim::Vmm && step.ends_with("frozen") {
-            // The guest must thaw before anything is restarted or released, and before the VMM's own deadline.
+            // The guest must thaw before the test releases the failpoint or restarts any process, and before the VMM's
+            // own deadline for the freeze.
             let is_thaw = |line: &Line| *line == Line::Thawed;
             self.subject.watch.await_line_since(mark, "the thaw", THAW_TIME, is_thaw).await?;
         }
@@ -145,7 +146,7 @@ impl Run {
             Victim::Mover => {
                 let movers = self.site.movers();
                 ensure!(!movers.is_empty(), "no mover runs");
-                // This is the only moment at which a mover's arguments and environment can be inspected.
+                // Check now, because a mover's arguments and environment can be inspected only while the mover runs.
                 self.site.processes_keep_the_key_secret()?;
                 movers.iter().for_each(process::kill);
             }

@@ -20,7 +20,7 @@ use crate::{Cluster, Guest, Options, process, sites, wait_for};
 
 pub const EAST: usize = 0;
 pub const WEST: usize = 1;
-/// The amount of incompressible data on a small guest's disk. It follows the guest's journal.
+/// The amount of incompressible data on a small guest's disk. The data is stored after the test guest's journal.
 pub const DATA_BYTES: u64 = 12 << 20;
 
 const CMDLINE: &str = "agent=1 tick_ms=10 tick_quiet_ms=100 mem_mib=2 dirty_mib_s=1 \
@@ -49,7 +49,8 @@ impl Pair {
         &self.sites[site].cluster
     }
 
-    /// A small guest at east, not yet created.
+    /// A small test guest for the site `EAST`, with `data_bytes` of random data appended to its disk. The VM is not
+    /// created yet.
     pub fn guest(&self, name: &str, data_bytes: u64) -> Result<Guest> {
         let guest = self.cluster(EAST).guest(name)?.cmdline(CMDLINE);
         append_random(guest.disk.as_deref().context("the guest has no disk")?, data_bytes)?;
@@ -100,7 +101,8 @@ impl Pair {
         Ok(PathBuf::from(&spec.disks.first().context("the VM has no disk")?.path))
     }
 
-    /// Waits until the replica matches the VM's first disk. The guest must be writing only its journal.
+    /// Waits until the replica matches the VM's first disk. Meanwhile the test guest must write nothing to that disk
+    /// except its own journal records.
     pub async fn is_replicated(&self, owner: usize, vm: &str) -> Result<()> {
         let expected = fs::read(self.disk(owner, vm).await?)?;
         self.caught_up(1 - owner, vm).await?;
@@ -152,8 +154,8 @@ impl Pair {
         subject.noticed_nothing()
     }
 
-    /// Kills every process except the controller on the VM's host at east. Then waits for the VM to boot on another
-    /// host.
+    /// On the VM's host at the east site, kills every process except the controller. Then waits for the VM to boot on
+    /// another host.
     pub async fn crash_host(&mut self, subject: &Subject) -> Result<()> {
         let (east, mark) = (&mut self.sites[EAST].cluster, subject.watch.mark());
         let home = east.home_of(&subject.name).await?;
@@ -165,8 +167,8 @@ impl Pair {
         east.ensure_running()
     }
 
-    /// Starts a test failover, and waits until the test copies have read their journals. Returns the test's name and
-    /// the contents of each copy's first disk.
+    /// Starts a test failover, and waits until the guest of each test copy has booted and read the records on its disk.
+    /// Returns the test's name and the contents of each copy's first disk.
     pub async fn test(&self, site: usize, arguments: &str) -> Result<(String, Vec<Vec<u8>>)> {
         self.sites[site].bell(&format!("dr test {arguments} --keep 1h")).await?;
         let test = self.tests(site).await?.pop().context("no test is listed")?;
@@ -218,8 +220,8 @@ pub fn append_random(path: &Path, bytes: u64) -> Result<()> {
     buffered.flush().with_context(|| format!("write {}", path.display()))
 }
 
-/// Whether `disk` has the same data as `earlier`, and its journal has no gaps and is at least as long as that of
-/// `earlier`.
+/// Whether `disk` is a later version of `earlier`: the test guest's journal on it has no gaps and is at least as long
+/// as on `earlier`, and all data after the journal is the same.
 pub fn continues(disk: &[u8], earlier: &[u8]) -> bool {
     disk.get(JOURNAL_BYTES..) == earlier.get(JOURNAL_BYTES..)
         && Journal::of(disk).lost(Journal::of(earlier).last) == 0

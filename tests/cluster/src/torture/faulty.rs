@@ -115,7 +115,7 @@ struct Known {
     lookups: u64,
 }
 
-/// Disables caching, because the name that refers to a file may change.
+/// How long the kernel may cache names and attributes: not at all, because a file's name may change.
 const TTL: Duration = Duration::ZERO;
 
 impl Files {
@@ -197,7 +197,7 @@ fn attributes(found: &Metadata) -> FileAttr {
     }
 }
 
-/// Replies to a kernel request.
+/// Replies to a FUSE request with its result or its error.
 macro_rules! answer {
     ($reply:ident, $outcome:expr, $done:expr) => {
         match $outcome {

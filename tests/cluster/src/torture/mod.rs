@@ -6,9 +6,12 @@
 //!        └── the task succeeds or fails ── check ── a retry succeeds ──────────────┘── nothing is left
 //! ```
 //!
-//! The seed determines the faults and their timing, but not how the processes react. After each round exactly one
-//! VMM runs the guest, its memory is intact, its journal has lost nothing, and it has not rebooted unless the VMM
-//! that held its memory was killed.
+//! Each round injects one fault into one step of the task, and ends by checking that a new migration succeeds and
+//! leaves no state file.
+//!
+//! The seed determines the faults and their timing, but not how the processes react. After each round exactly one VMM
+//! runs the guest, its memory is intact, its journal has lost nothing, and it has not rebooted unless the VMM that held
+//! its memory was killed.
 
 mod fault;
 mod faulty;
@@ -41,13 +44,13 @@ const MEMORY_MIB: u64 = 32;
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout for the deletion of a state file, which happens once its last page is loaded.
 const REMOVED: Duration = Duration::from_secs(10);
-/// Space for two copies of the memory, and for the pages that are rewritten meanwhile.
+/// The storage's size: enough for two copies of the guest's memory, and for the pages that a pre-copy writes again.
 const STORAGE_MIB: u64 = 768;
 
 /// A cluster with one busy VM.
 struct Torture {
-    /// The FUSE directory for state files, or `None` if it cannot be mounted. This field is dropped first, so that
-    /// nothing stalls while the cluster shuts down.
+    /// The FUSE directory for state files, or `None` if it cannot be mounted. Dropping it ends any injected I/O stall.
+    /// It is dropped first, so that nothing stalls while the cluster shuts down.
     files: Option<FaultyDir>,
     cluster: Cluster,
     guest: Guest,

@@ -22,7 +22,7 @@ pub enum Verb {
 enum MemoryHolder {
     Source,
     File,
-    /// The source has the memory, and is sending it to the destination.
+    /// The memory is on both nodes: the source still has it, and is sending it to the destination.
     Both,
     Destination,
 }
@@ -32,7 +32,7 @@ enum MemoryHolder {
 pub struct Step {
     pub verb: Verb,
     pub point: &'static str,
-    /// The holder of the memory when the step begins.
+    /// Where the guest's current memory is when the step begins.
     keeper: MemoryHolder,
     /// The step's approximate duration with this test's VM.
     lasts_ms: u64,
@@ -60,7 +60,7 @@ const STEPS: [Step; 14] = [
     step(Verb::Direct, "task.migrate.activate.after", MemoryHolder::Destination, 50),
     step(Verb::Save, "task.save.pre-copy.before", MemoryHolder::Source, 250),
     step(Verb::Save, "task.save.seal.before", MemoryHolder::Source, 20),
-    // This step covers the commit of the seal, and the release of the source.
+    // After this failpoint, the leader commits the seal and releases the source.
     step(Verb::Save, "task.save.seal.after", MemoryHolder::File, 20),
 ];
 
@@ -114,7 +114,7 @@ impl fmt::Display for Round {
 pub struct Plan {
     rng: Rng,
     all: Vec<(Step, Fault)>,
-    /// The combinations that this pass has not tried yet.
+    /// The pairs of step and fault that the current pass through `all` has not tried yet.
     left: Vec<(Step, Fault)>,
     drawn: usize,
 }
@@ -134,7 +134,7 @@ impl Plan {
         self.all.len()
     }
 
-    /// The number of rounds drawn so far.
+    /// How many rounds [`Self::draw`] has returned so far.
     pub fn drawn(&self) -> usize {
         self.drawn
     }

@@ -19,7 +19,7 @@ const MIGRATE: u64 = 6;
 
 const MAC: Mac = Mac([2, 0, 0x5e, 0x10, 0, 1]);
 const REGISTER_BYTES: u64 = 0x2_0000;
-/// The longest frame with a VLAN tag.
+/// The maximum length of a frame, including its VLAN tag.
 const FRAME_BYTES_MAX: usize = 16_384;
 const BUFFER: u64 = 0x1000;
 

@@ -1,4 +1,5 @@
-//! Fuzzes the i8042 (PS/2) controller. Its output must always end, and its keyboard must work after a reset.
+//! Fuzzes the i8042 (PS/2) controller. Repeated reads must always empty its output buffer, and its keyboard must work
+//! after a reset.
 
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::line::Line;

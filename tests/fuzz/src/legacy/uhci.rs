@@ -21,8 +21,8 @@ const RUN: u64 = 3;
 const POINT: u64 = 4;
 const MIGRATE: u64 = 5;
 
-/// The address of the transfer queue. The frame list is at address 0, so an entry that is zero points back to the list
-/// and forms a loop.
+/// The guest address of the transfer queue. The controller's frame list comes before it, at address 0. So a link
+/// pointer that is zero leads back to the frame list and forms a loop.
 const QUEUE: u32 = 0x1000;
 const REQUEST: u32 = QUEUE + 0x40;
 const REPLY: u32 = QUEUE + 0x50;
@@ -31,7 +31,8 @@ const SET_CONFIGURATION: [u32; 2] = [0x01_0900, 0];
 
 pub struct Schedules(GuestRam);
 
-/// Resets the controller, and runs one frame with a control transfer and then a poll of the tablet.
+/// Builds a fuzz input that resets the USB controller, and runs one frame with a control transfer and then a poll of
+/// the tablet.
 fn transfer(request: [u32; 2]) -> Seed {
     const ACTIVE: u32 = 1 << 23 | 1 << 24 | 3 << 27;
     let schedule = [
@@ -56,8 +57,8 @@ impl Schedules {
         Self(small_ram())
     }
 
-    /// Performs the input's steps. Returns true if guest memory holds a reply at the end, or if the tablet has accepted
-    /// input.
+    /// Performs the steps of the fuzz input. Returns true if the tablet has accepted a pointer event, or if it has
+    /// written its device descriptor to guest memory.
     fn follow(&self, uhci: &Uhci, input: &mut Input<'_>) -> bool {
         let (mut now_ns, mut has_pointed) = (0, false);
         for _ in 0..STEPS_MAX {

@@ -47,12 +47,12 @@ pub trait Subject {
 
     /// Variants of the device.
     fn units(&self) -> &[Unit<Self::Device>];
-    /// Steps that use the device as intended.
+    /// Seed inputs for the fuzzer: sequences of steps that use the device as intended.
     fn seeds(&self) -> Vec<Seed>;
     /// Performs an action on the host's side.
     fn act(&self, _action: u64, _bytes: &[u8]) {}
-    /// Lets the target fill in parts of a payload before it is sent. Returns the [`Conduct`] of a driver that sends
-    /// this payload.
+    /// Lets the fuzz target fill in parts of a payload before it is sent. Returns how closely a driver that sends this
+    /// payload follows the virtio specification ([`Conduct`]).
     fn prepare(&self, _queue: usize, _payload: &mut [u8]) -> Conduct {
         Conduct::Honest
     }
@@ -154,7 +154,8 @@ impl<S: Subject> Queues<S> {
         }
     }
 
-    /// Lets the device work, and checks its answers. Returns how many there are.
+    /// Lets the device process its queues, and checks what it wrote for each completed request. Returns the number of
+    /// completed requests.
     fn work(&self, unit: &Unit<S::Device>, driver: &mut Driver<'_>) -> usize {
         driver.run(S::DOORBELLS, || drop(unit.device.save()));
         let mut count = 0;
@@ -217,7 +218,8 @@ impl<S: Subject> Target for Queues<S> {
     }
 }
 
-/// Restores a unit from its two saved sections. Returns false if they are refused.
+/// Restores a virtio device and its transport from their two sections of a state file. Returns false if the sections
+/// are refused.
 fn restore<D: VirtioDevice + SavedDevice>(
     unit: &Unit<D>,
     [transport, device]: &[Section; 2],
@@ -225,8 +227,8 @@ fn restore<D: VirtioDevice + SavedDevice>(
     let (Ok(transport), Ok(device)) = (decode::<VirtioPciV1>(transport), decode(device)) else {
         return false;
     };
-    // `make_way` reduces the device to the number of queues in the saved state. Skip it if that number is lower, or the
-    // device would lack those queues for all later fuzz inputs.
+    // If the saved state has fewer queues than the device, `make_way` removes the device's extra queues. Skip the call
+    // in that case, or the device would lack those queues for all later fuzz inputs.
     if transport.queues.len() >= unit.device.queue_sizes().len() {
         unit.transport.make_way(&transport).unwrap();
     }

@@ -59,7 +59,8 @@ fn packet(to_port: u32, op: u16, flags: u32, data: &[u8]) -> Vec<u8> {
 
 impl Subject for Sockets {
     type Device = Vsock;
-    /// Any queue may have to wait: the device processes no packets from the guest while the guest accepts no replies.
+    /// Empty, because a request on any queue may have to wait: the device processes no packets from the guest while the
+    /// guest accepts no replies.
     const PROMPT: &[usize] = &[];
 
     fn units(&self) -> &[Unit<Vsock>] {

@@ -115,7 +115,7 @@ fn serve(port: File, line: &Line) -> Result<()> {
                 // The fence agent may have timed out already.
                 let _ = asked.map(|asked| asked.send((code, text)));
             }
-            // A partial line from a lab that has disconnected.
+            // A line fails to parse if the lab disconnected in the middle of sending it.
             Err(error) => eprintln!("ignored: {error}"),
         }
     }

@@ -64,7 +64,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// Opens a new connection, and waits for its session's first reply.
+    /// Opens a new SSH connection to the VM at `address`, and waits for the first reply over it.
     pub fn open(&self, lab: &Lab, address: &str, limit: Duration) -> Result<()> {
         lab.exec_ok(&self.host, &[LOGIN, "open", &self.vm, address], limit).map(drop)
     }

@@ -1,4 +1,4 @@
-//! The images of the Debian guests. The storage host has each one as a disk.
+//! The disk images of the Debian guests. Each image is attached to the lab's storage host as a block device.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,7 +11,7 @@ use crate::machine::ExtraDisk;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Variant {
-    /// Writes records to its disk, flushes them, and reports them over TCP to the peer on the storage host.
+    /// The guest writes records to its disk, flushes them, and reports them over TCP to a program on the storage host.
     Workload,
     /// Like `Workload`, but boots only through UEFI. After its first boot it needs the boot entry that it created.
     Uefi,

@@ -28,7 +28,8 @@ const MAKE_BRIDGE: &str = "
     ip link set eth2 master br0
     ip link set br0 up
 ";
-/// A command that starts the peer, which is the other end of the Debian guest's TCP connection, with an empty log.
+/// A command that starts the peer and empties its log. The peer is the server at the other end of the Debian guest's
+/// TCP connection.
 const START_PEER: &str = "ip address replace 10.72.0.100/24 dev eth2 && systemctl restart lab-peer";
 
 /// Imports the image onto the shared storage, and starts a VM that boots from it. Returns the VM's id.
@@ -68,13 +69,14 @@ pub fn peer_log(lab: &Lab) -> Result<peer::Log> {
 pub struct Disk {
     /// The damage that e2fsck found, if any.
     pub damage: Option<String>,
-    /// The contents of the file to which the guest writes its records.
+    /// The contents of the file `RECORDS`, to which the guest writes the test records that it reports to its peer.
     pub records: String,
 }
 
 impl Disk {
-    /// Checks the file system and reads the records. e2fsck cannot replay the journal of a file system that begins at
-    /// an offset, so this first cuts the disk down to its partition. The disk no longer boots afterwards.
+    /// Checks the disk's file system, and reads the file to which the guest wrote its records. e2fsck cannot replay the
+    /// journal of a file system that begins at an offset, so this first cuts the disk down to its partition. The disk
+    /// no longer boots afterwards.
     pub fn inspect(lab: &Lab, name: &str) -> Result<Self> {
         let partition = format!("/export/{name}.raw");
         let cut = ["fallocate", "--collapse-range", "--length", PARTITION_OFFSET, &partition];

@@ -52,7 +52,7 @@ fn acknowledge(mut stream: &TcpStream, note: &dyn Fn(&str) -> io::Result<()>) ->
     Ok(())
 }
 
-/// The peer's log, by connection, oldest first.
+/// The log of the peer (the other end of the guest's TCP connections), grouped by connection, oldest first.
 #[derive(Debug)]
 pub struct Log {
     pub connections: Vec<Connection>,
@@ -118,7 +118,8 @@ impl Log {
         })
     }
 
-    /// Acknowledged records that are not in this copy of the guest's file.
+    /// Describes the records that the peer has acknowledged but that are missing from `file`, a copy of the guest's
+    /// file of records. Returns `None` if none is missing.
     pub fn lost_from(&self, file: &str) -> Option<String> {
         let present: BTreeSet<&str> = file.lines().collect();
         describe_loss(self.acknowledged().filter(|it| !present.contains(it)), "on the disk")

@@ -12,12 +12,13 @@ use crate::debian::{self, Disk, Variant, peer::Log};
 /// The timeout of a boot, meant only to catch a hang. It is long because firmware, GRUB, kernel and systemd run under
 /// nested emulation.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The number of new records that prove that data flows in both directions. The first may have been in flight already,
-/// but the guest sends each further one only after the previous one is acknowledged.
+/// How many new records the guest must send to prove that its TCP connection carries data in both directions. The first
+/// may have been in flight already, but the guest sends each further one only after the previous one is acknowledged.
 const RECORDS_THAT_PROVE_A_CONNECTION: usize = 5;
 
 impl Runner<'_> {
-    /// Creates the VM, and waits until the peer has acknowledged its first record.
+    /// Creates the VM, and waits until the guest's first record is acknowledged by the peer, which is the other end of
+    /// the guest's TCP connection.
     pub(super) fn debian_vm(&mut self, vm: &str, variant: Variant) -> Result<()> {
         if let Some(other) = &self.debian_vm {
             bail!("a scenario can have one Debian VM, and this one has {other}");
@@ -25,8 +26,8 @@ impl Runner<'_> {
         let id = debian::create_vm(self.lab, vm, variant)?;
         self.vms.insert(vm.to_owned(), OwnVm { id, boots: 0 });
         self.debian_vm = Some(vm.to_owned());
-        // Wait for the guest's console output first, because that puts less load on the hosts than polling the peer's
-        // log.
+        // Wait for the guest's console output first. That puts less load on the hosts than polling the log of the peer,
+        // which is the other end of the guest's TCP connection.
         self.await_tick(vm, BOOT_TIMEOUT)?;
         self.await_log("its first record", BOOT_TIMEOUT, |log| log.acknowledged().next().is_some())
             .map(drop)
@@ -41,7 +42,8 @@ impl Runner<'_> {
         count(&self.await_log("new records on the same connection", within, is_decided)?).map(drop)
     }
 
-    /// Checks that the guest has booted again, and has found every record that the peer acknowledged before.
+    /// Checks that the guest has booted again, and has found on its disk every record that it flushed and had
+    /// acknowledged earlier. The acknowledgements come from the guest's TCP peer on the storage host.
     pub(super) fn recovered_records(&mut self, vm: &str, within: Duration) -> Result<()> {
         self.ensure_debian(vm)?;
         let log = self.await_log("the records of the next boot", within, Log::has_rebooted)?;
@@ -53,7 +55,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Compares the disk of the stopped VM with what the peer has acknowledged.
+    /// Compares the disk of the stopped VM with the records that its guest sent over TCP and that the receiver (the
+    /// *peer*) has acknowledged.
     pub(super) fn judge_debian_disk(&self, vm: &str) -> Result<DiskCheck> {
         let log = debian::peer_log(self.lab)?;
         let disk = Disk::inspect(self.lab, vm)?;

@@ -9,7 +9,7 @@ use bellwether_input::read_text;
 
 use super::Scenario;
 
-/// The file that names the standard set, a name per line, in the order in which it is run.
+/// The file that lists the standard set of scenarios, one name per line, in the order in which they run.
 const STANDARD: &str = "standard";
 
 pub struct Library {

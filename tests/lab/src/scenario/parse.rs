@@ -85,9 +85,9 @@ pub enum VmForm {
     Ordinary,
     /// Its arbiter is the lease.
     UnderLease,
-    /// Its disk is a SAN LUN, not a file.
+    /// The VM's disk is a SAN LUN, not a file.
     OnLun,
-    /// Its disk is a LUN to which every node has two paths.
+    /// The VM's disk is a SAN LUN to which every node has two paths.
     OnMultipathLun,
 }
 
@@ -130,7 +130,7 @@ pub enum Expectation {
         vm: String,
         host: String,
     },
-    /// The session of the latest login still answers.
+    /// The SSH session that the latest `Login` opened still answers.
     LoginAnswers {
         vm: String,
     },
@@ -166,7 +166,7 @@ pub enum Expectation {
     NeverRebooted {
         vm: String,
     },
-    /// The guest is silent on this host for the whole time, not just at one moment.
+    /// The guest prints no tick on this host during the expectation's entire time limit.
     Silent {
         vm: String,
         host: String,
@@ -214,7 +214,8 @@ pub enum Expectation {
     NoIoErrors {
         vm: String,
     },
-    /// The Debian guest's first TCP connection is its only one, and carries new records.
+    /// The Debian guest has never had to reopen its TCP connection, and still sends new records of flushed writes over
+    /// it.
     KeepsConnection {
         vm: String,
     },

@@ -30,7 +30,7 @@ pub struct Report {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Timing {
     pub step: String,
-    /// How long it took.
+    /// How long the step took.
     pub seconds: f64,
     /// The seconds from the scenario's first fault to the end of the step.
     pub after_fault: Option<f64>,
@@ -202,7 +202,8 @@ impl<'a> Runner<'a> {
     fn judge(&mut self, vm: &str, reports: &mut Vec<VmReport>) -> Result<()> {
         let stopped = cluster::stop_vm(self.lab, vm);
         let DiskCheck { records, acknowledged, mut faults } = if self.is_debian(vm) {
-            // The check replays the file system's journal, so the guest must be gone.
+            // The guest must have stopped first, because the check of a Debian disk replays its file system's journal
+            // with e2fsck.
             ensure!(stopped.is_ok(), "VM {vm} could not be stopped: {stopped:?}");
             self.judge_debian_disk(vm)?
         } else {

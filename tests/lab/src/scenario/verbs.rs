@@ -207,8 +207,8 @@ impl Runner<'_> {
     }
 
     /// Kills a program and keeps it down by masking its unit. A masked unit is not restarted, and cannot refuse to be
-    /// stopped. Masking also makes systemd kill the unit's whole cgroup instead of only the main process. So this step
-    /// also checks that no VMM is in an agent's cgroup.
+    /// stopped. Masking also makes systemd kill the unit's whole cgroup instead of only the main process. A VMM that is
+    /// wrongly in an agent's cgroup would therefore die, so this step also tests that none is.
     fn stop(&mut self, program: &str, hosts: &str) -> Result<()> {
         let stop = format!(
             "unit=bellwether-{program}; systemctl mask --runtime --quiet $unit; \
@@ -282,7 +282,7 @@ impl Runner<'_> {
         if let Some(node) = &to {
             words.extend(["--to", node]);
         }
-        // Debian has eight times the memory of the test guest.
+        // Give a Debian guest more time to migrate, because it has eight times the memory of the test guest.
         let is_test_guest = self.vms.contains_key(vm) && !self.is_debian(vm);
         let limit = COMMAND * if is_test_guest { 2 } else { 8 };
         cluster::bell_within(self.lab, &from, &words, limit).map(drop)

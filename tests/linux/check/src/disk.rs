@@ -15,8 +15,8 @@ use crate::memory::mix;
 const O_DIRECT: i32 = 0x4000;
 const BLOCK_BYTES: usize = 16 << 10;
 const THREADS: u64 = 4;
-/// The number of requests after which a thread flushes, and the number of requests by all threads after which a tick is
-/// printed.
+/// A thread flushes after every `STEPS_PER_FLUSH` of its own requests. A `tick` progress line is printed after every
+/// `STEPS_PER_TICK` requests of all threads together.
 const STEPS_PER_FLUSH: u64 = 16;
 const STEPS_PER_TICK: u64 = 64;
 
@@ -45,7 +45,8 @@ impl Block {
         self.0[at..at + 8].iter().rev().fold(0, |value, &byte| value << 8 | u64::from(byte))
     }
 
-    /// Returns the block's generation, after checking that the whole block matches it.
+    /// Returns the generation (the version of the contents) that is stored in the block. Fails unless the whole block
+    /// has the contents expected for that generation and for the block number `number`.
     fn generation(&self, number: u64) -> Result<u64, String> {
         let generation = self.word(1);
         let mut wanted = Self::new();

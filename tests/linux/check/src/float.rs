@@ -15,7 +15,7 @@ fn orbit(seed: u64) -> [f64; 4] {
     state
 }
 
-/// Checks that two orbits from the same start give the same result, bit for bit.
+/// Runs the same floating-point computation twice, and checks that the results are equal, bit for bit.
 pub fn check(seed: u64) -> Result<(), String> {
     let (first, second) = (orbit(seed), orbit(std::hint::black_box(seed)));
     if first.map(f64::to_bits) == second.map(f64::to_bits) {

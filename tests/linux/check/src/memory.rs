@@ -28,7 +28,7 @@ impl Pattern {
         mix(self.seed << 56 ^ generation << 28 ^ at as u64)
     }
 
-    /// Checks every word, and writes the next generation over it.
+    /// Checks that every word matches the current pattern, and overwrites it with the next generation of the pattern.
     pub fn check_and_advance(&mut self) -> Result<(), String> {
         for at in 0..self.words.len() {
             let (found, wanted) = (self.words[at], self.expected(at, self.generation));

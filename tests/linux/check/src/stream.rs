@@ -1,4 +1,4 @@
-//! Checks one endless connection with known content.
+//! Sends an endless stream of predictable bytes over one TCP connection, and checks every byte at the receiving end.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};

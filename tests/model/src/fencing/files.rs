@@ -76,10 +76,11 @@ struct State {
     runners: [Runner; RUNNERS],
     /// The runner that the claim names.
     claimed: usize,
-    /// The last runner that has held both locks. Holding both is the fence proof.
+    /// The last runner that has held both the claim lock and the disk lock. Holding both is the fence proof.
     proven: usize,
-    /// Whether the runners have raced. A runner can then lose its claim but keep its disk lock. If that runner dies,
-    /// the disk stays locked until the server's lease expires, so the model does not require recovery after a race.
+    /// Whether the last runner had competition: an earlier runner, or a delayed call, has changed the owner of a file.
+    /// A runner can then lose its claim but keep its disk lock. If that runner dies, the disk stays locked until the
+    /// server's lease expires, so the model does not require recovery after such a race.
     has_raced: bool,
 }
 
@@ -235,8 +236,8 @@ impl System for Files {
         (0..state.proven).any(writes).then_some(ONE_WRITER)
     }
 
-    /// Progress must be possible through the last runner's steps alone. The first runner stays frozen with its locks,
-    /// and the second may have died while it was changing the files' owners.
+    /// Only the steps of the third and last runner count, because it must be able to make progress alone. The first
+    /// runner stays frozen with its locks, and the second may have died while it was changing the files' owners.
     fn helps(&self, action: Action) -> bool {
         matches!(action, Action::Step(LAST))
     }

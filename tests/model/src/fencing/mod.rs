@@ -8,7 +8,7 @@ pub mod promise;
 
 /// Once a runner holds the claim and the disk, no earlier runner can write the disk.
 pub const ONE_WRITER: &str = "one writer";
-/// The old guest is paused when the leader commits its successor.
+/// By the time the leader commits a new runner, the old runner's guest is already paused.
 pub const ONE_GUEST: &str = "one guest";
-/// No node decides to shut out a runner that keeps writing its claim whenever the storage is reachable.
+/// If a runner writes its claim whenever it can reach the storage, no node decides to shut that runner out.
 pub const WRITER_STAYS: &str = "a writing holder stays";

@@ -24,7 +24,7 @@ const AGE_MAX: u64 = 9;
 /// The tick at which the model starts. It is late enough that a timer which began at 0 has expired.
 const FIRST_TICK: u64 = 20;
 
-/// A bug that is injected into the use of the rules.
+/// A bug that the model injects into its use of the rules for pause promises and for shutting a runner out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
     NoPromiseAtStart,
@@ -82,7 +82,8 @@ struct State {
     written_tick: u64,
     claim: Option<PausePromise>,
     fencer: Fencer,
-    /// The pause promise that the successor found in the claim. It is set only while the successor holds the locks.
+    /// The pause promise that the successor found in the claim, or `Some(None)` if the claim had none. `None` while the
+    /// successor does not hold the locks.
     found: Option<Option<PausePromise>>,
     place: Place,
     /// The tick of the last lease renewal or of the leader's election, whichever is later.
@@ -289,7 +290,8 @@ impl System for Promised {
         }
     }
 
-    /// The failover must be able to finish without any help from the old runner, which stays silent.
+    /// Whether the search for a finished failover may use this action. The failover must be able to finish without any
+    /// help from the old runner, which stays silent.
     fn helps(&self, action: Action) -> bool {
         use Action::{Abandon, Elect, HandOver, Reinstate, Renew, Stall, Write};
         !matches!(action, Stall | Renew | Write | HandOver | Reinstate | Abandon | Elect)

@@ -1,4 +1,4 @@
-//! The bounds of the model of ownership.
+//! The bounds of the model that checks which site owns a replicated VM.
 
 /// A failure at one site, or an operator's action there. Lost messages, aborts, refusals and changes of leader are
 /// not listed, because they can happen any number of times.
@@ -17,7 +17,8 @@ pub enum Fault {
     Confirm,
 }
 
-/// A bug that is injected into the code around the core.
+/// A bug that is injected into the model's version of the controller code that calls `bellwether-core`. The core itself
+/// runs unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
     OfferBeforeSurrender,

@@ -311,7 +311,8 @@ impl Turn<'_> {
 }
 
 impl Ownership {
-    /// The owner, if both sites have settled.
+    /// The facts of the site that owns the VM, if both sites are idle and agree on the owner, and the VM runs only
+    /// there or was stopped.
     fn settled_owner(&self, world: &World) -> Option<Facts> {
         let [one, other] = world.sites.map(|side| self.table.facts(side.number));
         let is_settled = |(owner, other): &(Facts, Facts)| {

@@ -7,7 +7,8 @@ use std::fmt::{self, Debug};
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-/// The property that from every state, the system can reach a settled state without further faults.
+/// The name of the liveness property: from every state, the system can reach one that `is_at_rest` accepts, without
+/// further faults.
 pub const RECOVERS: &str = "recovery";
 
 pub(crate) trait System {

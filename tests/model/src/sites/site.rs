@@ -1,7 +1,8 @@
 //! One site: the product's replicated state, and a node that does what the tasks ask.
 //!
-//! States that differ only in their history, such as events and epochs, share one number. The result of each input on
-//! each number is computed only once, so the search over two sites merely looks up a table.
+//! Each state of a site gets a numeric ID. States that differ only in their history, such as events and epochs, share
+//! one ID. The state that follows from a given ID and [`Input`] is computed only once, so the search over two sites
+//! merely looks it up in a table.
 
 use std::collections::HashMap;
 
@@ -90,7 +91,8 @@ pub struct Facts {
     pub owns: bool,
     pub is_unconfirmed: bool,
     pub has_vm: bool,
-    /// The replicated state names a runner whose host has not rebooted since.
+    /// Whether the VM has a runner in the replicated state, and the runner's host has not rebooted since the runner was
+    /// assigned.
     pub runs: bool,
     pub is_sealed: bool,
     /// The VM is not running, and its disks can be read for a recovery point.
@@ -322,8 +324,8 @@ impl Site {
         })
     }
 
-    /// The change that performs the replication's next due work. A recovery point is modelled as one byte, which is 1
-    /// if the point includes memory.
+    /// Returns the change that the leader would commit for the replication's next `Duty`. A recovery point is modelled
+    /// as one byte, which is 1 if the point includes memory.
     fn duty(&self) -> Option<Change> {
         let own = self.replication()?;
         let (id, generation) = (own.id.clone(), own.generation);

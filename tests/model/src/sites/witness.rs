@@ -1,8 +1,9 @@
 //! A timed model of one automatic failover. It runs the product's own rules from [`bellwether_core::dr::witness`].
 //!
-//! Time advances in ticks, and the owner's clock is a tenth slower than the others. The owner site has only one request
-//! for a site lease in flight. That is enough, because a guest depends only on the site lease under which it got its
-//! last VM lease.
+//! The owner site may grant leases to its VMs only while it holds a *site lease* from the replica site or the witness.
+//! Time advances in ticks, and the owner's clock is a tenth slower than the others. The model has only one request for
+//! a site lease in flight. That is enough, because a guest depends on only one site lease: the one under which its last
+//! VM lease was granted.
 
 use bellwether_core::dr::Vote;
 use bellwether_core::dr::witness::{
@@ -14,13 +15,14 @@ use super::{ONE_RUNNER, cluster_id};
 
 const LEASE_TICKS: u64 = 3;
 const TICK_MS: u64 = EXPIRY_MS / LEASE_TICKS;
-/// The time that the replica site allows for the owner site's VMs to stop after the site lease has expired. It
-/// corresponds to one tick on the owner's slower clock, so the modelled guest stops at the last permitted moment.
+/// The time that the replica site allows for the owner site's VMs to stop after the site lease has expired. With the
+/// margin that is added for clock drift, it equals one tick of the model. The modelled guest runs for that tick, and so
+/// stops at the last permitted moment.
 const FENCE_MS: u64 = TICK_MS * 8 / 9;
 /// The tick at which the model starts. It is late enough that a timer which began at 0 has expired.
 const FIRST_TICK: u64 = 10;
 
-/// A bug that is injected into the use of the rules.
+/// A bug that is injected into the way in which the model applies the rules of automatic failover.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
     LeaseFromArrival,
@@ -62,7 +64,7 @@ enum Call {
 enum Poll {
     None,
     Takeover,
-    /// The replica does not ask to take over, but only asks what the witness has committed.
+    /// The replica site asks the witness what it has committed, without requesting a takeover.
     Question,
     Voted,
 }
@@ -94,7 +96,7 @@ struct State {
 #[derive(Clone, Copy, Debug)]
 enum Action {
     Tick,
-    /// The owner makes a new call, and abandons its previous one.
+    /// The owner site asks the replica site or the witness for a site lease, and abandons its previous request.
     Ask(Call),
     Answer,
     Extend,
@@ -199,8 +201,8 @@ impl Witnessed {
         Some(())
     }
 
-    /// The ticks until each timer expires. They stand in for the rules' absolute times, which would make the state
-    /// space infinite.
+    /// The number of ticks until each timer expires. States are compared by these numbers, because the absolute times
+    /// that the product's code stores would make the state space infinite.
     fn timers(&self, state: &State) -> [u64; 7] {
         let tick = state.tick;
         let until = |has_run_out: &dyn Fn(u64) -> bool| {
@@ -285,7 +287,8 @@ impl System for Witnessed {
         both_run.then_some(ONE_RUNNER)
     }
 
-    /// The failover must be able to finish without any help from the owner site, which stays silent.
+    /// The actions that may be used to show that the failover can finish. It must need no help from the owner site,
+    /// which stays silent.
     fn helps(&self, action: Action) -> bool {
         use Action::{Ask, ElectAtReplica, ElectAtWitness, GiveUp};
         !matches!(action, Ask(_) | GiveUp | ElectAtReplica | ElectAtWitness)

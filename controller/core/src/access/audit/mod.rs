@@ -27,7 +27,7 @@ pub struct Audit {
     pub keys: Keys,
 }
 
-/// The audit entries and key changes that the leader has queued since its last commit.
+/// The audit entries, and the changes to idempotency keys, that the leader has queued since its last commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuditChange {
     /// The sequence number that the leader expects the log's newest entry to have. The change is rejected if the actual
@@ -40,9 +40,9 @@ pub struct AuditChange {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeyChange {
-    /// Adds a key, or replaces the one with the same ID.
+    /// Adds an idempotency key, or replaces the caller's key with the same ID.
     Put { caller: String, key: Key },
-    /// Removes the key that was added at `at_ms`, because its request did not start.
+    /// Removes the idempotency key that was added at `at_ms`, because its request did not start.
     Free { caller: String, id: Hash, at_ms: u64 },
 }
 
@@ -106,13 +106,14 @@ impl Log {
         self.entries().next().map_or(1, |entry| entry.seq)
     }
 
-    /// The number and the hash of the newest entry, or zeros.
+    /// The number and the hash of the newest entry. Both are zero if the log is empty.
     pub fn head(&self) -> (u64, Hash) {
         self.entries().next_back().map(|entry| (entry.seq, entry.hash)).unwrap_or_default()
     }
 
-    /// Adds an entry that already has its number and hash. Segments begin at fixed numbers, so that all controllers
-    /// drop the same entries, even one that loaded its log from a snapshot.
+    /// Adds an entry that already has its number and hash. If the log is then too large, drops its oldest entries, a
+    /// whole segment at a time. Segments begin at fixed entry numbers, so that all controllers drop the same entries,
+    /// even a controller that loaded its log from a snapshot.
     pub fn push(&mut self, entry: Entry) {
         self.bytes += entry.bytes();
         let seq = entry.seq;
@@ -135,7 +136,7 @@ pub struct Keys(BTreeMap<String, Arc<CallerKeys>>);
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 struct CallerKeys {
-    /// The caller's keys, the oldest first.
+    /// The caller's idempotency keys, the oldest first.
     keys: VecDeque<Arc<Key>>,
     bytes: usize,
 }
@@ -150,14 +151,14 @@ impl Keys {
         self.0.iter().flat_map(|(caller, own)| own.keys.iter().map(move |key| (caller, &**key)))
     }
 
-    /// Adds a key whose ID the caller does not have yet.
+    /// Stores an idempotency key for the user or token `caller`, which must not have a key with the same ID yet.
     pub fn push(&mut self, caller: String, key: Key) {
         let own = Arc::make_mut(self.0.entry(caller).or_default());
         own.bytes += key.bytes();
         own.keys.push_back(Arc::new(key));
     }
 
-    /// Removes the caller's oldest key that matches.
+    /// Removes the oldest of the caller's idempotency keys for which `matches` returns true.
     pub(crate) fn remove(&mut self, caller: &str, matches: impl Fn(&Key) -> bool) {
         let Some(own) = self.0.get_mut(caller) else { return };
         let Some(position) = own.keys.iter().position(|key| matches(key)) else { return };
@@ -168,8 +169,8 @@ impl Keys {
         }
     }
 
-    /// Drops expired keys. While the keys exceed the size limit, also evicts the oldest key of the caller who uses the
-    /// most space. So no caller can displace the keys of others.
+    /// Drops expired idempotency keys. While the remaining keys exceed the size limit, also evicts the oldest key of
+    /// the caller who uses the most space. So no caller can displace the keys of others.
     pub(crate) fn trim(&mut self, now_ms: u64) {
         self.0.retain(|_, own| {
             while let Some(bytes) =

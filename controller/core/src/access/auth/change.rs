@@ -79,7 +79,8 @@ pub enum AuthChange {
         serial: String,
         certificate: AdminCertificate,
     },
-    /// Revokes a known certificate with its renewals. `current` is the serial number of the caller's own certificate.
+    /// Revokes a known certificate and its renewals. `current` is the serial number of the caller's own certificate,
+    /// which may be revoked only if another administrator remains.
     RevokeSerial {
         serial: String,
         current: Option<String>,

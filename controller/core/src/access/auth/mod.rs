@@ -131,7 +131,7 @@ pub struct Grant {
     /// A local user, `USER@DIRECTORY` or `GROUP@DIRECTORY`, in lower case.
     pub subject: String,
     pub role: String,
-    /// `None` for the whole cluster.
+    /// The pool to which the grant applies, or `None` for the whole cluster.
     pub pool: Option<String>,
 }
 

@@ -161,8 +161,8 @@ impl State {
         outcome
     }
 
-    /// Records or replaces a volume. Every change of a volume goes through this function, which keeps the index up to
-    /// date.
+    /// Records or replaces a volume. Every change of a volume goes through this function, which keeps the index of each
+    /// pool's usage up to date.
     pub(crate) fn put_volume(&mut self, path: String, mut volume: Volume) {
         if volume.state == VolumeState::Deleting {
             volume.pool.clear();

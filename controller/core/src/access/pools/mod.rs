@@ -260,8 +260,8 @@ impl State {
     }
 }
 
-/// Each pool's usage. While a command changes a VM, that VM is taken out of the rest of the state's index, but is still
-/// counted here.
+/// How much of its quota each pool uses. While a command changes a VM, the other parts of the state's index omit that
+/// VM. This part still counts it, and is updated after the change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Usage(BTreeMap<String, Amounts>);
 

@@ -100,8 +100,8 @@ impl State {
         if !it.joining.iter().all(|vm| it.vms.contains_key(vm)) {
             return Some("waits for the first copy of a VM that it does not have");
         }
-        // Only in the roles `Removing` and `Leaving` may a VM that this site does not own still be running, because the
-        // site is still stopping it.
+        // A VM that this site does not own must not be running. The roles `Removing` and `Leaving` are exceptions,
+        // because in them the site is still stopping the VM.
         let is_stopping = is_removing || matches!(it.role, Role::Leaving { .. });
         it.vms.keys().find_map(|vm| {
             let place = self.vms.get(vm).map(|vm| &vm.place);

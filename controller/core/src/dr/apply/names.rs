@@ -14,8 +14,8 @@ impl State {
     pub(super) fn bound(&self, plan: Plan) -> Plan {
         let bind = |name: &str| Some((name.to_owned(), self.find_replicated_vm(name).ok()?.1));
         let mut vms = BTreeMap::from_iter(plan.vm_names().filter_map(bind));
-        // The plan's addresses are keyed by the VM name without the `SITE/` prefix. Such a name is unique only among
-        // the plan's VMs.
+        // The plan's addresses are keyed by the VM name without the `SITE/` prefix. VMs of different sites can share
+        // such a name, so look it up only among the plan's VMs.
         for name in plan.addressed_names() {
             let is_it = |id: &VmId| self.replicated_name(*id) == Some(name);
             let found = vms.values().copied().find(is_it);

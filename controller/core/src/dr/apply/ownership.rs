@@ -32,8 +32,8 @@ impl State {
     pub(super) fn doubt(&mut self, at: u64) -> Applied {
         let mut count = 0;
         for it in self.dr.replications.values_mut() {
-            // Include `Surrendered`. A site in that role becomes the owner again if the other site has refused the
-            // switchover, but the other site may have failed over since refusing.
+            // A site in the role `Surrendered` must doubt its ownership too. It becomes the owner again if the other
+            // site has refused the switchover, but the other site may have failed over after that refusal.
             let may_own = it.owns() || matches!(it.role, Role::Surrendered { .. });
             // Until the replication is announced, the other site has no replica to fail over to.
             if may_own && it.is_announced && !it.is_unconfirmed {
@@ -142,8 +142,8 @@ impl Update<'_> {
             return Ok(None);
         }
         self.check_generation(generation)?;
-        // A second `Failover` command while the replica has not been reverted yet only selects another recovery point.
-        // This is needed if the first one could not be restored.
+        // Until the replica has been reverted, a second `Failover` command only selects another recovery point. This is
+        // needed if the previously selected point could not be restored.
         if let Role::Arriving { number: chosen, point: None, quarantines: known, .. } =
             &mut self.replication.role
         {
@@ -167,8 +167,9 @@ impl Update<'_> {
         let generation = it.next_generation();
         self.replication.enter(generation, role);
         self.replication.to_resume = to_resume;
-        // A site that fails over after it has surrendered still has its VMs. It therefore skips `Install`, so set
-        // `first_disks` here. The other site may have accepted the surrender, and may now have different disks.
+        // A site that fails over after it has surrendered still has its VMs, and so skips `Install`. Set `first_disks`
+        // here instead. It must be up to date, because the other site may have accepted the surrender, and may now have
+        // different disks.
         if self.replication.role == Role::Owner {
             for (id, member) in &mut self.replication.vms {
                 let disks = self.state.vms.get(id).map(|vm| vm.spec.disks.clone());

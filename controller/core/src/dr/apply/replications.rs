@@ -182,8 +182,8 @@ impl State {
 
 impl Update<'_> {
     pub(super) fn announced(&mut self) -> Updated {
-        // The other site makes the first copy from the backup repository, so once it has been told, this site no longer
-        // needs the repository's name.
+        // The other site makes the first copy from the backup repository by itself. So once that site has been told
+        // about the replication, this site no longer needs the repository's name.
         if !std::mem::replace(&mut self.replication.is_announced, true) {
             self.replication.seed_repository.clear();
         }

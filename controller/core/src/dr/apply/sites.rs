@@ -181,7 +181,8 @@ impl State {
         }
         let dr = &mut self.dr;
         dr.sites.remove(&id);
-        // Keep a vote for as long as either of its two sites is paired with this witness.
+        // As a witness, this site records a vote on which of two other sites owns a replication. Keep the vote while
+        // either of those sites is still paired with this one.
         dr.votes
             .retain(|_, it| dr.sites.contains_key(&it.owner) || dr.sites.contains_key(&it.peer));
         self.done(at, format!("site {site} was removed"))

@@ -186,7 +186,8 @@ impl State {
             replication.to_resume.remove(&vm);
             return Ok(Outcome::Done);
         };
-        // Wait for the VM's task: a save or shutdown that finished after this command would leave the VM off.
+        // Refuse to resume the VM while it has a task: a save or shutdown that finished later would leave the VM off
+        // again.
         if let Some(task) = record.task {
             return Err(self.busy(&self.vm_name(vm), task));
         }

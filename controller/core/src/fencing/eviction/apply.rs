@@ -21,8 +21,8 @@ impl State {
         if !is_current || self.ceph_clients.contains(&new) {
             return false;
         }
-        // Replace an older record of the same mount. That record can have another boot ID only if the node is not a
-        // whole host: only then can a mount survive the node's reboot.
+        // Replace an older record of the same mount. That record can have another boot ID only if the node shares its
+        // machine, as in a demo or a test: only then can a mount survive the node's reboot.
         let is_replaced = |it: &CephClient| it.node == new.node && it.is_same_mount(&new);
         self.ceph_clients.retain(|it| self.nodes.contains_key(&it.node) && !is_replaced(it));
         let of_node = || self.ceph_clients.iter().filter(|it| it.node == new.node);

@@ -25,7 +25,7 @@ use crate::config::Timing;
 use crate::state::{Liveness, Node, Place, State, Vm};
 use crate::version;
 
-/// The most clients that are kept for a node.
+/// The most Ceph clients that the replicated state records for one node.
 pub const CLIENTS_MAX: usize = 16;
 /// The most Ceph clients that one renewal may report. It is below `CLIENTS_MAX`, to leave space for the clients of
 /// earlier boots and mounts.
@@ -82,7 +82,8 @@ pub struct Eviction {
     pub watch: Option<Watch>,
 }
 
-/// The node's heartbeat and these VMs' claims must stay unchanged for `quiet_ms`.
+/// The check that precedes an eviction: the node's storage heartbeat and the claims of `vms` must stay unchanged for
+/// `quiet_ms`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Watch {
     pub quiet_ms: u64,
@@ -135,7 +136,7 @@ impl Evictions {
         self.reports.insert(node, report);
     }
 
-    /// The commands that record clients which online nodes have reported.
+    /// The commands that add to the replicated state the new Ceph clients that online nodes have reported.
     pub fn client_updates(&self, state: &State) -> Vec<Change> {
         if state.version < version::STORAGE_FENCING {
             return Vec::new();
@@ -202,8 +203,8 @@ fn is_online_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.is_online() && node.boot_id == Some(boot_id))
 }
 
-/// Whether a Ceph client should be evicted. Nodes on one kernel can share a client. A shared client is lost only when
-/// none of those nodes is online.
+/// Whether a Ceph client is lost, and so should be evicted. Nodes on one kernel can share a client. A shared client is
+/// lost only when none of those nodes is online.
 fn is_lost(state: &State, client: &CephClient, now: u64) -> bool {
     let is_online = |it: &CephClient| is_online_in(state, it.node, it.boot_id);
     let is_suspended = |node: &Node| {
@@ -227,8 +228,9 @@ fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Optio
         Place::Stopped | Place::Sealed { sealer: None, .. } => false,
     };
     let vms: Vec<&Vm> = state.vms.values().filter(holds_claim).collect();
-    // Watch for longer if all of the node's VMs are under the lease arbiter. Such VMs write nothing while their agent
-    // is down, so a short silence says little. The longer wait does not delay their failover.
+    // If all of the node's VMs are under the lease arbiter, require a longer time without writes before the eviction.
+    // Such VMs write nothing while their agent is down, so a short silence says little. The longer wait does not delay
+    // their failover.
     let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
     let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
     Some(Watch { quiet_ms: quiet_ms.max(QUIET_MIN_MS), vms: vms.iter().map(|vm| vm.id).collect() })

@@ -54,8 +54,8 @@ impl State {
         if let Some(id) = hosts.iter().find(|id| !self.nodes.contains_key(id)) {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         }
-        // The new maintenance replaces a failed one, if any. If the failed one left the new one's first host drained,
-        // the work on that host begins as its second attempt.
+        // This maintenance replaces a failed one, if any. If the failure left our first host drained, work on that host
+        // may already have begun, so count this as the host's second attempt.
         let drained = self.maintenance.take().and_then(|it| it.drained);
         let drained = drained.filter(|it| hosts.first() == Some(it));
         let task = self.begin_cluster_task(at, ClusterTaskKind::Maintain, work.to_string(), by);

@@ -141,7 +141,8 @@ pub enum MaintainChange {
         step_timeout_ms: Option<u64>,
         by: String,
     },
-    /// Ignored unless the task is under way, and at `step_no`.
+    /// Reports an event of the maintenance's current step. Ignored unless the task is under way and `step_no` is the
+    /// number of its current step.
     Advance {
         task: TaskId,
         step_no: u32,
@@ -170,7 +171,8 @@ impl State {
         self.cluster_tasks.get(&maintenance.task)?.outcome.is_none().then_some(maintenance)
     }
 
-    /// Whether a maintenance works on this host, so that its agent and controller may be down.
+    /// Whether a rolling maintenance is currently servicing this host, so that the host's agent and controller may be
+    /// down.
     pub fn is_being_maintained(&self, node: NodeId) -> bool {
         self.running_maintenance().is_some_and(|it| {
             it.host() == Some(node) && (HostStep::Run..=HostStep::Validate).contains(&it.step)

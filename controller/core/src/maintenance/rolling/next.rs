@@ -38,12 +38,14 @@ pub enum Action {
     /// The step is not done yet, for this reason.
     Wait(String),
     Fail(String),
-    /// The step is done if [`super::check_capacity`] passes. That check is too slow to run in the leader's loop.
+    /// The step is done if [`super::check_capacity`] passes. The caller runs that check separately, because it is too
+    /// slow for the leader's loop.
     CheckCapacity,
     MoveLeadership {
         to: u64,
     },
-    /// Starts the maintenance command on the host, in this boot, or asks for the command's result.
+    /// Starts the maintenance command on the host or, if it was already started, asks for its result. The agent starts
+    /// the command only if the host's boot ID is still `boot_id`.
     Run {
         command: String,
         boot_id: BootId,

@@ -12,7 +12,8 @@ use crate::placement::forecast::{Forecast, Pace, Scenario, forecast};
 use crate::placement::returns::PlacementChange;
 use crate::state::State;
 
-/// The forecast for one host. It cannot know how long the command and the reboot take.
+/// The forecast for the maintenance of one host. It omits the time for the maintenance command and the reboot, which
+/// cannot be predicted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HostPlan {
     /// The VMs that migrate away and back.

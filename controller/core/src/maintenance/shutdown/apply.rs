@@ -50,8 +50,8 @@ impl State {
         }
     }
 
-    /// Cancels a cluster shutdown or start. A cancelled shutdown takes no more VMs down, and the cluster stays shut
-    /// down. A cancelled start leaves the remaining VMs as they are.
+    /// Cancels a cluster shutdown or start. A cancelled shutdown takes no more VMs down, but the cluster still counts
+    /// as shut down until `bell cluster start`. A cancelled start leaves the remaining VMs as they are.
     pub(crate) fn cancel_cluster_shutdown(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
         if self.shutdown_task() != Some(id) {
             return Err(refused(id, ENDED));
@@ -156,7 +156,8 @@ impl State {
         }
         self.end_as_cancelled(at, before.task, &by);
         self.shutdown.parked.retain(|_, it| it.returns);
-        // Do not reset a VM whose guest is already shutting down, so that its timeout stays in force.
+        // Put the parked VMs back into the stage `Waiting`. Skip a VM whose guest is already shutting down, so that its
+        // timeout stays in force.
         let reset =
             self.shutdown.parked.values_mut().filter(|it| it.stage != ParkStage::ShuttingDown);
         reset.for_each(|it| it.stage = ParkStage::Waiting);
@@ -183,8 +184,8 @@ impl State {
         let vm = self.vms.get(&id);
         let kind = vm.and_then(|vm| stage.task(vm));
         let is_busy = kind.is_some() && vm.is_some_and(|vm| !self.is_free(vm));
-        // The command is outdated if the VM is at this stage already, or if an operator has stopped the VM since its
-        // start was planned.
+        // The command is outdated if the parked VM has already reached `stage`. A command to start the VM is also
+        // outdated if an operator has stopped the VM since the leader planned that command.
         let is_late =
             |it: &Parked| it.stage == stage || stage == ParkStage::Starting && !it.returns;
         if !is_current || is_busy || known.is_some_and(is_late) {
@@ -211,7 +212,7 @@ impl State {
             };
             let request = TaskRequest { vm: id, kind, node: None, by: Actor::Cluster.into() };
             // Mark the VM as failed only if its start is rejected. If a task that takes the VM down is rejected, the
-            // next planning round tries the next stage.
+            // next planning round tries the next way to take it down (the next `ParkStage`).
             if let Err(refusal) = self.begin_task(at, request, Some(because))
                 && parked.stage == ParkStage::Starting
             {
@@ -301,8 +302,9 @@ impl State {
         if self.is_leaving(id) && node.cordoned {
             return Ok(Outcome::Unchanged);
         }
-        // Record whether the node was drained independently of this shutdown. A `Leaving` mark from an earlier boot may
-        // have cordoned the node, so if there is one, use its answer instead of `cordoned`.
+        // Record whether the node was drained independently of this shutdown. If the node has a `Leaving` mark from an
+        // earlier boot, that shutdown may have cordoned it. In that case use the mark's `is_drained` instead of
+        // `cordoned`.
         let is_drained = self.shutdown.leaving.get(&id).map_or(node.cordoned, |it| it.is_drained);
         let name = node.name.clone();
         self.event(at, Level::Info, EventSubject::node(&name), format!("{name} is shutting down"));

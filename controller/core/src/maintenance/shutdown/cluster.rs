@@ -146,7 +146,8 @@ fn start(
     }
 }
 
-/// Whether a node may be booting, or has yet to show that it can take VMs.
+/// Whether a node is worth waiting for: it is silent and may be booting, or it is online but still has a storage
+/// problem or is still recorded as leaving.
 fn is_expected(state: &State, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| match node.liveness {
         Liveness::Online => {

@@ -63,8 +63,8 @@ impl State {
         }
     }
 
-    /// Whether the drain of a host that is shutting down must not begin a migration now. Either other hosts may be
-    /// about to announce their shutdown too, or too little of this host's timeout is left.
+    /// Whether the drain of a host that is shutting down must not begin a migration now. Either the destination may be
+    /// about to announce its own shutdown, or too little of this host's shutdown timeout is left.
     pub(crate) fn holds_drain(&self, node: NodeId, now: u64) -> bool {
         let mark = self.shutdown.leaving.get(&node);
         mark.is_some_and(|it| is_settling(it, now) || it.is_too_late_to_migrate(now))
@@ -76,7 +76,8 @@ fn is_settling(mark: &Leaving, now: u64) -> bool {
     !mark.is_drained && !has_passed(mark.since, SETTLE_MS, now)
 }
 
-/// The `Leaving` marks of the nodes that are still up, and that no operator has resumed.
+/// The records of announced host shutdowns, for the nodes that are still up and still cordoned. A node that an operator
+/// has resumed is left out.
 fn leaving(state: &State) -> impl Iterator<Item = &Leaving> {
     let is_up = |node: &Node| node.is_online() && node.cordoned && state.is_leaving(node.id);
     state.shutdown.leaving.values().filter(move |it| state.nodes.get(&it.node).is_some_and(is_up))
@@ -136,7 +137,7 @@ pub(super) fn plan(state: &State, now: u64) -> Vec<ShutdownChange> {
     steps.into_iter().map(|(vm, stage)| ShutdownChange::Step { task: None, vm, stage }).collect()
 }
 
-/// Whether a VM cannot migrate, or not in time.
+/// Whether a VM must be parked because it cannot migrate off a host that is shutting down, or cannot do so in time.
 fn must_park(state: &State, mark: &Leaving, vm: &Vm, now: u64) -> bool {
     let runs_here = |id| {
         let runner = state.vms.get(&id).and_then(|vm| vm.place.runner());
@@ -151,8 +152,8 @@ fn must_park(state: &State, mark: &Leaving, vm: &Vm, now: u64) -> bool {
 }
 
 fn keeps_failing(state: &State, mark: &Leaving, vm: &Vm) -> bool {
-    // Each failed migration sets `retry_at`. So scan the tasks only if `retry_at` is later than the start of the host's
-    // shutdown.
+    // Each failed migration sets `retry_at`. Unless `retry_at` is later than the start of the host's shutdown, no
+    // migration has failed since then, and the tasks need not be scanned.
     vm.retry_at > mark.since && {
         let own = state.tasks.values().filter(|it| it.vm == vm.id && it.ended_at >= mark.since);
         let failed =

@@ -51,7 +51,7 @@ pub const SHUT_DOWN: &str = "the cluster is shut down; start it with `bell clust
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Shutdown {
-    /// Present from the beginning of a cluster shutdown to the end of the start.
+    /// Present from the beginning of `bell cluster shutdown` until the following `bell cluster start` has finished.
     pub cluster: Option<ClusterShutdown>,
     pub leaving: BTreeMap<NodeId, Leaving>,
     /// The VMs that a shutdown takes down and later restarts. During a cluster shutdown, these are all VMs that it
@@ -187,7 +187,7 @@ pub enum ShutdownChange {
     Step { task: Option<TaskId>, vm: VmId, stage: ParkStage },
     /// Ends a shutdown or start that has dealt with every VM.
     Finish { task: TaskId },
-    /// A host is shutting down, and waits this long for its VMs.
+    /// A host is shutting down. It waits up to `timeout_ms` for its VMs to be migrated or parked.
     Leave { node: NodeId, boot_id: BootId, timeout_ms: u64 },
     /// The host has rebooted, or has not shut down after all.
     Back { node: NodeId, boot_id: BootId },
@@ -258,7 +258,8 @@ pub(crate) fn plan(state: &State, now: u64) -> Vec<Change> {
     changes
 }
 
-/// Whether `period_ms` has passed. `since` may be in the future if another leader's clock wrote it.
+/// Whether `period_ms` has passed since the time `since`. If another leader's clock wrote that time, it may lie in the
+/// future, so the distance counts in either direction.
 fn has_passed(since: u64, period_ms: u64, now: u64) -> bool {
     now.abs_diff(since) >= period_ms
 }

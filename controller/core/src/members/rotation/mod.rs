@@ -74,7 +74,7 @@ pub struct Rotation {
     pub agents: BTreeSet<u64>,
     /// The paired sites that have pinned the new CA.
     pub sites: BTreeSet<ClusterId>,
-    /// The unconfirmed members, as last written to the task's log.
+    /// The names of the members that have not confirmed this phase, as last written to the task's log.
     pub noted: String,
 }
 
@@ -153,7 +153,8 @@ pub fn stage(state: &State) -> Stage {
     state.authorities.rotation.as_ref().map(|it| (it.task, it.phase))
 }
 
-/// The command that records the result of one pass over the members, if there is anything to record.
+/// The command that records which members (`done`) have completed the current phase of the CA rotation. `None` if there
+/// is nothing to record, or if the stage is no longer `asked_in`, in which the members were checked.
 pub fn confirmation(
     state: &State,
     asked_in: Stage,

@@ -70,7 +70,8 @@ impl Loads {
 }
 
 impl Average {
-    /// Adds a sample. The average starts as a plain mean, so that the first sample weighs no more than the others.
+    /// Adds a sample. Until the samples span `SMOOTHING_MS`, the average is a plain mean, so that the first sample
+    /// weighs no more than the others. After that it is an exponential moving average.
     fn add(&mut self, new: Usage, gap_ms: u64) {
         self.at += gap_ms;
         let span_ms = u128::from((self.at - self.since + gap_ms).clamp(1, SMOOTHING_MS));

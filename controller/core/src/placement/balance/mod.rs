@@ -24,7 +24,7 @@ use crate::tasks::task::{TaskKind, TaskRequest};
 
 pub use self::loads::{Loads, SMOOTHING_MS, Usage};
 
-/// How often the automatic mode plans.
+/// How often automatic load balancing plans migrations.
 pub const INTERVAL_MS: u64 = 60_000;
 /// The automatic mode leaves a VM alone for this long after it was placed, or failed to migrate.
 pub const COOL_DOWN_MS: u64 = 3_600_000;
@@ -66,7 +66,7 @@ pub struct Plan {
     pub moves: Vec<Move>,
     /// Why nothing may be migrated now.
     pub obstacle: Option<String>,
-    /// Whether the nodes are within the threshold after the plan.
+    /// Whether, after the planned migrations, every node's load is within the balance threshold of the lowest load.
     pub is_balanced: bool,
 }
 
@@ -92,8 +92,8 @@ pub fn automatic(state: &State, loads: &Loads, timing: &Timing, now: u64) -> Vec
 }
 
 impl Plan {
-    /// The first few migrations of the plan: as many as can run concurrently, because none needs the capacity that
-    /// another one frees.
+    /// The first migrations of the plan that can run concurrently. The batch ends before a migration that may need the
+    /// capacity that an earlier one frees, or that exceeds a node's limit on parallel migrations.
     pub fn first_batch(&self, timing: &Timing) -> &[Move] {
         let (mut sources, mut busy) = (BTreeSet::new(), BTreeMap::<NodeId, usize>::new());
         let fits = |it: &&Move| {

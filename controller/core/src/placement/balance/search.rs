@@ -17,7 +17,7 @@ const NAMES: [&str; 2] = ["CPU", "memory"];
 const NARROWING_MIN: f64 = 1.0;
 /// A migration must not raise its destination's load above this percentage, unless the source's load was even higher.
 const FULL: f64 = 90.0;
-/// The most candidates that one plan checks with the planner.
+/// The maximum number of candidate migrations that one load-balancing plan checks with the planner.
 const TRIES_MAX: usize = 2_000;
 
 /// CPU time per second in microseconds, and memory in KiB.
@@ -31,7 +31,7 @@ struct Host<'a> {
     movable: Vec<(&'a Vm, Amounts)>,
 }
 
-/// A possible migration. Its indexes refer to `Search::hosts`, and to the source's `movable`.
+/// A possible migration. `vm` is an index into the source host's `movable`, and `to` is an index into `Search::hosts`.
 struct Candidate {
     gain: f64,
     vm: usize,
@@ -39,7 +39,8 @@ struct Candidate {
 }
 
 pub(super) struct Search<'a> {
-    /// The state with the migrations planned so far. It is copied only if there is a candidate.
+    /// The cluster's state with the migrations planned so far. It borrows the real state until the first migration is
+    /// tried.
     draft: Cow<'a, State>,
     hosts: Vec<Host<'a>>,
     left_out: Vec<NodeBalance>,
@@ -192,8 +193,8 @@ impl<'a> Search<'a> {
     fn gain(&self, from: &Host<'_>, to: &Host<'_>, resource: usize, usage: Amounts) -> Option<f64> {
         let gap = |moved: f64| from.percent(resource, -moved) - to.percent(resource, moved);
         let (before, after) = (gap(0.0), gap(usage[resource]));
-        // The last condition rejects a migration that would reverse the imbalance and leave more than half of its size:
-        // such a migration would be undone after the next small change in load.
+        // The last condition rejects a migration that would reverse the load gap between the two nodes, with a new gap
+        // of more than half the old one. Such a migration would be undone after the next small change in load.
         if before <= self.threshold || before - after < NARROWING_MIN || after < -before / 2.0 {
             return None;
         }

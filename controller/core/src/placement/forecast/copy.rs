@@ -17,8 +17,8 @@ pub fn rate_bytes_per_s(pre_copy_mib_s: u32, timing: &Timing) -> Option<u64> {
     (all > 0).then(|| (all / timing.drain_parallel.max(1) as u64).max(1))
 }
 
-/// Estimates a VM's next pre-copy of `memory_bytes`. If the guest has had no pre-copy and there is no sample in
-/// `sampled`, its dirty rate is unknown, and is taken to be zero.
+/// Estimates the next pre-copy of a VM that has `memory_bytes` bytes to copy. The dirty rate comes from `sampled`, or
+/// else from the VM's last pre-copy. If neither exists, the rate is taken to be zero.
 pub(super) fn estimate(
     state: &State,
     timing: &Timing,

@@ -17,11 +17,11 @@ use crate::tasks::task::TaskRequest;
 pub struct Plan {
     pub from: Option<NodeId>,
     pub to: Option<NodeId>,
-    /// Why that node was chosen over the others.
+    /// Why the planner chose the destination over the other nodes.
     pub why: String,
     /// Why the migration would be rejected or abandoned.
     pub refusals: Vec<String>,
-    /// None for a VM that does not run.
+    /// The predicted cost of the migration, or `None` if the VM has no runner.
     pub effort: Option<MigrationCost>,
 }
 
@@ -42,7 +42,7 @@ pub struct MigrationCost {
     pub is_bandwidth_assumed: bool,
     /// The guest's current dirty rate, which takes precedence over the rate in `dirtying`.
     pub sampled: Option<DirtyRate>,
-    /// The measurements of the VM's last pre-copy. Without these and without a sample, the dirty rate is taken to be
+    /// The measurements of the VM's last pre-copy. If both this and `sampled` are `None`, the dirty rate is taken to be
     /// zero.
     pub dirtying: Option<Dirtying>,
     /// The percentage of time for which the guest's vCPUs are throttled during the pre-copy.

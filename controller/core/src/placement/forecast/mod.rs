@@ -43,14 +43,14 @@ pub enum Scenario {
 pub struct Forecast {
     /// VMs that migrate, fail over or start, in chronological order.
     pub moves: Vec<Move>,
-    /// VMs that should run and do not, and VMs that cannot leave a node that is drained.
+    /// VMs that should be running but are not running, and VMs that cannot leave a node that is being drained.
     pub stuck: Vec<Stuck>,
     pub nodes: Vec<NodeAfter>,
     /// The events that the simulated cluster raised, in order.
     pub events: Vec<(u64, String)>,
     /// The time at which the cluster has settled.
     pub ends_ms: u64,
-    /// False if the forecast reached its limit before the cluster had settled.
+    /// False if the forecast reached its limit of simulated time or iterations before the cluster had settled.
     pub finished: bool,
     /// Why the cluster would reject the scenario's request.
     pub refused: Option<String>,
@@ -88,7 +88,8 @@ pub struct NodeAfter {
     pub after: Free,
 }
 
-/// Forecasts a scenario. `now` is the leader's clock.
+/// Predicts how the cluster would react to a scenario: a loss of nodes, a drain or a new VM. `now` is the leader's
+/// clock.
 pub fn forecast(
     state: &State,
     timing: &Timing,

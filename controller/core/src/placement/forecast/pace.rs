@@ -3,12 +3,12 @@
 use crate::state::State;
 use crate::tasks::task::{Task, TaskKind};
 
-/// Durations in milliseconds.
+/// The durations of agent commands, and the storage's speed, that a forecast assumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Pace {
     /// Creating a VMM: its process, memory and devices, and opening its disks.
     pub prepare_ms: u64,
-    /// Taking over the locks of a node that is off.
+    /// How long it takes to acquire a VM's locks after its node has gone off.
     pub take_over_ms: u64,
     /// How long it takes to sync data to the storage, in microseconds.
     pub sync_us: u64,
@@ -24,9 +24,10 @@ pub struct Pace {
     pub release_ms: u64,
     /// How long a guest takes to shut down.
     pub shutdown_ms: u64,
-    /// The Raft commit that ends each step.
+    /// The duration of the Raft commit that ends each step of a task.
     pub commit_ms: u64,
-    /// From the loss of the nodes until a watchdog or fence device proves that they are off, if one does.
+    /// The time from the loss of the nodes until a watchdog or fence device proves that they are off. `None` if there
+    /// is no such proof.
     pub fence_proof_ms: Option<u64>,
 }
 
@@ -50,7 +51,8 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// The medians of what ended tasks have measured, where there are any.
+    /// Estimates the pace from the medians of the measurements in past tasks. A value that no task has measured keeps
+    /// its default.
     pub fn measured(state: &State) -> Self {
         let guess = Self::default();
         let parts = |names: &'static [&'static str]| median(state, move |task| sum(task, names));

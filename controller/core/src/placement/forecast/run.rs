@@ -1,4 +1,4 @@
-//! Runs a copy of the state in virtual time.
+//! Computes a forecast: runs the reconciler and the sagas on a copy of the cluster's state, in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,7 @@ pub(super) struct Run<'a> {
     orders: BTreeMap<TaskId, PendingCommand>,
     /// When the guest of a task's VM was stopped.
     stopped: BTreeMap<TaskId, u64>,
-    /// Nodes whose next report differs from the last one.
+    /// Nodes whose simulated report is out of date, and must be rebuilt instead of repeated.
     stale: BTreeSet<NodeId>,
     pub moves: Vec<Move>,
 }

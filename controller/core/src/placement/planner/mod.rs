@@ -77,7 +77,7 @@ pub struct Free {
     pub memory_mib: u64,
     pub vcpus: u32,
     pub vms: usize,
-    /// The sum of its guests' measured dirty rates, in ten-thousandths of the storage bandwidth.
+    /// The sum of the measured dirty rates of the node's guests, in ten-thousandths of the storage bandwidth.
     pub dirty_permyriad: u64,
 }
 
@@ -132,8 +132,8 @@ pub struct Planner<'a> {
     placed: BTreeMap<&'a str, BTreeMap<NodeId, Members>>,
     /// Nodes that cannot shut a failed runner out of the storage.
     limited_to_locks: BTreeSet<NodeId>,
-    /// The node on which capacity is reserved for each member of an affinity group. The member was placed in this
-    /// round, or is waiting to follow its group.
+    /// Members of affinity groups that have capacity reserved on a node, each with that node. Such a VM was either
+    /// placed in this planning round, or is waiting to migrate to the rest of its group.
     going: BTreeMap<VmId, NodeId>,
     /// Nodes whose loss is being planned for.
     assumed_lost: BTreeSet<NodeId>,
@@ -253,7 +253,8 @@ impl<'a> Planner<'a> {
         planner
     }
 
-    /// Ranks these nodes last for VMs whose runner is revoked.
+    /// Makes the planner rank the nodes in `limited_to_locks` last for VMs whose runner is revoked, because those nodes
+    /// cannot shut the old runner out of the storage.
     pub(crate) fn avoiding_for_takeovers(self, limited_to_locks: BTreeSet<NodeId>) -> Self {
         Self { limited_to_locks, ..self }
     }

@@ -151,14 +151,15 @@ pub struct Choice {
     pub total: (u64, u32),
     /// The node's position among the VM's preferred owners, from 0.
     pub preference: Option<usize>,
-    /// How many VMs of this VM's anti-affinity groups are on or near the node.
+    /// How many VMs of this VM's anti-affinity groups are on the node, in its rack and in its site.
     pub neighbours: Crowding,
     /// How the VM's affinity groups affected the choice: empty, or sentences with a leading space.
     pub affinity: String,
-    /// The node's labels, if the VM has an anti-affinity group and the cluster has labelled nodes.
+    /// The chosen node's labels. They are set only if the VM has an anti-affinity group and the cluster has labelled
+    /// nodes.
     pub spread_to: Option<Labels>,
     pub next_best: Option<String>,
-    /// The number of other eligible nodes.
+    /// The number of eligible nodes besides the chosen one.
     pub others: usize,
     /// Some of the rejected nodes, with their reasons.
     pub refused: Vec<(String, Reason)>,

@@ -82,7 +82,7 @@ impl fmt::Display for Reserve {
 struct Loss<'a> {
     state: &'a State,
     newcomer: &'a Vm,
-    /// The node on which `newcomer` would run.
+    /// The node on which the VM that is being placed (`newcomer`) would run.
     home: NodeId,
 }
 

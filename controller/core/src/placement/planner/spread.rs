@@ -13,7 +13,8 @@ pub struct Crowding {
     pub node: u32,
 }
 
-/// The members of a VM's groups in each site and rack, indexed by the numbers of a [`Position`].
+/// How many members of a VM's anti-affinity groups are in each site and in each rack. The indices are the site and rack
+/// numbers of a [`Position`].
 #[derive(Default)]
 pub(super) struct Spread {
     sites: Vec<u32>,

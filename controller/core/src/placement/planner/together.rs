@@ -27,7 +27,7 @@ pub(super) struct AffinityPeers<'a> {
 struct AffinityMember<'a> {
     vm: &'a Vm,
     anchor: Option<NodeId>,
-    /// Whether the VM that is being placed must go to the node of this member.
+    /// Whether the VM that is being placed must go to the same node as this group member (`vm`).
     pins: bool,
     demand: Demand<'a>,
 }
@@ -35,7 +35,8 @@ struct AffinityMember<'a> {
 /// How well a node suits a VM's affinity groups. Lower is better.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Fit {
-    /// 0 if the node can take all of the hard group, 1 if it can take the members that should run, otherwise 2.
+    /// How well the VM's hard affinity group fits on the node: 0 if all members fit, 1 if only those whose desired
+    /// state is `Running` do, and otherwise 2.
     pub hard: u8,
     /// How many members of the VM's soft groups are on the node, and whether the node lacks capacity for the members
     /// that are not placed yet.
@@ -51,7 +52,8 @@ pub(crate) fn destination(state: &State, vm: &Vm) -> Option<NodeId> {
 }
 
 impl<'a> Planner<'a> {
-    /// Reserves the capacity of the VMs that are to follow their group.
+    /// Reserves capacity for each VM that must still migrate to the node to which another member of its hard affinity
+    /// group has moved.
     pub(super) fn reserve_for_followers(&mut self) {
         let state = self.state;
         for (id, follower) in &state.placement.followers {
@@ -69,7 +71,8 @@ impl<'a> Planner<'a> {
         self.going.insert(vm.id, node);
     }
 
-    /// Whether the node's load includes the VM.
+    /// Whether the VM already counts towards the node's load, so that no more capacity needs to be reserved for it
+    /// there.
     pub(super) fn has_room_on(&self, vm: &Vm, node: NodeId) -> bool {
         let task = vm.task.and_then(|id| self.state.tasks.get(&id));
         self.going.get(&vm.id) == Some(&node) || nodes_of(vm, task).any(|at| at == node)
@@ -134,7 +137,8 @@ impl<'a> Planner<'a> {
         AffinityMember { vm, anchor, pins: pins && anchor.is_some(), demand: self.demand(vm) }
     }
 
-    /// Whether a running VM and its hard group can migrate to a node. Unlike `choose`, it judges no other node.
+    /// Whether a running VM can migrate to a node, together with the VMs that a hard affinity rule keeps with it.
+    /// Unlike `choose`, this evaluates only that one node.
     pub(crate) fn accepts(&self, vm: &Vm, node: NodeId) -> bool {
         let Ok(index) = self.nodes.binary_search_by_key(&node, |it| it.node.id) else {
             return false;

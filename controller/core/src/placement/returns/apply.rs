@@ -119,14 +119,14 @@ impl State {
         }
     }
 
-    /// Abandons a VM's return to `node`, and returns whether one was due. If the node has been drained again, the VM
-    /// returns after the next resume.
+    /// Abandons a VM's return to `node` if that return is due, and reports whether it was. If the node has been drained
+    /// again, the return is not due, so it is kept for the next `bell node resume`.
     pub(crate) fn give_up_return(&mut self, at: u64, vm: VmId, node: NodeId, why: &str) -> bool {
         if self.return_due(vm) != Some(node) {
             return false;
         }
         self.forget_origins(|other, origin| (other, origin) == (vm, node));
-        // The VM may be on that node already, if a recovery from a lost quorum found it there.
+        // The VM may be running on `node` already, if a recovery from a lost quorum found it there.
         if self.vms.get(&vm).is_some_and(|vm| vm.runs_on() == Some(node)) {
             return true;
         }

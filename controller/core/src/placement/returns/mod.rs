@@ -31,7 +31,7 @@ pub struct Placement {
     pub origins: BTreeMap<VmId, Vec<Origin>>,
     /// The returns that were given up. Each is kept until the node is drained again or the VM is deleted.
     pub not_returned: Vec<NotReturned>,
-    /// When a node was last resumed or a VM last returned; 0 if `origins` is empty.
+    /// When a drained node was last resumed, or a VM last returned to its node. 0 if no VM has a node to return to.
     pub progress_at: u64,
     pub followers: BTreeMap<VmId, Follower>,
 }
@@ -56,9 +56,10 @@ pub struct NotReturned {
 pub struct Follower {
     pub leader: VmId,
     pub node: NodeId,
-    /// When the migration of `leader`, or of another VM that follows it, last made progress.
+    /// When a migration of the group to `node` last made progress: that of the VM `leader`, which moved first, or that
+    /// of another follower.
     pub since: u64,
-    /// Failed migrations to the node.
+    /// How many of this VM's migrations to `node` have failed.
     pub failures: u32,
 }
 
@@ -112,7 +113,8 @@ impl State {
         from_there.map(|(vm, _)| *vm).collect()
     }
 
-    /// The VMs whose return to a node was given up since its last drain, and why.
+    /// The VMs that the cluster has given up migrating back to this node after the node's last drain, each with the
+    /// reason.
     pub fn not_returned(&self, node: NodeId) -> Vec<(VmId, String)> {
         let of_node = self.placement.not_returned.iter().filter(|it| it.node == node);
         of_node.map(|it| (it.vm, it.why.clone())).collect()

@@ -140,7 +140,7 @@ pub(crate) struct Position {
     pub rack: usize,
 }
 
-/// The position of each labelled node. The others have the default one.
+/// The site and rack numbers of each node that has topology labels. Other nodes have the default [`Position`].
 pub(crate) fn positions(state: &State) -> BTreeMap<NodeId, Position> {
     let mut sites = BTreeMap::from([("", 0)]);
     let mut racks = BTreeMap::new();

@@ -1,7 +1,8 @@
-//! Migrates running VMs that violate a hard rule, if the policy says so.
+//! Migrates running VMs that violate a hard rule, if the placement policy enforces rules.
 //!
 //! The planner accepts only a node where all hard rules hold, so each migration leaves fewer violations and none is
-//! ever undone. VMs that are already leaving do not count. After a failure, `Vm::retry_at` delays the next one.
+//! ever undone. VMs that are already leaving their node do not count as violations. After a migration fails,
+//! `Vm::retry_at` delays the VM's next migration.
 
 use std::cmp::Reverse;
 
@@ -54,7 +55,7 @@ pub(crate) fn why_not_enforced(
     if movable.iter().any(can_move) { None } else { why_not(vm) }
 }
 
-/// A VM and the other members of its hard affinity group that run.
+/// The running members of the VM's hard affinity group, including the VM itself if it is running.
 fn running_group<'a>(state: &'a State, vm: &'a Vm) -> Vec<&'a Vm> {
     state.bound_to(vm).into_iter().chain([vm]).filter(|vm| vm.runs_on().is_some()).collect()
 }

@@ -1,5 +1,5 @@
-//! Migrations to a node that the state has recorded: returns after a drain, and members of a hard affinity group that
-//! follow another one. Each of them either happens or is given up with a reason.
+//! Migrations whose destination is already recorded in the state: a VM returns to its node after a drain, or follows
+//! another member of its hard affinity group. Each migration either happens or is given up with a reason.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +25,8 @@ impl<'a> Round<'a> {
             if destination(state, leader).is_some() || destination(state, vm).is_some() {
                 return None;
             }
-            // Give up on a VM whose start dependency is stopped. Otherwise the VM would keep the rest of its group from
-            // migrating again until an operator acts.
+            // Give up migrating a VM whose start dependency is stopped. Otherwise its pending migration would block
+            // further migrations of its affinity group until an operator acts.
             if let Some(stopped) = stopped_dependency(state, vm) {
                 let why = format!("its start waits for VM {}, which is stopped", stopped.spec.name);
                 let change = PlacementChange::GiveUp { vm: *id, node: follower.node, why };
@@ -55,7 +55,8 @@ impl<'a> Round<'a> {
         due.into_iter().filter_map(go_back).collect()
     }
 
-    /// Begins the migration, waits, or gives up.
+    /// Returns the change that begins the VM's migration to `node`, or that gives this migration up. `None` means that
+    /// the VM must wait.
     fn owed(
         &mut self,
         vm: &'a Vm,

@@ -40,8 +40,9 @@ impl Transition<'_> {
         if saga::can_claim_back(self.state, &self.task, &self.vm).is_some() {
             return self.claim_back(&sealer, file, error);
         }
-        // A claim back is not possible. If the runner that sealed the VM is still reachable, mark its node as tried, so
-        // that the failover does not ask it for the sealed state again.
+        // A claim back is not possible, so a failover follows. If the runner that sealed the VM is still reachable,
+        // mark its node as tried. Otherwise the failover would send that runner another `Seal` to preserve the guest's
+        // memory.
         if saga::live_sealer(self.state, &self.vm).is_some() {
             self.task.tried.insert(sealer.node);
         }

@@ -27,7 +27,7 @@ use crate::state::{State, Vm};
 /// destination that gives up drops the memory that it has received, even if the source is about to release the locks.
 const LOCK_WAIT_MS_MIN: u64 = 10_000;
 
-/// How long a VMM waits for the VM's locks before it resumes from `file`, or boots.
+/// How long a starting VMM waits for the VM's locks. `file` is the state that it resumes, or `None` if the guest boots.
 pub fn lock_wait_ms(timing: &Timing, file: Option<&StateFileRef>) -> u64 {
     if file.is_some_and(StateFileRef::is_direct) {
         timing.lock_wait_ms.max(LOCK_WAIT_MS_MIN)

@@ -44,7 +44,8 @@ impl State {
                 self.check_stopped(&vm)?;
                 self.check_disk_move(&vm, &[disk.from.as_str()], keep_source)?;
                 self.switch_disk(&mut vm, &disk, bytes, keep_source)?;
-                // A new epoch invalidates any other copy of the source that is in progress.
+                // Raise the epoch, so that `check_unchanged` refuses any other copy of the old disk that is still in
+                // progress.
                 vm.next_epoch();
                 let text = self.release_source(&vm.spec.name, &disk, keep_source);
                 self.vms.insert(id, vm);

@@ -42,7 +42,7 @@ pub struct DiskMove {
     /// The remaining disks. The first is being moved, and the others wait.
     pub disks: Vec<Relocation>,
     pub keep_source: bool,
-    /// 0 for no limit.
+    /// The rate limit of the copy, or 0 for no limit.
     pub bytes_per_s: u64,
     /// Whether the VM's specification already refers to the new file of the first disk in `disks`.
     pub is_switched: bool,
@@ -59,7 +59,7 @@ pub struct Relocation {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DiskMoveChange {
-    /// Begins the task for a running VM.
+    /// Begins the task that moves the disks of a running VM.
     Begin { vm: VmId, disks: Vec<Relocation>, keep_source: bool, bytes_per_s: u64, by: String },
     /// A disk of a stopped VM has been copied. The VM had `epoch` when the copy began.
     Copied { vm: VmId, epoch: Epoch, disk: Relocation, bytes: u64, keep_source: bool },
@@ -120,7 +120,8 @@ pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action
     }
 }
 
-/// Whether the runner of a VM without a task is alive, and still waits to be told whether to switch to a copied disk.
+/// Whether a disk move was interrupted and can be concluded: the VM's runner is alive, and still waits to be told
+/// whether to switch to the copied disk. Call this only for a VM that has no task.
 pub(crate) fn awaits_decision(state: &State, observed: &Observed, vm: &Vm) -> bool {
     vm.place.runner().filter(|_| vm.profile.disk_move.is_some()).is_some_and(|runner| {
         observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) == Seen::Alive
@@ -211,7 +212,8 @@ impl State {
         self.check_quota(&vm.profile.pool, Amounts::disk(kept.fold(0, u64::saturating_add)))
     }
 
-    /// Rejects a disk move if the paths of the VM's disks are also stored in a record that the move cannot update.
+    /// Rejects a disk move if something that the move cannot update, such as the VM's saved memory, refers to the
+    /// current paths of the VM's disks.
     pub(crate) fn check_disks_can_change(&self, vm: &Vm) -> Result<(), Rejection> {
         vm.check_not_restoring("move a disk of")?;
         let records_follow = self.version >= version::BY_ID;

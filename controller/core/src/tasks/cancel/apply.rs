@@ -34,8 +34,8 @@ impl State {
         }
     }
 
-    /// Cancels a VM's migration if that is still safe. This updates the VM's index entries itself, so call it only from
-    /// commands for which `Change::vm` returns `None`.
+    /// Cancels a VM's migration if that is still safe. Call it only from commands for which `Change::vm` returns
+    /// `None`. For other commands `apply` updates a VM's index entries, and this function updates them too.
     pub(crate) fn cancel_migration(&mut self, at: u64, id: TaskId, vm: VmId, by: &str) {
         let _too_late = self.change_and_settle(at, Some(vm), |it| it.cancel_vm_task(at, id, by));
     }
@@ -83,8 +83,8 @@ impl State {
         let applies = request.kind == TaskKind::Stop && self.version >= MAINTENANCE;
         let Some(vm) = self.vms.get(&request.vm).filter(|_| applies) else { return Ok(None) };
         let task = vm.task.and_then(|id| self.tasks.get(&id));
-        // Leave alone a migration that waits for a node while its VM has no runner: `cancel_waiting_task` cancels such
-        // a task for any stop.
+        // Skip a migration that waits for a node while its VM has no runner. `cancel_waiting_task` already cancels such
+        // a task when the VM is stopped.
         let is_in_the_way = |task: &&Task| {
             task.kind == TaskKind::Migrate && (vm.place.runner().is_some() || !task.is_waiting())
         };

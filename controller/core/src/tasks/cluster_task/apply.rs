@@ -246,7 +246,8 @@ impl State {
     }
 }
 
-/// The class in which a task is counted: `None` if it is not `Work`, and otherwise whether the work is automatic.
+/// The class of a task; the number of ended tasks is limited per class. It is `Some(true)` for automatic long work,
+/// `Some(false)` for other long work, and `None` for all other tasks.
 fn class(task: &ClusterTask) -> Option<bool> {
     task.work.as_ref().map(|work| work.is_automatic)
 }

@@ -60,7 +60,7 @@ pub struct ClusterTask {
     pub outcome: Option<Result<(), String>>,
     pub created_at: u64,
     pub ended_at: u64,
-    /// The pool whose users may see it; empty for none.
+    /// The pool whose users may see this task. Empty if the task belongs to no pool.
     pub pool: String,
     /// Only for a task of the kind `Work`.
     pub work: Option<Work>,

@@ -29,7 +29,7 @@ fn rename(model: &mut Model, vm: VmId, name: &str) {
     );
 }
 
-/// Sets a policy and a notification target as release 0.2 does: with names.
+/// Sets a backup policy and a notification target that select VMs by name rather than by ID, as release 0.2 does.
 fn select(model: &mut Model, names: &[&str]) {
     let vms = Vec::from_iter(names.iter().map(ToString::to_string));
     let settings = PolicySettings { vms: vms.iter().cloned().collect(), ..settings("@daily") };

@@ -101,8 +101,8 @@ impl State {
                 for checkpoint in &mut vm.checkpoints {
                     checkpoint.is_coming_back = checkpoint.name == name;
                 }
-                // A revert can be undone only if the VM was stopped before. Otherwise its disks may already be partly
-                // reverted to another checkpoint.
+                // Keep the old specification, so that the revert can be undone, but only if the VM was stopped before
+                // this revert. Otherwise an earlier, unfinished revert may already have overwritten part of its disks.
                 if before.place == Place::Stopped {
                     vm.untouched = Some(before.spec);
                 }
@@ -201,7 +201,8 @@ impl State {
         // whose revert cannot finish could never be deleted.
         let is_untouched = vm.untouched.is_some();
         let kept = all.iter().filter(|checkpoint| is_untouched || !checkpoint.is_coming_back);
-        // Likewise, disk-only checkpoints do not block a delete while a revert to one of them is unfinished.
+        // For the same reason, disk-only checkpoints do not block the VM's deletion while a revert to one of them is
+        // unfinished.
         let of_disks = vm.profile.checkpoints.iter().filter(|_| vm.profile.reverting.is_none());
         let kept = kept.map(|it| it.name.as_str()).chain(of_disks.map(|it| it.name.as_str()));
         let kept: Vec<_> = kept.collect();

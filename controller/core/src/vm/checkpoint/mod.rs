@@ -39,7 +39,7 @@ pub struct Checkpoint {
     /// The task that takes the checkpoint. The checkpoint's files are named with its number.
     pub task: TaskId,
     pub by: Actor,
-    /// None until all its files are complete.
+    /// The checkpoint's contents; `None` until all of its files are complete.
     pub taken: Option<Taken>,
     /// Whether the VM's disks are being reverted to this checkpoint, and so may be partly reverted.
     pub is_coming_back: bool,
@@ -55,9 +55,9 @@ pub struct Taken {
     pub bytes: u64,
     /// The VM's specification at that time.
     pub spec: VmSpec,
-    /// The CPU features that its guest has seen.
+    /// The CPU features that the guest had seen when the checkpoint was taken.
     pub shown: Option<Processor>,
-    /// The capabilities that a node needs to resume it.
+    /// The capabilities that a node needs to resume the VM from this checkpoint.
     pub needs: BTreeSet<String>,
     /// The size of each of `spec.disks`, or 0 for one that is not a managed volume. Empty before cluster version 3.
     pub disk_bytes: Vec<u64>,

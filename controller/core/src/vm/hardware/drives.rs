@@ -29,7 +29,7 @@ pub fn is_hard_disk(disk: &DiskSpec) -> bool {
     disk.options.bus.is_hard_disk()
 }
 
-/// Appends a disk, in a free slot unless it names one.
+/// Appends a disk. If the disk does not specify a slot, it gets a free one.
 pub fn append(spec: &mut VmSpec, disk: DiskSpec) {
     let mut disk = super::with_serial(disk, &spec.disks);
     let free = free_slot(disk.path.as_path(), [slots_of(&spec.disks), Vec::new()], DISKS_MAX);
@@ -37,7 +37,8 @@ pub fn append(spec: &mut VmSpec, disk: DiskSpec) {
     put_disk(&mut spec.disks, disk);
 }
 
-/// Ejects the CD and returns it. The CD and the other disks keep their slots and serial numbers.
+/// Removes the CD from `spec` and returns it. The returned CD still has its slot and serial number, and the other disks
+/// keep theirs.
 pub fn take_cd(spec: &mut VmSpec) -> Option<DiskSpec> {
     let cd = named_disks(&spec.disks).into_iter().find(is_cd)?;
     remove_disk(&mut spec.disks, &cd.path);

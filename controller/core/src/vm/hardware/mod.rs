@@ -3,7 +3,8 @@
 //! A VM's hardware is fixed when its VMM is created, and the guest relies on that. `Vm::spec` therefore stays unchanged
 //! for as long as anything depends on it: a guest that is or may still be running, memory in a state file, or an
 //! attempt that is being prepared. Migration, restore and failover all recreate the hardware that the guest knows.
-//! Changes made in the meantime are pending in [`Vm::changes`]:
+//! Changes made in the meantime are pending in [`Vm::changes`], until they are hotplugged or the VM is off and its
+//! desired state is stopped:
 //!
 //! ```text
 //!   change --> is the VM off? -- yes ------------------------------------> Vm::spec

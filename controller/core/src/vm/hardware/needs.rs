@@ -14,7 +14,7 @@ use crate::text::list_some;
 const VIDEO_MIB: u64 = 16;
 const UEFI_MIB: u64 = 4;
 const SWTPM_MIB: u64 = 8;
-/// How many nodes a refusal names.
+/// The most nodes that are listed in the error for hardware that no node can boot.
 const NAMED_MAX: usize = 8;
 
 /// A capability that not every node has. Its `Display` form says what the node lacks, and the remedy.

@@ -62,8 +62,8 @@ impl Transition<'_> {
         Next::Step(Step::Plug { ask: false })
     }
 
-    /// Applies the pending changes that the VMM's reported devices show as done. The rest stay pending until the VM
-    /// stops.
+    /// Compares the pending hardware changes with the devices that the VMM reports, and applies the changes that have
+    /// taken effect. The rest stay pending until the VM stops.
     pub(crate) fn plugged(&mut self, event: StepEvent) -> Next {
         let (has, problems) = match event {
             StepEvent::Plugged { has, problems } => (Some(has), problems),

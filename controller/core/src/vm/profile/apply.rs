@@ -211,8 +211,8 @@ impl State {
 
     /// The files that a revert to a disk-only checkpoint overwrites, each paired with its copy in the checkpoint.
     ///
-    /// An operator cannot attach an old NVRAM disk again, so the checkpoint's NVRAM copy overwrites the VM's current
-    /// NVRAM disk, if there is one.
+    /// The VM's NVRAM disk may have been replaced since the checkpoint, and an operator cannot attach the old one
+    /// again. So the checkpoint's NVRAM copy overwrites the VM's current NVRAM disk, if there is one.
     pub fn revert_copies(&self, vm: &Vm, name: &str) -> Vec<(String, String)> {
         let copies = vm.profile.checkpoint(name).into_iter().flat_map(|it| it.copies.clone());
         let target = |(disk, copy): (String, String)| {

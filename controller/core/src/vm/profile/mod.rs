@@ -60,7 +60,7 @@ pub struct Profile {
     pub checkpoint_reserve_bytes: u64,
     /// Its share of a busy node's CPU time, relative to other VMs; 0 for the default, which is 100.
     pub cpu_weight: u32,
-    /// The most CPU time that it gets, in percent of one host CPU; 0 for no limit.
+    /// The VM's limit on CPU time, in percent of one host CPU; 0 for no limit.
     pub cpu_limit_percent: u32,
     /// Groups whose members are kept on one node.
     pub affinity: crate::placement::affinity::Groups,
@@ -85,7 +85,7 @@ pub struct DiskCheckpoint {
     pub name: String,
     pub at: u64,
     pub by: String,
-    /// The path of each writable disk's copy, by the path of the disk.
+    /// Maps the path of each writable disk to the path of this checkpoint's copy of it.
     pub copies: BTreeMap<String, String>,
 }
 
@@ -117,7 +117,8 @@ pub enum ProfileChange {
         quarantine: Option<Quarantine>,
         by: String,
     },
-    /// Records a checkpoint of a stopped VM. Refused if the VM has run since it had this epoch.
+    /// Records a checkpoint of a stopped VM. `epoch` is the VM's epoch when the copy of its disks began. Refused if the
+    /// epoch has changed since, because the VM may then have run.
     AddCheckpoint {
         checkpoint: DiskCheckpoint,
         epoch: Epoch,

@@ -11,7 +11,7 @@ use redb::StorageBackend;
 
 use super::disk::{Change, SECTOR, apply, random};
 
-/// The failure at the chosen operation.
+/// How the device fails when it reaches the operation that the test has chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// The operation fails without an effect, and all later operations succeed.
@@ -20,7 +20,7 @@ pub enum Fault {
     Torn,
     /// Every operation fails from then on. This is how a power failure appears to the process.
     Forever,
-    /// Every read fails from then on, and nothing else does.
+    /// From the chosen operation on, every read fails. All other operations succeed.
     Reads,
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use redb::{Database, StorageBackend};
 
-/// The number of writes between two crash images.
+/// After every this many writes, the disk records a crash image: what a power failure would leave at that moment.
 const CRASH_EVERY: u64 = 3;
 pub const SECTOR: usize = 512;
 
@@ -113,7 +113,8 @@ impl Disk {
         apply(&mut contents.current, &change);
         contents.unflushed.push(change);
         let writes = self.0.writes.fetch_add(1, Ordering::SeqCst);
-        // Take crash images only once the workload has had something acknowledged.
+        // Simulate a power failure every `CRASH_EVERY` writes, but only after the first log entry has been
+        // acknowledged.
         if self.0.entries.load(Ordering::SeqCst) > 0 && writes.is_multiple_of(CRASH_EVERY) {
             self.crash(&mut contents);
         }

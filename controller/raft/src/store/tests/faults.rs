@@ -27,7 +27,7 @@ enum Step {
 #[derive(Clone, PartialEq, Default, Debug)]
 struct Contents {
     vote: Option<Vote>,
-    /// Index to term.
+    /// The term of each log entry, by index.
     log: BTreeMap<u64, u64>,
     purged: Option<LogId>,
     /// The last index that the snapshot covers.
@@ -102,7 +102,7 @@ fn open(device: &Device) -> Result<Store, StoreError> {
     Store::open_backend(device.clone(), store_options(1))
 }
 
-/// The result of running a script on a device.
+/// The result of running a script (a list of [`Step`]s) against a store on a block device that may fail.
 struct Run {
     /// The expected contents after each number of steps.
     history: Vec<Contents>,
@@ -184,7 +184,7 @@ fn short_script() -> Vec<Step> {
     ]
 }
 
-/// Every operation of the short script fails in every way.
+/// Runs a short sequence of store requests many times, so that each kind of fault hits each of its I/O operations.
 #[tokio::test]
 async fn a_fault_at_any_operation_loses_nothing_acknowledged() {
     let script = short_script();

@@ -29,7 +29,7 @@ pub struct History {
     writes: BTreeMap<u64, Write>,
     /// The controller whose leadership was confirmed in each term.
     leaders: BTreeMap<u64, u64>,
-    /// A digest of the state at each log index, from the first view that showed it.
+    /// A digest of the state at each log index, as first seen on any controller. Later reads must match it.
     states: BTreeMap<u64, u64>,
     pub acknowledged: u64,
     pub unknown: u64,
@@ -118,7 +118,7 @@ impl History {
     }
 }
 
-/// The numbers of the writes that a state has applied, each with its position in the log's order.
+/// Maps the number of each write that has been applied to this state to that write's position in log order.
 fn order(view: &StateView) -> BTreeMap<u64, u64> {
     let events = view.state.events.iter();
     let order: BTreeMap<u64, u64> = events.map(|event| (event.at, event.seq)).collect();

@@ -182,7 +182,7 @@ impl Group {
                 let running = world.running.values();
                 running.map(|it| (it.store.clone(), it.device.clone())).collect()
             };
-            // The paused clock does not advance while this thread blocks.
+            // The test has paused tokio's clock, which does not auto-advance while this blocking task runs.
             let operations = tokio::task::spawn_blocking(move || {
                 let settle = |(store, device): &(Store, Device)| {
                     store.settle();
@@ -222,7 +222,8 @@ async fn write(group: Group, mut rng: Rng) {
     }
 }
 
-/// Confirms the leadership of random controllers, and checks their views.
+/// Keeps asking a random controller to confirm that it leads, and then checks that controller's view of the replicated
+/// state.
 async fn read(group: Group, mut rng: Rng) {
     while !group.is_over() {
         if let Some((id, handle)) = group.any(&mut rng) {

@@ -1,5 +1,5 @@
-//! The pre-copy of a switchover. Its pieces go to the other site, which takes the place of a destination node, and the
-//! switchover decides when the guest may be paused.
+//! The pre-copy of a switchover between sites. Its pieces go to the other site instead of a destination node, and it
+//! continues until the switchover allows the guest to be paused.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use crate::sagas::answers::refused;
 /// The pre-copy policy `give-up` aborts a migration whose downtime would exceed the VM's target. A switchover accepts
 /// at least this much downtime, because the target does not account for the latency to a distant site.
 const DOWNTIME_MS_ACCEPTED: u32 = 500;
-/// While a VM waits for the other VMs of its group, the leader repeats its acknowledgement of the received pieces to
-/// the VMM at least this often.
+/// The longest interval at which the leader tells the source VMM how many pieces the other site has received. The
+/// leader repeats an unchanged count too, as when a VM waits for the other VMs of its group.
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl PreCopy<'_> {

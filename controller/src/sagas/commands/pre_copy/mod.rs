@@ -36,7 +36,8 @@ const LEFT_OUT_MAX: u64 = 16;
 /// destination has not read by that time are loaded on demand. If the destination has not replied for this long, the
 /// guest is not paused.
 const LAG_MAX: Duration = Duration::from_secs(5);
-/// How long one command to the destination may take while the source waits for it.
+/// The source delays its rounds when the destination lags. If it does so while a prefetch command has been unanswered
+/// for this long, the destination counts as not answering.
 const HOLD_MAX: Duration = Duration::from_secs(15);
 /// After this long without a message from the source, the command is sent again, because the source's agent may be
 /// gone.
@@ -44,7 +45,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long the destination may take to prefetch the pieces of one command.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A pre-copy that the leader follows.
+/// The leader's state while it coordinates one pre-copy between the source and the destination.
 pub struct PreCopy<'a> {
     commands: &'a Commands,
     load_at: Option<Attempt>,
@@ -126,7 +127,8 @@ impl<'a> PreCopy<'a> {
         Ok(())
     }
 
-    /// Whether the source is ready, and the destination is idle and has either read all pieces or used up its time.
+    /// Whether the guest can be paused. The source must have reported that it is ready, and the destination must have
+    /// no prefetch in progress. Either no piece is left to prefetch, or the source has been ready for `LAG_MAX`.
     fn is_done(&self, is_loading: bool) -> bool {
         let has_caught_up = |ready: Instant| self.waiting.is_empty() || ready.elapsed() >= LAG_MAX;
         !is_loading && self.ready_at.is_some_and(has_caught_up)
@@ -300,7 +302,7 @@ fn request(about: v1::PreCopyProgress, pieces: Vec<MemoryPiece>) -> v1::LoadPiec
 }
 
 impl Commands {
-    /// Whether the attempt supports prefetching; an older agent does not.
+    /// Whether the agent on the attempt's node supports prefetching. Older agents do not.
     async fn can_prefetch(&self, attempt: Attempt) -> Result<bool> {
         let order = self.order(attempt.node, attempt.epoch)?;
         let request = v1::LoadPiecesRequest { order, ..Default::default() };

@@ -1,7 +1,7 @@
 use super::*;
 use crate::devices::saved::tests::golden;
 
-/// Reads a word through the pins, as Linux does.
+/// Reads a word of the EEPROM by bit-banging its pins in the `EECD` register, as Linux does.
 fn read_eeprom(driver: &mut Driver, address: u32) -> u16 {
     const REQUEST_AND_SELECT: u32 = 0x42;
     driver.set(&[(EECD, 0x40)]);

@@ -11,7 +11,8 @@ use crate::model::Vm;
 /// There are only a few names, so that they are soon reused.
 const VM_NAMES: [&str; 7] = ["app", "ci", "db", "dns", "log", "mail", "web"];
 const DISK_NAMES: [&str; 5] = ["archive", "data", "home", "spool", "swap"];
-/// The limit is low, so that each VM combines many features.
+/// The most VMs that exist at once. With only a few VMs, many operations hit the same one, so each VM combines many
+/// features.
 const VMS_MAX: usize = 5;
 
 /// The error that ends an operation early, because it has nothing to work on or its command was rightly refused. This

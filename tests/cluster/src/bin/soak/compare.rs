@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::model::{Contents, Disk, Key, Model, Nic, Vm};
 use crate::settings::{SETTINGS, Settings};
 
-/// The lists that are compared after every command.
+/// The `bell` list commands whose output is compared with the model after every command.
 pub const VM_LISTS: &[&str] = &["vm list", "disk list"];
 pub const REPLICATION_LISTS: &[&str] = &["replication status", "dr plan list"];
 pub const OTHER_LISTS: &[&str] =
@@ -68,7 +68,8 @@ impl Listing {
         work.next().map_or(Ok(()), |work| Err(anyhow::anyhow!("this has not ended: {work}")))
     }
 
-    /// Compares the listing with the model, and fills in the model's unpredicted values.
+    /// Compares the listing with the model. Values that the cluster chooses, and that the model does not know yet, are
+    /// copied into the model.
     pub fn compare(&self, model: &mut Model) -> Result<()> {
         let attached = self.compare_vms(model)?;
         self.compare_detached(model, &attached)?;
@@ -193,7 +194,8 @@ impl Listing {
     }
 
     fn compare_policy(&self, model: &Model) -> Result<()> {
-        // The model does not predict whether the site lists a VM that runs at the other site.
+        // Compare only the VMs at this site. The model does not predict whether the backup policy still lists a VM that
+        // runs at the other site.
         let is_here = |name: &&str| model.vms_at(self.site).any(|vm| vm.name == *name);
         let covered = |it: &Value| -> BTreeSet<String> {
             items(&it["covered"]).iter().map(text).filter(is_here).map(String::from).collect()

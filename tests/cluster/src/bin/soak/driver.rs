@@ -25,11 +25,11 @@ const EVENTS_SHOWN: usize = 20;
 pub enum Scope {
     /// The VMs and disks of one site.
     Vms,
-    /// The VMs, disks, tasks, images and backups of one site.
+    /// Compare the VMs, disks, tasks, images and backups of one site.
     Site,
-    /// The VMs, disks, replications and plans of both sites.
+    /// Compare the VMs, disks, replications and recovery plans of both sites.
     Replicas,
-    /// Everything.
+    /// The VMs, disks, tasks, images, backups, replications and plans of both sites.
     BothSites,
 }
 
@@ -165,7 +165,8 @@ impl Soak {
         }
     }
 
-    /// Runs the list commands of `scope` at each site that it covers. Fails if any work is still under way there.
+    /// Runs the `bell` commands that list the objects in `scope`, at each site that the scope covers. Fails if any work
+    /// is still under way there.
     async fn observe(&self, site: usize, scope: Scope) -> Result<Vec<Listing>> {
         let sites = if scope.has_both_sites() { vec![EAST, WEST] } else { vec![site] };
         let lines = scope.lists();
@@ -223,7 +224,8 @@ impl Soak {
 /// A command that takes longer than this is assumed to hang.
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Compares the listings with the model. If they match, returns the model with its unpredicted values filled in.
+/// Compares the output of the sites' list commands with the model. If they match, returns a copy of the model in which
+/// the values that the cluster chooses, such as IDs, are filled in.
 pub fn matched(model: &Model, listings: &[Listing]) -> Result<Model> {
     let mut model = model.clone();
     for listing in listings {

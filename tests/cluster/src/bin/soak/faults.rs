@@ -50,8 +50,8 @@ impl Fault {
 }
 
 impl Soak {
-    /// Runs a command once, injects the fault and heals it. Also returns whether the fault was injected before the
-    /// command ended.
+    /// Runs a command once. If `fault` is given and the command outlasts the fault's delay, injects the fault and then
+    /// waits for the site to recover. Returns the command's answer, and whether the fault was injected.
     pub async fn run_with_fault(
         &mut self,
         site: usize,

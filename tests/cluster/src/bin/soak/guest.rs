@@ -14,7 +14,8 @@ use crate::model::Vm;
 /// its disk.
 pub const CMDLINE: &str = "agent=1~tick_ms=20~tick_quiet_ms=60000~mem_mib=1~dirty_mib_s=1~\
                            verify_mib_s=1~journal_ms=0~journal_sectors=8";
-/// The guest command that rewrites one extent of 256 KiB, provided that the disk is smaller than 25 MiB.
+/// The guest command that rewrites 1% of the disk, rounded up to extents of 256 KiB. On a disk smaller than 25 MiB,
+/// that is a single write.
 const WRITE_ONCE: &str = "change 1";
 
 impl Soak {

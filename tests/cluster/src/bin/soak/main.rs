@@ -34,11 +34,12 @@ use crate::driver::Soak;
 use crate::leaks::Baseline;
 use crate::operations::Operation;
 
-/// A run of this length fails if some kind of operation never succeeded.
+/// A run of at least this many minutes fails if some kind of operation never succeeded.
 const LONG_RUN_MINUTES: u64 = 10;
 /// The factor by which an operation's weight is multiplied until that operation has succeeded once.
 const UNTRIED_FACTOR: u64 = 3;
-/// After this many operations, those kinds that have never succeeded count as overdue, and get a larger factor.
+/// After this many operations, a kind of operation that has never succeeded is overdue: its weight is multiplied by
+/// `OVERDUE_FACTOR` instead of `UNTRIED_FACTOR`.
 const OVERDUE_AFTER: u32 = 200;
 const OVERDUE_FACTOR: u64 = 30;
 
@@ -57,7 +58,7 @@ struct Cli {
     /// Leave out the operations whose names contain one of these texts
     #[arg(long, value_name = "TEXT,..", value_delimiter = ',')]
     skip: Vec<String>,
-    /// How long a command may fail, or the clusters differ from the model
+    /// How long to retry a failing command, or to wait for the clusters to match the model
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     timeout: u64,
     /// After how many operations everything is deleted, so that whatever remains is a leak
@@ -115,7 +116,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// The operations of one seed.
+/// One soak run: the sequence of operations that one RNG seed generates.
 struct Run<'a> {
     operations: &'a [&'static Operation],
     rng: Rng,

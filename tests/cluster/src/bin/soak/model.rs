@@ -143,7 +143,7 @@ impl Model {
         self.vms.iter().filter(move |vm| vm.site == site)
     }
 
-    /// Adds a VM, and gives it a new key.
+    /// Adds a VM to the model, and assigns a new identifier (`Key`) to it and to each of its disks that has none.
     pub fn add(&mut self, mut vm: Vm) {
         vm.key = self.new_key();
         for disk in vm.disks.iter_mut().filter(|disk| disk.key == 0) {
@@ -304,7 +304,7 @@ impl Disk {
         Self { name: name.map(String::from), contents, ..Self::default() }
     }
 
-    /// Returns a copy of the disk, to which no [`Key`] is assigned yet.
+    /// Returns a copy of the disk. The copy has no identifier in the model ([`Key`]) yet.
     pub fn copy(&self) -> Self {
         Self { iops: self.iops, ..Self::new(None, self.contents) }
     }

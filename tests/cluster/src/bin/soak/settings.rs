@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// A VM's settings, keyed by their JSON pointer in `bell vm show`. A missing setting is not predicted, and is taken
-/// from the cluster.
+/// A VM's expected settings, keyed by their JSON pointer in `bell vm show`. If a setting is absent, the model has no
+/// expectation for it, and adopts the value that the cluster reports.
 pub type Settings = BTreeMap<&'static str, Value>;
 
 pub const MEMORY: &str = "/spec/memory_mib";

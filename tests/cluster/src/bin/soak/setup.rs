@@ -25,7 +25,8 @@ pub const CD_IMAGE: &str = "cd";
 /// The file with a site's recovery key.
 pub const RECOVERY_KEY: &str = "recovery.key";
 
-/// The environment variable that is set when this program re-executes itself. Its value says whether the bridge exists.
+/// The environment variable that is set when this program re-executes itself. Its value says whether the new process
+/// has its own network namespace with the bridge `br0`.
 const INSIDE: &str = "BELLWETHER_SOAK_HAS_BRIDGE";
 /// The script that sets up the network namespace. Agents look for the bridge in /sys, so /sys must show this namespace.
 /// Only the network directories of /sys are replaced, because the jail needs the cgroups in /sys/fs.

@@ -53,8 +53,8 @@ impl Step<'_> {
         Self { may_be_refused, ..self }
     }
 
-    /// Injects no fault into this command. Use it if the command makes several requests, and repeating it cannot finish
-    /// a partial run.
+    /// Injects no fault into this command. Use this for a command that makes several requests and, if interrupted
+    /// between them, cannot be completed by running it again.
     pub fn uninterrupted(self) -> Self {
         Self { is_interruptible: false, ..self }
     }

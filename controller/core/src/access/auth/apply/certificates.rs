@@ -77,7 +77,8 @@ impl Auth {
                 "the limit of {CERTIFICATES_MAX} revoked names is reached; revoke by serial number"
             )));
         }
-        // Also revoke every known certificate of this name, to cover one issued on a host whose clock is ahead.
+        // Also revoke each known certificate of this name individually. A certificate from a host whose clock is ahead
+        // may become valid after `not_before_ms`, so the revocation by name would miss it.
         for certificate in self.certificates.values_mut().filter(|it| it.name == name) {
             certificate.revoked_ms.get_or_insert(at);
         }

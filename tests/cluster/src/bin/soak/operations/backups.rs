@@ -183,8 +183,8 @@ async fn delete_policy(soak: &mut Soak) -> Result<()> {
 /// Makes the backup policy run once, at the next full minute. The policy skips VMs that have moved to the other site.
 async fn run_policy(soak: &mut Soak) -> Result<()> {
     const SETUP_S: u64 = 10;
-    // Waiting for the next full minute would take up much of a short run, so allow this operation only after many
-    // others.
+    // Waiting up to a minute for the policy's schedule would take up much of a short soak test. So run the policy only
+    // once the test has performed many other operations.
     const OPERATIONS_BEFORE: u32 = 150;
     require(soak.performed >= OPERATIONS_BEFORE)?;
     let site = soak.vm(|_| true)?.site;
@@ -204,6 +204,6 @@ async fn run_policy(soak: &mut Soak) -> Result<()> {
         soak.model.sites[site].backups.extend(taken);
         return soak.verify(site, SCOPE).await;
     }
-    // The machine was too slow to set the policy in time.
+    // The machine was too slow to set the policy before its scheduled minute, so end the operation as not done.
     require(false)
 }

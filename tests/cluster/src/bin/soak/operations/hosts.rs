@@ -126,8 +126,8 @@ async fn move_storage(soak: &mut Soak) -> Result<()> {
     let (home, away) = (soak.cluster(WEST).storage().to_owned(), soak.file(WEST, "moved"));
     for to in [&away, &home] {
         let line = format!("storage move default --to {}", to.display());
-        // If the cluster records an event during the move, the move fails and leaves its copy behind. So empty the
-        // target and retry.
+        // The cluster refuses the move if it has recorded any event while the storage was copied, and the copy stays
+        // behind. So empty the target directory and retry.
         let deadline = Instant::now() + soak.timeout;
         while !(empty(to).is_ok() && soak.attempt(WEST, &line).await?) {
             ensure!(Instant::now() < deadline, "`bell {line}` keeps failing");

@@ -35,8 +35,8 @@ fn inherit_quarantine(model: &Model, backup: &Backup, vm: &mut Vm) {
         vm.settings
             .extend(source.map(|it| (QUARANTINE_ALLOW, it.settings[QUARANTINE_ALLOW].clone())));
     }
-    // If the original VM has moved to the other site, this site knows only its old state. The model then does not
-    // predict the quarantine settings, except that a quarantine found above still applies.
+    // If `last` is `None`, the original VM has moved to the other site, and this site knows only its old state. The
+    // model then does not predict the quarantine settings, except that a VM that is known to be quarantined stays so.
     if last.is_none() {
         vm.settings.remove(QUARANTINE_ALLOW);
         if !vm.is_quarantined() {

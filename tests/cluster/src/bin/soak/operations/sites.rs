@@ -1,4 +1,4 @@
-//! The pairing of the two sites.
+//! Soak operations on the pairing of the two sites: changing its bandwidth limit, and removing it and pairing again.
 
 use anyhow::Result;
 use bellwether_cluster_tests::dr::{EAST, WEST};

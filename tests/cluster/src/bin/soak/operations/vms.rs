@@ -56,8 +56,8 @@ async fn create_vm(soak: &mut Soak, needs_pc: bool) -> Result<()> {
     Ok(())
 }
 
-/// Creates a VM with `--start`. The command is not interrupted: if only the start failed, a retry would be refused
-/// because the VM exists.
+/// Creates a VM with `--start`. The test injects no fault into this command: if the creation succeeded and the start
+/// failed, a retry would be refused because the VM exists.
 async fn create_started(soak: &mut Soak) -> Result<()> {
     let (mut vm, line) = choose_new_vm(soak, false)?;
     vm.boot();
@@ -112,8 +112,8 @@ async fn set(soak: &mut Soak) -> Result<()> {
             changed.settings.insert(pointer, settings::parse(value));
         }
     }
-    // Avoid giving a VM both an affinity group and an anti-affinity group. No two VMs can share both, so a copy of that
-    // VM would lose one of the groups.
+    // Avoid giving a VM both an affinity group and an anti-affinity group. A copy of that VM would have to be kept both
+    // with it and apart from it, so the copy would lose one of the groups.
     let has_both = [AFFINITY, ANTI_AFFINITY].iter().all(|it| changed.settings[it] != json!({}));
     require(line.contains("--") && !has_both)?;
     soak.step(vm.site, line).uninterrupted().changes_vm(&vm, |vm| *vm = changed).await
