@@ -114,7 +114,7 @@ pub struct Global {
     /// Print the task ID and return without waiting
     #[arg(long, global = true)]
     pub no_wait: bool,
-    /// Like --no-wait, and also for copies, backups, restores and disaster recovery; see `bell task --help`
+    /// Leave the task running. Unlike --no-wait, this covers copies, backups, restores and disaster recovery
     #[arg(long, global = true)]
     pub detach: bool,
     /// Time limit for the whole command, such as 30s [default: 15s for a reply, no limit for a task]

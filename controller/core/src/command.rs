@@ -218,7 +218,7 @@ pub enum Change {
         boot_id: BootId,
         capabilities: BTreeSet<String>,
     },
-    /// Labels a host with its site and rack, or reserves capacity for the loss of one.
+    /// Labels a host with its site and rack, or reserves capacity for the loss of a site or a rack.
     Topology(TopologyChange),
     /// Changes a storage, a volume or a network.
     Catalog(CatalogChange),

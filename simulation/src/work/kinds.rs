@@ -68,7 +68,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         Reboot => job(Vm, &[Note, Copy, Final, Copy]),
         Import => job(Nothing, &[Volume, Copy, Note, Copy, Finish]),
         Export => job(ReadsDisks, &[Note, Volume, Copy, Finish]),
-        // These operations never run as tasks.
+        // These operations never run as long work.
         DeleteCheckpoint => None,
         DeletePlan => None,
         DeleteVm => None,

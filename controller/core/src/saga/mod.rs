@@ -181,7 +181,7 @@ pub enum Action {
         disk: Relocation,
         verb: MoveVerb,
     },
-    /// Hotplug the runner's pending devices or, with `ask`, only query which devices it has.
+    /// Hotplug the runner's pending devices. If `ask` is false, only query which devices it has.
     Plug {
         runner: Runner,
         ask: bool,

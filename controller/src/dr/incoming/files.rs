@@ -37,8 +37,8 @@ pub fn origins(vms: &[Described]) -> Origins {
     vms.iter().flat_map(of).collect()
 }
 
-/// The paths that a VM's disks had at this site when it became the VM's owner. The keys are the disks' file names in a
-/// recovery point, such as `disk-0`. With these paths, the replica can tell a moved disk from a different one.
+/// The paths that a VM's disks had when this site took the VM over. The keys are the disks' file names in a recovery
+/// point, such as `disk-0`. The other site uses them to tell a disk that has since been moved from a new disk.
 pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
     let member = state.replication_of(id).and_then(|replication| replication.vms.get(&id));
     let named = |(index, disk): (usize, &DiskSpec)| {

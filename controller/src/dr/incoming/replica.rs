@@ -202,8 +202,8 @@ pub async fn demote(
     Ok(vms)
 }
 
-/// Returns a point that describes the VMs as they are stopped at this site. Also returns the replication's `ReplicaVm`
-/// entries, updated to list those VMs' files. The entry of a VM that never arrived here is returned unchanged.
+/// Returns a recovery point that describes this site's stopped VMs. Also returns the replication's `ReplicaVm` entries,
+/// updated to list those VMs' files. The entry of a VM that never arrived here is returned unchanged.
 pub(super) fn as_replica(
     state: &State,
     replication: &Replication,

@@ -54,7 +54,7 @@ impl<'a> Host<'a> {
         Ok(what(&mut self.lun.borrow_mut()))
     }
 
-    /// Runs a command that requires this path to be registered under `key`.
+    /// Runs a command that requires this SCSI path to be registered under `key`.
     fn with_key(
         &self,
         key: ReservationKey,

@@ -28,7 +28,7 @@ impl Words {
         words.text(10..20, serial);
         words.text(23..27, b"1.0");
         words.text(27..47, model.as_bytes());
-        // DMA, LBA and IORDY; the words for transfer modes are valid.
+        // Word 49 advertises DMA, LBA and IORDY. Word 53 says that the words for transfer modes are valid.
         words.set(49, &[0x0f00, VALID, 0, 0, 0x0006]);
         // Multiword DMA 0 to 2, PIO 3 and 4, and their cycle times.
         words.set(63, &[0x0007 | selected(MULTIWORD_DMA), 0x0003, 120, 120, 120, 120]);

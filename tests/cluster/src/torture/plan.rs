@@ -82,8 +82,8 @@ impl Round {
             Fault::Kill(Victim::SourceVmm) | Fault::TornTail => {
                 matches!(self.step.keeper, MemoryHolder::Source | MemoryHolder::Both)
             }
-            // With a delay (`after`), the leader is not held at the failpoint. The migration may then finish before the
-            // kill, which leaves the memory only at the destination.
+            // With a delay (`after`), the leader is not held at the failpoint. The migration may then finish first, so
+            // the kill may destroy the only copy of the guest's memory.
             Fault::Kill(Victim::DestinationVmm) => {
                 self.step.keeper == MemoryHolder::Destination || self.after.is_some()
             }

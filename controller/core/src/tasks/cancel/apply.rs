@@ -35,7 +35,7 @@ impl State {
     }
 
     /// Cancels a VM's migration if that is still safe. Call it only from commands for which `Change::vm` returns
-    /// `None`. For other commands `apply` updates a VM's index entries, and this function updates them too.
+    /// `None`. For other commands `apply` is already updating a VM's index entries, and such updates must not nest.
     pub(crate) fn cancel_migration(&mut self, at: u64, id: TaskId, vm: VmId, by: &str) {
         let _too_late = self.change_and_settle(at, Some(vm), |it| it.cancel_vm_task(at, id, by));
     }
