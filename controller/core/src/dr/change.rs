@@ -213,8 +213,8 @@ pub enum DrChange {
         vms: BTreeMap<VmId, ReplicaVm>,
     },
 
-    /// Records this cluster's vote as a witness. Refused for a lower generation than that of the last vote, or for a
-    /// different pair of sites.
+    /// Records this cluster's vote as a witness. Repeating the last vote changes nothing. Any other vote is refused
+    /// unless it has a higher generation and is for the same pair of sites.
     Vote {
         id: ReplicationId,
         vote: Vote,

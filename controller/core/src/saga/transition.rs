@@ -191,8 +191,8 @@ pub(crate) fn is_from_another_clock(at: u64, now: u64) -> bool {
     at.saturating_sub(now) > BACKOFF_MS_MAX
 }
 
-/// The delay after this many failures: 0, 1, 2, 4 … seconds, up to a minute. After its first crash, a VM is restarted
-/// at once.
+/// The delay for 0, 1, 2, 3 … failures: 0, 1, 2, 4 … seconds, up to a minute. A crash is counted only after its delay
+/// is computed, so a VM is restarted at once after its first crash.
 pub(crate) fn backoff_ms(failures: u32) -> u64 {
     failures.checked_sub(1).map_or(0, |retries| pause_ms(RETRY_MS, retries))
 }
