@@ -101,6 +101,9 @@ pub(crate) fn mbit_per_s(text: &str) -> Result<u32, String> {
         _ => {
             let bytes = bytes_per_s(text).map_err(|_| not_a_rate())?;
             if !bytes.is_multiple_of(BYTES_PER_MBIT) {
+                if let (number, "") = split_unit(text) {
+                    return Err(refuse(&format!("has no unit; write {}Mbit", excerpt(number))));
+                }
                 let near = (bytes / BYTES_PER_MBIT).max(1);
                 return Err(refuse(&format!(
                     "is a rate in bytes, and does not come to whole Mbit/s; \
@@ -204,7 +207,7 @@ mod tests {
         }
         for (text, cause) in [
             ("50M", "419Mbit"),
-            ("100", "838Mbit"),
+            ("100", "write 100Mbit"),
             ("1K", " 1Mbit"),
             ("2.5Gbit", "whole number"),
             ("Mbit", "not a rate"),
