@@ -15,6 +15,20 @@ const DECIMALS_MAX: usize = 20;
 /// 1024 MiB. A size that is not a whole number of MiB is rejected, never rounded.
 pub fn parse_mib(text: &str) -> Result<u64, String> {
     let refuse = |reason: &str| format!("`{}` {reason}", excerpt(text));
+    let (kib, is_exact) = parse_kib(text)?;
+    let mib = u64::try_from(kib / 1024).ok().filter(|mib| *mib <= SIZE_MIB_MAX);
+    let mib = mib.ok_or_else(|| refuse("is too large"))?;
+    if !is_exact || !kib.is_multiple_of(1024) {
+        // Suggest an even number of MiB, because guest memory comes in steps of 2 MiB.
+        let larger = (mib + 1).next_multiple_of(2);
+        return Err(refuse(&format!("does not come to whole MiB; write {larger}M, for example")));
+    }
+    Ok(mib)
+}
+
+/// Parses a size into KiB, rounded down, and says whether that number is exact.
+fn parse_kib(text: &str) -> Result<(u128, bool), String> {
+    let refuse = |reason: &str| format!("`{}` {reason}", excerpt(text));
     let not_a_size = || refuse("is not a size; write it like 256M, 1.5G or 1T");
     let trimmed = text.trim();
     let is_numeric = |character: char| character.is_ascii_digit() || ".,".contains(character);
@@ -32,15 +46,7 @@ pub fn parse_mib(text: &str) -> Result<u64, String> {
     let unit_kib = unit_kib(unit.trim_start()).map_err(refuse)?;
     let divisor = 10_u128.pow(decimals.len() as u32);
     let fraction = numerator * unit_kib;
-    let kib = u128::from(whole) * unit_kib + fraction / divisor;
-    let mib = u64::try_from(kib / 1024).ok().filter(|mib| *mib <= SIZE_MIB_MAX);
-    let mib = mib.ok_or_else(|| refuse("is too large"))?;
-    if !fraction.is_multiple_of(divisor) || !kib.is_multiple_of(1024) {
-        // Suggest an even number of MiB, because guest memory comes in steps of 2 MiB.
-        let larger = (mib + 1).next_multiple_of(2);
-        return Err(refuse(&format!("does not come to whole MiB; write {larger}M, for example")));
-    }
-    Ok(mib)
+    Ok((u128::from(whole) * unit_kib + fraction / divisor, fraction.is_multiple_of(divisor)))
 }
 
 fn unit_kib(unit: &str) -> Result<u128, &'static str> {
@@ -56,22 +62,19 @@ fn unit_kib(unit: &str) -> Result<u128, &'static str> {
     }
 }
 
-/// A rate from `512K`, `50M`, `1.5GiB/s` or a plain number of MiB; 0 stands for no limit.
+/// A rate from `512K`, `1.5M`, `1GiB/s` or a plain number of MiB; 0 stands for no limit.
 pub fn bytes_per_s(text: &str) -> Result<u64, String> {
     let lower = text.trim().to_ascii_lowercase();
     let size = lower.strip_suffix("/s").unwrap_or(&lower);
-    let bytes = match split_unit(size) {
-        (number, "k" | "ki" | "kib") => {
-            number.parse::<u64>().ok().and_then(|kib| kib.checked_mul(1 << 10))
-        }
-        _ => parse_mib(size).ok().map(|mib| mib << 20),
-    };
-    bytes.ok_or_else(|| {
-        format!(
-            "`{}` is not a rate; write a whole number of KiB, MiB or GiB per second, like 512K, 50M or 1G",
-            excerpt(text)
-        )
-    })
+    let refuse = |reason: &str| format!("`{}` {reason}", excerpt(text));
+    let (kib, is_exact) =
+        parse_kib(size).map_err(|_| refuse("is not a rate; write it like 512K, 1.5M or 1G"))?;
+    let bytes = u64::try_from(kib << 10).map_err(|_| refuse("is too large; 0 is no limit"))?;
+    if !is_exact {
+        let larger = kib + 1;
+        return Err(refuse(&format!("does not come to whole KiB/s; write {larger}K, for example")));
+    }
+    Ok(bytes)
 }
 
 /// A rate that the cluster stores in whole MiB/s, written as for [`bytes_per_s`].
@@ -189,6 +192,8 @@ mod tests {
         for bad in ["", "100Mbit", "100Mb/s", "-1M", "99999999999999999K"] {
             assert!(bytes_per_s(bad).is_err(), "{bad}");
         }
+        assert_eq!(bytes_per_s("1.5M"), Ok(1536 << 10));
+        assert!(bytes_per_s("0.0001M").unwrap_err().contains("write 1K"));
         assert_eq!((mib_per_s("1G"), mib_per_s("0")), (Ok(1024), Ok(0)));
         // Rounding this rate down would give 0, which means no limit.
         assert!(mib_per_s("512K").unwrap_err().contains("whole number"));
