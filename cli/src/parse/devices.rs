@@ -97,10 +97,13 @@ pub fn disk(text: &str) -> Result<DiskArg, String> {
     if !others.iter().any(|part| key_of(part) == "format") {
         others.insert(0, "format=raw");
     }
-    let spec: DiskSpec = format!("path=,{}", others.join(",")).parse().map_err(|error| {
-        format!(
-            "{error}; for a managed disk, write size=SIZE or name=NAME instead of path and format"
-        )
+    let spec = format!("path=,{}", others.join(",")).parse::<DiskSpec>().map_err(|error| {
+        // Some errors show the form of a disk with a path.
+        if error.contains("path=") {
+            format!("{error}; for a managed disk, write size=SIZE or name=NAME instead of path and format")
+        } else {
+            error
+        }
     })?;
     DiskArg::new(managed, spec)
 }
@@ -157,9 +160,9 @@ impl NicArg {
 pub fn nic(text: &str) -> Result<NicArg, String> {
     let mut parts: Vec<&str> = text.split(',').collect();
     let Some(index) = parts.iter().position(|part| part.starts_with("network=")) else {
-        let spec = text
-            .parse()
-            .map_err(|error| format!("{error}; for a named network, write network=NAME"))?;
+        let is_connected = parts.iter().any(|part| ["bridge", "tap"].contains(&key_of(part)));
+        let advice = if is_connected { "" } else { "; for a named network, write network=NAME" };
+        let spec = text.parse().map_err(|error| format!("{error}{advice}"))?;
         return Ok(NicArg { network: None, spec });
     };
     let network = name(&parts.remove(index)["network=".len()..])?;
@@ -207,6 +210,14 @@ mod tests {
             let error = disk(text).unwrap_err();
             assert!(error.contains(word), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn other_forms_are_advised_only_where_they_apply() {
+        assert!(disk("size=1G,colour=red").unwrap_err().contains("for a managed disk"));
+        assert!(!disk("size=1G,bandwidth=x").unwrap_err().contains("for a managed disk"));
+        assert!(nic("lan").unwrap_err().contains("network=NAME"));
+        assert!(!nic("bridge=br0,bandwidth=x").unwrap_err().contains("network=NAME"));
     }
 
     #[test]
