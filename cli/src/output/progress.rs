@@ -6,6 +6,7 @@ use std::time::Duration;
 use bellwether_proto::v1;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
+use super::table::task_outcome;
 use super::{Output, escape};
 
 /// A number that no task has, for progress that belongs to no task.
@@ -31,7 +32,7 @@ impl Progress {
 
     /// Shows a task's latest state if its step has changed. A spinner also shows the progress within a step.
     pub fn show(&mut self, task: &v1::Task) {
-        let step = match (task.outcome.as_str(), &self.bars) {
+        let step = match (task_outcome(task), &self.bars) {
             ("running", Some(_)) => format!("{}{}", task.step, super::copied(task)),
             ("running", None) => task.step.clone(),
             (outcome, _) => outcome.to_owned(),

@@ -7,6 +7,7 @@ use super::escape;
 use super::measures::{activity, exact_measures, measure, measures};
 use super::time::{ago, coarse, duration_us, local};
 use crate::contexts::Contexts;
+use crate::legacy::was_cancelled;
 
 /// A borderless table whose columns fit their contents.
 pub struct Table {
@@ -236,7 +237,7 @@ pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
             task.kind.clone(),
             or_dash(&task.vm_name),
             activity(task).unwrap_or_else(|| task.step.clone()),
-            task.outcome.clone(),
+            task_outcome(task).to_owned(),
             ago(task.created_at_ms, now_ms),
             took(task, now_ms),
         ];
@@ -245,6 +246,11 @@ pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
         table.row(row);
     }
     table
+}
+
+/// A task's outcome for text output. The API reports a cancelled task as `failed`.
+pub(super) fn task_outcome(task: &v1::Task) -> &str {
+    if task.outcome == "failed" && was_cancelled(task) { "cancelled" } else { &task.outcome }
 }
 
 fn took(task: &v1::Task, now_ms: u64) -> String {
@@ -265,7 +271,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
         .add("Via", task.via.clone())
         .add("Step", task.step.clone())
         .add("Activity", activity(task).unwrap_or_default())
-        .add("Outcome", task.outcome.clone())
+        .add("Outcome", task_outcome(task).to_owned())
         .add("Error", task.error.clone())
         .add("Requested by", task.requested_by.clone())
         .add(

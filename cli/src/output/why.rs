@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bellwether_proto::v1;
 
 use super::escape;
-use super::table::{Sheet, Table, event_line, memory, or_dash};
+use super::table::{Sheet, Table, event_line, memory, or_dash, task_outcome};
 use super::time::{coarse, duration_us, local};
 
 /// The maximum number of VMs listed under one heading in text output.
@@ -184,7 +184,11 @@ pub fn task_explanation(reply: &v1::TaskExplanation) -> String {
         if task.error.is_empty() { String::new() } else { format!(": {}", escape(&task.error)) };
     format!(
         "Task {}: {} of VM {}, requested by {}, {}{error}\n{lines}",
-        task.id, task.kind, task.vm_name, task.requested_by, task.outcome
+        task.id,
+        task.kind,
+        task.vm_name,
+        task.requested_by,
+        task_outcome(task)
     )
 }
 

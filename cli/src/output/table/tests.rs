@@ -173,6 +173,14 @@ fn task_times_are_relative_to_now() {
 }
 
 #[test]
+fn a_cancelled_task_is_not_shown_as_failed() {
+    let ended = v1::Task { outcome: "failed".into(), cancelled: true, ..moved() };
+    for text in [task(&ended, 90_000), tasks(&[ended], 90_000).render(None)] {
+        assert!(text.contains("cancelled") && !text.contains("failed"), "{text}");
+    }
+}
+
+#[test]
 fn the_subject_of_a_task_has_its_own_column() {
     let clone = v1::Task { subject: "clone of VM web-1".into(), ..moved() };
     let table = tasks(&[clone], 90_000).render(None);
