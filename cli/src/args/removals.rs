@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, Command};
 
-const REMOVALS: [&str; 4] = ["delete", "remove", "revoke", "prune"];
+const REMOVALS: [&str; 5] = ["delete", "remove", "revoke", "prune", "end-test"];
 
 /// Adds `--yes` to each subcommand below `parent` that removes something and does not have that option yet.
 pub fn accept_yes(parent: Command) -> Command {
@@ -31,6 +31,7 @@ mod tests {
             "backup prune --keep-last 3",
             "backup repo remove nas",
             "context remove lab",
+            "dr end-test shop-1",
             "dr plan delete shop",
             "network delete lan",
             "network forward remove lan 8080",
