@@ -238,6 +238,7 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
     assert!(!ran.stderr.contains("TZ"), "{ran:?}");
     let unknown = Ran::from(lab.command(line).env("TZ", "Mars/Base").output().unwrap());
     expect(&unknown, 0, "TZ is `Mars/Base`, which is not a known time zone, so UTC is used");
+    assert!(!unknown.stderr.contains("this machine's time zone"), "{unknown:?}");
     assert_eq!(state.lock().unwrap().last::<BackupPolicy>().time_zone, "UTC");
 }
 

@@ -2,6 +2,7 @@
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
+use jiff::tz::TimeZone;
 use serde_json::json;
 
 use super::time_zone;
@@ -51,7 +52,9 @@ pub async fn all(cluster: &Cluster) -> Result<Vec<v1::BackupPolicy>, Failure> {
 
 async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failure> {
     let what = format!("set policy {}", args.name);
-    let is_zone_assumed = args.time_zone.is_none();
+    // `time_zone` warns about an invalid `TZ`, and says which zone it uses instead.
+    let is_tz_invalid = std::env::var_os("TZ").is_some() && TimeZone::system().is_unknown();
+    let is_zone_assumed = args.time_zone.is_none() && !is_tz_invalid;
     let request = v1::BackupPolicy {
         name: args.name,
         repository: args.repo.repo.unwrap_or_default(),
