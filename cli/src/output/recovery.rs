@@ -126,7 +126,10 @@ pub fn plan(plan: &v1::RecoveryPlan) -> String {
         .add("Addresses", mappings(&plan.addresses))
         .add("Drill", &plan.drill_schedule)
         .add("Time zone", &plan.time_zone)
-        .add("Next drill", unless_zero(plan.next_drill_ms, local));
+        .add(
+            "Next drill",
+            unless_zero(plan.next_drill_ms, |at| format!("{} local time", local(at))),
+        );
     for tier in &plan.tiers {
         let gate = if tier.gate.is_empty() { "started" } else { tier.gate.as_str() };
         let limit = unless_zero(tier.gate_timeout_s, |it| format!(" within {}", coarse_s(it)));

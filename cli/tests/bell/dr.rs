@@ -150,8 +150,9 @@ fn a_plan_file_becomes_a_plan_and_its_mistakes_are_named() {
     let text = "name = 'shop'\r\ndrill = '@weekly'\r\n[networks]\r\nlan = 'dr'\r\n\
                 [[tier]]\r\nname = 'db'\r\nvms = ['db-1']\r\ntimeout = '2m'\r\n";
     let apply = |text: &str| lab.bell(&format!("dr plan apply {}", lab.file("plan.toml", text)));
-    mock.reply(RecoveryPlan::default());
+    mock.reply(RecoveryPlan { next_drill_ms: 3_600_000, ..Default::default() });
     let applied = apply(text);
+    assert!(applied.stdout.contains("01:00:00 local time"), "{applied:?}");
     assert!(applied.code == 0 && applied.stderr.contains("schedule uses UTC"), "{applied:?}");
     let plan = &mock.requests::<RecoveryPlan>()[0];
     assert_eq!((plan.drill_schedule.as_str(), plan.networks["lan"].as_str()), ("@weekly", "dr"));
