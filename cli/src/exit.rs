@@ -136,10 +136,13 @@ impl Failure {
                 message: format!("cannot {what}: {cause}"),
                 details: Vec::new(),
                 is_untrusted: false,
-                // Refusals about backups and recovery often end with their own remedy.
+                // Refusals about a pool's quota end with their own remedy, as do many about backups and recovery.
                 remedy: remedy(status.code(), subject).filter(|_| {
-                    !matches!(subject, Subject::Backup | Subject::Recovery)
-                        || !cause.contains("`bell ")
+                    let own = match subject {
+                        Subject::Backup | Subject::Recovery => "`bell ",
+                        _ => "`bell pool set ",
+                    };
+                    !cause.contains(own)
                 }),
             },
         }
@@ -278,6 +281,12 @@ mod tests {
             Failure::from_status("migrate VM web-1", &Subject::Vm("web-1".into()), &status);
         assert_eq!(failure.message, "cannot migrate VM web-1: VM web-1 is already on node n1");
         assert!(failure.remedy.unwrap().contains("bell vm show web-1"));
+    }
+
+    #[test]
+    fn a_refusal_for_a_quota_gets_no_second_remedy() {
+        let status = Status::failed_precondition("have the quota raised with `bell pool set dev`");
+        assert!(Failure::from_status("x", &Subject::Vm("web".into()), &status).remedy.is_none());
     }
 
     #[test]

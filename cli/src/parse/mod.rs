@@ -61,6 +61,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = split_unit(text);
     let number: u64 = number.parse().map_err(|_| bad())?;
     let millis: u64 = match unit {
+        "" if number == 0 => 0,
         "ms" => 1,
         "s" => 1000,
         "m" | "min" => 60_000,
@@ -317,6 +318,7 @@ mod tests {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("30s"), Ok(Duration::from_secs(30)));
         assert_eq!(duration("1h"), Ok(Duration::from_secs(3600)));
+        assert!(duration("0").unwrap_err().contains("greater than 0"));
         for bad in ["", "5", "0s", "s", "1w", "-1s", "3651d", "18446744073709551615d"] {
             assert!(duration(bad).is_err(), "{bad}");
         }

@@ -41,7 +41,7 @@ pub async fn login(session: &Session<'_>, args: LoginArgs) -> Result<(), Failure
         |bearer| Cluster::https(endpoints.clone(), tls.clone(), bearer, session.global.timeout);
     let call = async |mut api: Sessions| api.get_login_options(v1::LoginOptionsRequest {}).await;
     let options = query(&connect(Bearer::default()), "log in", call).await;
-    let cluster_name = options.map_err(explain_connection)?.cluster;
+    let cluster_name = options.map_err(|it| explain_connection(it, args.ca.is_some()))?.cluster;
     let name = known_name.unwrap_or_else(|| free_name(&all, &cluster_name));
     check_context_name(&all, &name)?;
     let token = match &args.token_file {
@@ -97,14 +97,14 @@ fn earlier_login(
     Ok(found)
 }
 
-fn explain_connection(failure: Failure) -> Failure {
-    if failure.is_untrusted {
-        failure.remedy(
-            "use an address that the server's certificate names; if its CA has changed, give --ca-file or --fingerprint",
-        )
+fn explain_connection(failure: Failure, has_ca_file: bool) -> Failure {
+    let remedy = if has_ca_file {
+        "check that --ca-file holds the CA that signed the server's certificate, and that the certificate names \
+         this address"
     } else {
-        failure
-    }
+        "use an address that the server's certificate names; if its CA has changed, give --ca-file or --fingerprint"
+    };
+    if failure.is_untrusted { failure.remedy(remedy) } else { failure }
 }
 
 fn free_name(all: &Contexts, cluster: &str) -> String {
@@ -235,4 +235,18 @@ fn fingerprint(context: &Context) -> Option<String> {
         None => IdentityFiles::load(&context.identity).ok()?.ca_certificate().clone(),
     };
     CaPin::of(&ca).ok().map(|pin| pin.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wrong_ca_file_is_not_answered_with_advice_to_give_one() {
+        for has_ca_file in [false, true] {
+            let untrusted = Failure { is_untrusted: true, ..Failure::usage("unknown issuer") };
+            let remedy = explain_connection(untrusted, has_ca_file).remedy.unwrap();
+            assert_eq!(remedy.contains("give --ca-file"), !has_ca_file, "{remedy}");
+        }
+    }
 }
