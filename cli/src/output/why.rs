@@ -188,7 +188,7 @@ pub fn task_explanation(reply: &v1::TaskExplanation) -> String {
         task.kind,
         task.vm_name,
         task.requested_by,
-        task_outcome(task)
+        task_outcome(&task)
     )
 }
 
