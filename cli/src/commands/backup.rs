@@ -312,22 +312,24 @@ fn time_zone(session: &Session<'_>, given: Option<String>) -> Result<String, Fai
     if let Some(name) = given {
         return Ok(name);
     }
+    if let Some(value) = invalid_tz() {
+        session.output.warning(&format!(
+            "The variable TZ is `{value}`, which is not a known time zone, so UTC is used. Correct it, or give \
+             --time-zone."
+        ));
+    }
     let own = TimeZone::system();
     // A machine without a valid time zone setting runs in UTC.
-    if own.is_unknown() {
-        if let Some(value) = std::env::var_os("TZ") {
-            session.output.warning(&format!(
-                "The variable TZ is `{}`, which is not a known time zone, so UTC is used. Correct it, or give \
-                 --time-zone.",
-                value.to_string_lossy()
-            ));
-        }
-        return Ok("UTC".to_owned());
-    }
-    own.iana_name().map(str::to_owned).ok_or_else(|| {
+    own.iana_name().or(own.is_unknown().then_some("UTC")).map(str::to_owned).ok_or_else(|| {
         Failure::usage("this machine's time zone has no name")
             .remedy("add --time-zone, such as --time-zone Europe/Berlin")
     })
+}
+
+/// The value of the variable `TZ`, if it names no known time zone.
+fn invalid_tz() -> Option<String> {
+    let value = std::env::var_os("TZ")?;
+    TimeZone::system().is_unknown().then(|| value.to_string_lossy().into_owned())
 }
 
 fn count(backups: u64) -> String {

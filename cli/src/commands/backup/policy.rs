@@ -2,10 +2,9 @@
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use jiff::tz::TimeZone;
 use serde_json::json;
 
-use super::time_zone;
+use super::{invalid_tz, time_zone};
 use crate::args::{BackupPolicyArgs, BackupPolicyCommand};
 use crate::client::{Backups, Cluster};
 use crate::commands::Session;
@@ -53,8 +52,7 @@ pub async fn all(cluster: &Cluster) -> Result<Vec<v1::BackupPolicy>, Failure> {
 async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failure> {
     let what = format!("set policy {}", args.name);
     // `time_zone` warns about an invalid `TZ`, and says which zone it uses instead.
-    let is_tz_invalid = std::env::var_os("TZ").is_some() && TimeZone::system().is_unknown();
-    let is_zone_assumed = args.time_zone.is_none() && !is_tz_invalid;
+    let is_zone_assumed = args.time_zone.is_none() && invalid_tz().is_none();
     let request = v1::BackupPolicy {
         name: args.name,
         repository: args.repo.repo.unwrap_or_default(),
