@@ -158,7 +158,7 @@ fn without_repeats(what: &str, cause: &str) -> String {
     cause.strip_prefix(&label).unwrap_or(cause).replace(&format!("; {label}"), "; ")
 }
 
-/// What a command acts on. If the command fails, the error message uses this to suggest which command to run next.
+/// The object of a command. If the command fails, the error message uses this to suggest which command to run next.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Subject {
     Cluster,

@@ -1,5 +1,5 @@
 //! Checks that each command of each released program still has the arguments and options that its released help shows.
-//! Today's help may hide an option, provided that the program still accepts it.
+//! The current help may hide an option, provided that the program still accepts it.
 
 use std::process::Command;
 
