@@ -19,6 +19,7 @@ use bellwether_pki::{
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_proto::v1::nodes_server::{Nodes, NodesServer};
+use bellwether_test_support::port::ReservedPort;
 use bellwether_test_support::wait::{wait_for, wait_until};
 use bellwether_types::{ClusterId, NodeId};
 use tokio::net::TcpListener;
@@ -112,7 +113,8 @@ pub struct Lab {
     controller: Controller,
     received: watch::Receiver<Received>,
     ca: Ca,
-    agent_addr: SocketAddr,
+    agent_port: ReservedPort,
+    dead_controller_port: ReservedPort,
     agent: Option<Child>,
     vmm: PathBuf,
     pub environment: Vec<(String, String)>,
@@ -133,11 +135,6 @@ fn files(ca: &Ca, role: Role, id: u64, name: &str) -> IdentityFiles {
     let identity = Identity { cluster: ca.cluster(), role, id, name: name.into() };
     let issued = ca.issue(&identity, &request, Validity::days(SystemTime::now(), 2)).unwrap();
     IdentityFiles::from_pem(ca.certificate_pem(), issued.pem(), &key.key_pem(), None).unwrap()
-}
-
-fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    listener.local_addr().unwrap().port()
 }
 
 impl Lab {
@@ -167,14 +164,15 @@ impl Lab {
             storage,
         };
         let api = serve(&ca, controller.clone()).await;
-        let agent_addr = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+        let agent_port = ReservedPort::any();
         let mut lab = Self {
-            client: agent_client(agent_addr, &files(&ca, Role::Controller, 1, "c1")),
+            client: agent_client(agent_port.address(), &files(&ca, Role::Controller, 1, "c1")),
             dir,
             controller,
             received,
             ca,
-            agent_addr,
+            agent_port,
+            dead_controller_port: ReservedPort::any(),
             agent: None,
             vmm,
             environment: vec![],
@@ -196,7 +194,7 @@ impl Lab {
             id: NodeId(2),
             name: "c2".into(),
             address: localhost,
-            ports: Ports { api: free_port(), ..ports },
+            ports: Ports { api: self.dead_controller_port.address().port(), ..ports },
         };
         let member = MemberConfig {
             cluster_id: self.ca.cluster(),
@@ -207,7 +205,7 @@ impl Lab {
             address: localhost,
             storage: self.storage(),
             bootstrap: false,
-            ports: Ports { agent: self.agent_addr.port(), api: 1, raft: 2, join: 3 },
+            ports: Ports { agent: self.agent_port.address().port(), api: 1, raft: 2, join: 3 },
             // The first controller never answers, so every test also covers the agent's switch to the next controller.
             controllers: vec![dead, controller],
         };
@@ -346,15 +344,15 @@ impl Lab {
 
     /// A connection to the agent with a controller's certificate, for calling services other than `Agent`.
     pub fn channel(&self) -> Channel {
-        channel(self.agent_addr, &files(&self.ca, Role::Controller, 1, "c1"))
+        channel(self.agent_port.address(), &files(&self.ca, Role::Controller, 1, "c1"))
     }
 
     /// A client of the agent's port that presents a certificate with the role `role`.
     pub fn client_of(&self, role: Role) -> AgentClient<Channel> {
-        agent_client(self.agent_addr, &files(&self.ca, role, 0, "other"))
+        agent_client(self.agent_port.address(), &files(&self.ca, role, 0, "other"))
     }
     pub fn client_of_agent(&self) -> AgentClient<Channel> {
-        agent_client(self.agent_addr, &files(&self.ca, Role::Agent, 8, "n8"))
+        agent_client(self.agent_port.address(), &files(&self.ca, Role::Agent, 8, "n8"))
     }
 
     /// The process of an incarnation, if it lives.

@@ -4,5 +4,6 @@
 
 pub mod loader;
 pub mod own_network;
+pub mod port;
 pub mod qemu;
 pub mod wait;

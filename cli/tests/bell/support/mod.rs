@@ -16,6 +16,7 @@ use bellwether_proto::v1::admin_server::AdminServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::networks_server::NetworksServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
+use bellwether_test_support::port::ReservedPort;
 use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
@@ -66,6 +67,8 @@ pub struct Lab {
     /// The provisioning requests that the mock servers have received.
     pub provisioned: Arc<Mutex<Vec<ProvisionRequest>>>,
     servers: Vec<Arc<Notify>>,
+    /// The servers' ports, which must keep refusing connections after a server has exited.
+    ports: Vec<ReservedPort>,
     hanging: Vec<TcpListener>,
     endpoints: Vec<SocketAddr>,
 }
@@ -90,6 +93,7 @@ impl Lab {
             report,
             provisioned: Arc::default(),
             servers: Vec::new(),
+            ports: Vec::new(),
             hanging: Vec::new(),
             endpoints: Vec::new(),
         }
@@ -122,8 +126,10 @@ impl Lab {
 
     /// Starts a server whose port accepts these roles.
     pub fn serve_roles(&mut self, behaviour: Behaviour, roles: &[Role]) -> Calls {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        self.endpoints.push(listener.local_addr().unwrap());
+        let port = ReservedPort::any();
+        let listener = TcpListener::bind(port.address()).unwrap();
+        self.endpoints.push(port.address());
+        self.ports.push(port);
         listener.set_nonblocking(true).unwrap();
         let files = IdentityFiles::load(&self.report.data_dir).unwrap();
         let tls = server_config(&files, roles).unwrap();

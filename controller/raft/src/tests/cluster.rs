@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use bellwether_test_support::port::ReservedPort;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -26,14 +27,16 @@ pub struct Member {
 pub struct Cluster {
     pub members: BTreeMap<u64, Member>,
     dirs: BTreeMap<u64, TempDir>,
+    /// Reserved even after a controller is killed, so that its peers cannot reach a controller of another test there.
+    ports: Vec<ReservedPort>,
     gates: Gates,
     tune: fn(&mut RaftConfig),
 }
 
 impl Cluster {
     pub fn new(tune: fn(&mut RaftConfig)) -> Self {
-        let (members, dirs, gates) = Default::default();
-        Self { members, dirs, gates, tune }
+        let (members, dirs, ports, gates) = Default::default();
+        Self { members, dirs, ports, gates, tune }
     }
 
     /// A group of this many voters, led by controller 1.
@@ -52,19 +55,18 @@ impl Cluster {
 
     /// Starts a controller from its data directory, on a new port.
     pub async fn start(&mut self, id: u64) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        self.start_on(id, listener, port).await;
+        let reserved = ReservedPort::any();
+        self.start_on(id, reserved.address().port()).await;
+        self.ports.push(reserved);
     }
 
     /// Restarts a controller on its previous port.
     pub async fn restart(&mut self, id: u64, node: &ControllerNode) {
-        let address = SocketAddr::from(([127, 0, 0, 1], node.raft_port));
-        let listener = TcpListener::bind(address).await.unwrap();
-        self.start_on(id, listener, node.raft_port).await;
+        self.start_on(id, node.raft_port).await;
     }
 
-    async fn start_on(&mut self, id: u64, listener: TcpListener, port: u16) {
+    async fn start_on(&mut self, id: u64, port: u16) {
+        let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], port))).await.unwrap();
         let dir = self.dirs.entry(id).or_insert_with(|| tempfile::tempdir().unwrap());
         let mut config = RaftConfig::new(id, dir.path());
         (self.tune)(&mut config);
@@ -103,7 +105,7 @@ impl Cluster {
         let member = self.members.remove(&id).unwrap();
         member.handle.shutdown().await.unwrap();
         member.server.abort();
-        // The port is free once the task is gone.
+        // The listener is closed once the task is gone.
         assert!(soon("the server's end", member.server).await.is_err());
         self.isolate(id, false);
         member.node

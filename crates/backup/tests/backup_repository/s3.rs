@@ -10,6 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use bellwether_backup::{ErrorKind, Location, Repository, S3Location};
+use bellwether_test_support::port::ReservedPort;
 use bellwether_test_support::wait::retry_every;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use tempfile::TempDir;
@@ -23,6 +24,7 @@ struct Server {
     process: Child,
     address: SocketAddr,
     location: S3Location,
+    _port: ReservedPort,
     _directory: TempDir,
 }
 
@@ -33,7 +35,8 @@ impl Server {
         // MinIO treats a directory as a bucket.
         fs::create_dir_all(data.join("bucket")).unwrap();
         fs::create_dir(&certs).unwrap();
-        let address = listen().local_addr().unwrap();
+        let port = ReservedPort::any();
+        let address = port.address();
         let mut location = location(address);
         if uses_tls {
             let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -50,8 +53,8 @@ impl Server {
         minio.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY)]);
         minio
             .envs(["MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"].map(|it| (it, "off")));
-        let server =
-            Self { process: minio.spawn().unwrap(), address, location, _directory: directory };
+        let process = minio.spawn().unwrap();
+        let server = Self { process, address, location, _port: port, _directory: directory };
 
         // Wait for MinIO to start. No pause is needed between attempts, because `is_empty` itself retries for more than
         // a second.
