@@ -17,7 +17,9 @@ fn three_controllers_carry_five_hosts_and_survive_the_loss_of_one() -> Result<()
     for name in ["create_per_s", "start_per_s", "renewals_per_s", "recover_ms", "snapshot_bytes"] {
         assert!(number(name)? > 0.0, "{name} in {cell}");
     }
-    assert_eq!(number("start_leader_cpu_ms_per_vm")?, number("start_all_leader_cpu_ms")? / 50.0);
+    // serde_json can change the last bit of a number that it parses.
+    let per_vm = number("start_all_leader_cpu_ms")? / 50.0;
+    assert!((number("start_leader_cpu_ms_per_vm")? - per_vm).abs() < 1e-9, "{cell}");
     assert_eq!(number("failover_hosts")?, 1.0);
     // The hosts have equal loads, but their numbers of VMs vary, because VMs have 512 MiB to 4 GiB and one or two
     // vCPUs.
