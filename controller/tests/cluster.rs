@@ -13,10 +13,10 @@ use bellwether_pki::{
 };
 use bellwether_proto::v1;
 use bellwether_proto::v1::admin_client::AdminClient;
+use bellwether_test_support::port::ReservedPort;
 pub use bellwether_test_support::wait::wait_for;
 use tempfile::TempDir;
 use tonic::transport::Channel;
-use uuid::Uuid;
 
 /// Initialises the first controller of a cluster, without starting it.
 pub fn init(place: &Path, address: IpAddr) -> InitReport {
@@ -57,6 +57,8 @@ pub struct Cluster {
     pub report: InitReport,
     /// The bytes `a` and `b` of a loopback network 127.a.b.0 that no other test uses.
     network: [u8; 2],
+    /// Its number gives those two bytes, so no other cluster has them while this one lives.
+    _port: ReservedPort,
     place: TempDir,
 }
 
@@ -69,12 +71,12 @@ impl Cluster {
     /// Like [`Self::start`], with this text in `controller.toml`.
     pub async fn start_with(settings: &str) -> Self {
         let place = tempfile::tempdir().unwrap();
-        let [a, b, ..] = *Uuid::new_v4().as_bytes();
-        let network = [64 + a % 180, b];
+        let port = ReservedPort::any();
+        let network = port.address().port().to_be_bytes();
         let report = init(place.path(), address(network, 1));
         std::fs::write(report.data_dir.join("controller.toml"), settings).unwrap();
         let first = Running::start(&report.data_dir);
-        let cluster = Self { first, report, network, place };
+        let cluster = Self { first, report, network, _port: port, place };
         wait_for("the first controller", async || cluster.status().await).await;
         cluster
     }
