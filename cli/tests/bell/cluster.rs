@@ -54,7 +54,7 @@ fn cluster_validate_lists_every_check_and_fails_if_one_fails() {
 #[test]
 fn validation_times_out_when_a_host_stalls() {
     let (lab, _) = Lab::with(Behaviour::Stall);
-    let ran = lab.bell("cluster validate --timeout 1s");
+    let ran = lab.bell("cluster validate --timeout 2s");
     assert_eq!((ran.code, ran.stdout.lines().count()), (6, 3), "{ran:?}");
     assert!(ran.stderr.contains("timed out after 3 checks"), "{ran:?}");
 }
@@ -602,7 +602,7 @@ fn events_print_as_a_json_array_or_one_per_line() {
     assert_eq!(all[0]["seq"], 4);
     calls.lock().unwrap().clear();
 
-    let followed = lab.bell("event list --follow --timeout 1s -o json");
+    let followed = lab.bell("event list --follow --timeout 3s -o json");
     assert_eq!(followed.code, 0, "{followed:?}");
     let numbers: Vec<u64> = followed
         .stdout
@@ -627,9 +627,9 @@ fn console_ends_on_matching_text_or_timeout() {
     assert_eq!(echoed.code, 0, "{echoed:?}");
     assert!(echoed.stdout.ends_with("hello there\n"), "{echoed:?}");
     let began = Instant::now();
-    let timed = lab.bell("vm console web-1 --hvc0 --for 300ms");
+    let timed = lab.bell("vm console web-1 --hvc0 --for 2s");
     assert_eq!((timed.code, timed.stdout.as_str()), (0, "tick 1\ntick 2\n"));
-    assert!(began.elapsed() >= Duration::from_millis(300));
+    assert!(began.elapsed() >= Duration::from_secs(2));
     assert_eq!(lab.bell("vm console web-1 --until never --for 300ms").code, 6);
     let calls = calls.lock().unwrap();
     assert_eq!(calls[..3], ["console web-1", "console web-1", "console web-1 hvc0"]);

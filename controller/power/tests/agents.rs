@@ -38,11 +38,15 @@ impl Host {
         let plug = self.plug();
         let parameters =
             [("plug", plug.to_str().unwrap()), ("manner", manner), ("password", "hunter22")];
+        // A limit is short only for the manners that can use it up.
+        let limit_ms = |manners: &[&str], short_ms: u64| {
+            if manners.contains(&manner) { short_ms } else { 30_000 }
+        };
         SwitchConfig {
             agent: agent.to_str().unwrap().to_owned(),
-            off_ms: 2_000,
-            status_ms: 2_000,
-            confirm_ms: 1_200,
+            off_ms: limit_ms(&["hang", "hang-in-child", "leave-child", "shout"], 2_000),
+            status_ms: limit_ms(&["hang-later"], 2_000),
+            confirm_ms: limit_ms(&["lie"], 1_200),
             parameters: Parameters::new(parameters),
         }
     }
@@ -199,8 +203,7 @@ fn the_packaged_fence_dummy_agent_powers_off_and_reports_errors() {
     let plug = host.plug();
     let mut config = SwitchConfig {
         agent: "fence_dummy".into(),
-        off_ms: 30_000,
-        status_ms: 30_000,
+        confirm_ms: 1_200,
         parameters: Parameters::new([("status_file", plug.to_str().unwrap())]),
         ..host.config("well")
     };

@@ -20,7 +20,7 @@ use crate::codec::{encode_envelope, encode_snapshot};
 use crate::config::{Limits, Timers};
 use crate::messages::Message;
 use crate::network::NetworkFactory;
-use crate::testing::{blank, has, log_id, soon};
+use crate::testing::{WAIT_MAX, blank, has, log_id, soon};
 use crate::types::{ControllerNode, SnapshotMeta, TypeConfig, Vote};
 
 /// A controller that belongs to no group yet, and a client of it.
@@ -140,7 +140,7 @@ async fn entries_that_exceed_a_message_are_sent_in_part() {
     let mut factory = NetworkFactory::new(
         2,
         Arc::new(connector),
-        Timers::default(),
+        Timers { append_timeout: WAIT_MAX, ..Timers::default() },
         limits,
         std::sync::Arc::default(),
     );

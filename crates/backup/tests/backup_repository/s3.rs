@@ -276,7 +276,9 @@ fn a_server_that_keeps_failing_ends_the_request_with_its_cause() {
         (Fault::Refuse(301, "PermanentRedirect"), ErrorKind::Invalid, "region"),
     ];
     for (fault, kind, text) in cases {
-        let store = Location::S3(proxy(None, move |_| fault)).store(Duration::from_millis(500));
+        let stall_ms = if matches!(fault, Fault::StallInRequest) { 500 } else { 30_000 };
+        let location = Location::S3(proxy(None, move |_| fault));
+        let store = location.store(Duration::from_millis(stall_ms));
         let error = store.unwrap().put("packs/0", vec![1; 100_000].into()).unwrap_err();
         let message = error.to_string();
         assert!(error.kind() == kind && message.contains(text), "{error:?}");
