@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 pub use bellwether_member::reason_of;
-use bellwether_schema::CODE_HEADER;
+use bellwether_schema::{CODE_HEADER, REMEDY_HEADER, split_remedy};
 use tonic::{Code, Status};
 
 /// Shown under `bell --help`; `docs/reference/scripting.md` repeats it and a test compares the two.
@@ -136,14 +136,7 @@ impl Failure {
                 message: format!("cannot {what}: {cause}"),
                 details: Vec::new(),
                 is_untrusted: false,
-                // Refusals about a pool's quota end with their own remedy, as do many about backups and recovery.
-                remedy: remedy(status.code(), subject).filter(|_| {
-                    let own = match subject {
-                        Subject::Backup | Subject::Recovery => "`bell ",
-                        _ => "`bell pool set ",
-                    };
-                    !cause.contains(own)
-                }),
+                remedy: remedy(status, cause, subject),
             },
         }
     }
@@ -192,7 +185,22 @@ pub const fn exit_of(code: Code) -> Exit {
     }
 }
 
-fn remedy(code: Code, subject: &Subject) -> Option<String> {
+/// The remedy to print below an error: the one in its metadata, or else general advice.
+fn remedy(status: &Status, cause: &str, subject: &Subject) -> Option<String> {
+    if let Some(own) = status.metadata().get(REMEDY_HEADER).and_then(|it| it.to_str().ok()) {
+        return Some(own.to_owned());
+    }
+    // These errors have many causes, so their general advice is only a guess. Omit it if the message has the form
+    // `CAUSE; REMEDY`.
+    let is_guess = status.code() == Code::FailedPrecondition
+        || matches!(subject, Subject::Backup | Subject::Recovery);
+    if is_guess && split_remedy(cause).1.is_some() {
+        return None;
+    }
+    general_remedy(status.code(), subject)
+}
+
+fn general_remedy(code: Code, subject: &Subject) -> Option<String> {
     let text = match (code, subject) {
         (Code::NotFound, Subject::Vm(_) | Subject::NewVm(_)) => {
             "check the name with `bell vm list` or `bell node list`".into()
@@ -284,9 +292,16 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_for_a_quota_gets_no_second_remedy() {
-        let status = Status::failed_precondition("have the quota raised with `bell pool set dev`");
-        assert!(Failure::from_status("x", &Subject::Vm("web".into()), &status).remedy.is_none());
+    fn a_refusal_with_its_own_remedy_gets_no_second_one() {
+        let web = Subject::Vm("web".into());
+        let quota = Status::failed_precondition("the quota is used up; have it raised");
+        assert_eq!(Failure::from_status("x", &web, &quota).remedy, None);
+        let missing = Status::not_found("there is no backup; take one");
+        assert_eq!(Failure::from_status("x", &Subject::Backup, &missing).remedy, None);
+
+        let mut listed = Status::failed_precondition("one problem; another problem");
+        listed.metadata_mut().insert(REMEDY_HEADER, "fix both".parse().unwrap());
+        assert_eq!(Failure::from_status("x", &web, &listed).remedy.unwrap(), "fix both");
     }
 
     #[test]
