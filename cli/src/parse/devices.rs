@@ -10,6 +10,7 @@ use super::{disk_bytes, name};
 const MANAGED_KEYS: [&str; 4] = ["name", "size", "storage", "image"];
 const DISK_FORMS: &str = "give size=20G or image=NAME for a new managed disk, name=NAME for an existing one, \
     or path=PATH,format=raw for a file";
+const MANAGED_USAGE: &str = "for a managed disk, write size=SIZE|name=NAME";
 const PATH_ALONE: &str = "a disk with a path cannot have a name, size, storage or image";
 
 /// Where the file of a disk comes from.
@@ -97,14 +98,7 @@ pub fn disk(text: &str) -> Result<DiskArg, String> {
     if !others.iter().any(|part| key_of(part) == "format") {
         others.insert(0, "format=raw");
     }
-    let spec = format!("path=,{}", others.join(",")).parse::<DiskSpec>().map_err(|error| {
-        // Some errors show the form of a disk with a path.
-        if error.contains("path=") {
-            format!("{error}; for a managed disk, write size=SIZE or name=NAME instead of path and format")
-        } else {
-            error
-        }
-    })?;
+    let spec = DiskSpec::parse_with_usage(&format!("path=,{}", others.join(",")), MANAGED_USAGE)?;
     DiskArg::new(managed, spec)
 }
 
@@ -214,7 +208,10 @@ mod tests {
 
     #[test]
     fn other_forms_are_advised_only_where_they_apply() {
-        assert!(disk("size=1G,colour=red").unwrap_err().contains("for a managed disk"));
+        for text in ["size=1G,colour=red", "size=1G,colour=red,format=raw", "size=1G,burst-ms=5"] {
+            let error = disk(text).unwrap_err();
+            assert!(error.contains("for a managed disk") && !error.contains("path="), "{error}");
+        }
         assert!(!disk("size=1G,bandwidth=x").unwrap_err().contains("for a managed disk"));
         assert!(nic("lan").unwrap_err().contains("network=NAME"));
         assert!(!nic("bridge=br0,bandwidth=x").unwrap_err().contains("network=NAME"));

@@ -238,7 +238,8 @@ impl From<DiskRecord> for DiskSpec {
 const READ_ONLY_FORMAT: &str = "qcow2 images are supported only read-only: convert it to raw with `bell disk import`, \
     or add the option readonly";
 
-const FORM: &str = "write path=/srv/web.raw,format=raw|qcow2[,readonly][,serial=TEXT]\
+const PATH_USAGE: &str = "write path=/srv/web.raw,format=raw|qcow2";
+const OPTIONS: &str = "[,readonly][,serial=TEXT]\
     [,on-error=stop|report][,discard=unmap|ignore][,cache=none|host][,bandwidth=RATE][,iops=N]\
     [,burst-ms=N][,slot=N][,bus=virtio|sata]";
 const COMMA_IN_PATH: &str = "a comma ends the path, so write a comma that is part of the path twice \
@@ -297,13 +298,13 @@ impl Words {
         }
     }
 
-    fn into_disk(self) -> Result<DiskSpec, String> {
-        let path = self.path.ok_or_else(|| format!("the path is missing; {FORM}"))?;
+    fn into_disk(self, form: &str) -> Result<DiskSpec, String> {
+        let path = self.path.ok_or_else(|| format!("the path is missing; {form}"))?;
         let format = self
             .format
-            .ok_or_else(|| format!("the disk format is missing, and is never guessed; {FORM}"))?;
+            .ok_or_else(|| format!("the disk format is missing, and is never guessed; {form}"))?;
         if self.burst_ms.is_some() && self.mib_s.unwrap_or(0) == 0 && self.iops.is_none() {
-            return Err(format!("burst-ms has no effect without bandwidth or iops; {FORM}"));
+            return Err(format!("burst-ms has no effect without bandwidth or iops; {form}"));
         }
         let limits = DiskLimits {
             mib_s: self.mib_s.unwrap_or(0),
@@ -349,12 +350,21 @@ impl FromStr for DiskSpec {
 
     /// Parses `path=FILE,format=raw` and further options. A comma in the path is written twice.
     fn from_str(text: &str) -> Result<Self, String> {
+        Self::parse_with_usage(text, PATH_USAGE)
+    }
+}
+
+impl DiskSpec {
+    /// Parses a disk as [`FromStr`] does, for a caller whose users name a disk in another way than by its path. An
+    /// error that shows how to write a disk has `usage` in place of `write path=…,format=…`, followed by the options.
+    pub fn parse_with_usage(text: &str, usage: &str) -> Result<Self, String> {
+        let form = format!("{usage}{OPTIONS}");
         let mut words = Words::default();
         let mut follows_path = false;
         for part in split_at_single_commas(text) {
             let (key, value) = part.split_once('=').map_or((&*part, None), |(k, v)| (k, Some(v)));
             if !KEYS.contains(&key) {
-                let remedy = if follows_path { COMMA_IN_PATH } else { FORM };
+                let remedy = if follows_path { COMMA_IN_PATH } else { form.as_str() };
                 return Err(format!("`{}` is not a property of a disk; {remedy}", excerpt(key)));
             }
             let taken = match (key, value) {
@@ -363,11 +373,11 @@ impl FromStr for DiskSpec {
                 _ => words.take(key, value),
             };
             taken.ok_or_else(|| {
-                format!("`{}` is given twice or has the wrong form; {FORM}", excerpt(&part))
+                format!("`{}` is given twice or has the wrong form; {form}", excerpt(&part))
             })?;
-            follows_path = key == "path";
+            follows_path = key == "path" && value != Some("");
         }
-        words.into_disk()
+        words.into_disk(&form)
     }
 }
 
