@@ -4,23 +4,13 @@ use bellwether_types::text::{excerpt, shell_word};
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
 
-use crate::args::{Cli, Global};
+use crate::args::{Cli, Global, synonyms};
 
 /// Parses the arguments of this process, or exits with clap's error or help.
 pub fn parse() -> Cli {
     bellwether_manual::print_if_asked::<Cli>();
-    Cli::try_parse().unwrap_or_else(|error| with_excerpts(with_both_removals(error)).exit())
-}
-
-/// Suggests `delete` as well as `remove` for `rm`, which is unknown only where those are different commands.
-fn with_both_removals(mut error: clap::Error) -> clap::Error {
-    let has = |kind, word: &str| error.get(kind).is_some_and(|it| it.to_string() == word);
-    if has(ContextKind::InvalidSubcommand, "rm") && has(ContextKind::SuggestedSubcommand, "remove")
-    {
-        let both = ContextValue::Strings(vec!["delete".into(), "remove".into()]);
-        error.insert(ContextKind::SuggestedSubcommand, both);
-    }
-    error
+    Cli::try_parse()
+        .unwrap_or_else(|error| with_excerpts(synonyms::with_both_removals(error)).exit())
 }
 
 /// Shortens and escapes the bad argument in clap's error. clap itself would quote it in full, unescaped.
@@ -49,16 +39,4 @@ pub fn cluster_options(global: &Global) -> String {
     let config = config.map(|path| format!("--config {} ", shell_word(path)));
     let context = global.context.as_ref().map(|name| format!("--context {} ", shell_word(name)));
     config.into_iter().chain(context).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pool_rm_suggests_both_removals() {
-        let error = Cli::try_parse_from(["bell", "pool", "rm", "dev"]).err().unwrap();
-        let text = with_both_removals(error).to_string();
-        assert!(text.contains("'delete', 'remove'"), "{text}");
-    }
 }

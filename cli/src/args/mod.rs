@@ -26,7 +26,7 @@ mod setup;
 mod shutdown;
 mod site;
 mod storage;
-mod synonyms;
+pub mod synonyms;
 mod transfer;
 mod vm;
 mod watch;

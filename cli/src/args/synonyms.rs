@@ -1,6 +1,7 @@
 //! Hidden aliases that are the same in every group of commands, such as `ls` for `list`.
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 const SYNONYMS: [&[&str]; 2] = [&["list", "ls"], &["delete", "remove", "rm"]];
 
@@ -28,6 +29,17 @@ pub fn add(parent: Command, path: &str) -> Command {
         let own = aliases.iter().filter(|(owner, _)| *owner == name).map(|(_, word)| *word);
         add(command.aliases(own), &format!("{path} {name}"))
     })
+}
+
+/// Suggests `delete` as well as `remove` for `rm`, which is unknown only where those are different commands.
+pub fn with_both_removals(mut error: clap::Error) -> clap::Error {
+    let has = |kind, word: &str| error.get(kind).is_some_and(|it| it.to_string() == word);
+    if has(ContextKind::InvalidSubcommand, "rm") && has(ContextKind::SuggestedSubcommand, "remove")
+    {
+        let both = ContextValue::Strings(vec!["delete".into(), "remove".into()]);
+        error.insert(ContextKind::SuggestedSubcommand, both);
+    }
+    error
 }
 
 fn has_name(command: &Command, word: &str) -> bool {
@@ -74,5 +86,12 @@ mod tests {
             assert!(Cli::try_parse_from(line.split(' ')).is_ok(), "{line}");
         }
         assert!(Cli::try_parse_from(["bell", "pool", "rm", "dev"]).is_err());
+    }
+
+    #[test]
+    fn pool_rm_suggests_both_removals() {
+        let error = Cli::try_parse_from(["bell", "pool", "rm", "dev"]).err().unwrap();
+        let text = with_both_removals(error).to_string();
+        assert!(text.contains("'delete', 'remove'"), "{text}");
     }
 }
