@@ -55,6 +55,9 @@ pub trait Local: Send + Sync {
     /// Whether this controller follows a leader, or is a leader with a quorum.
     fn has_leader(&self) -> bool;
 
+    /// Whether the cluster version is still so low that the leader may run release 0.2.
+    fn may_have_older_leader(&self) -> bool;
+
     /// Whether `secret` belongs to a valid session or token. A follower learns of a new session or token only after a
     /// short delay.
     fn knows(&self, secret: &str) -> bool;

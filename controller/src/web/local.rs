@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
+use bellwether_core::version;
 use bellwether_gateway::Local;
 use tonic::Status;
 
@@ -30,6 +31,10 @@ impl Local for LocalAnswers {
                 || status.last_seen_ago.get(*id).is_some_and(|ago| *ago < SILENCE_MAX)
         };
         status.voters.keys().filter(follows).count() * 2 > status.voters.len()
+    }
+
+    fn may_have_older_leader(&self) -> bool {
+        self.0.state().version < version::TASKS
     }
 
     fn knows(&self, secret: &str) -> bool {

@@ -41,7 +41,7 @@ pub async fn answer(
     }
     let call = Call::new(gateway, op, &head);
     if op.method.is_client_streaming() && head.parts.method == Method::POST {
-        return transfer::upload(call, op, &head, body, slot).await;
+        return transfer::upload(gateway, call, op, &head, body, slot).await;
     }
     let mut query = head.query();
     let page = Page::take_from(op, &mut query)?;

@@ -23,8 +23,8 @@ use super::{input, output};
 use crate::call::{Call, Replies};
 use crate::error::ApiError;
 use crate::limits::Slot;
-use crate::reply;
 use crate::request::{BODY_TIMEOUT, Head, broken_body, too_slow};
+use crate::{Gateway, reply};
 
 const FRAME_LEN: usize = 1 << 20;
 /// How long the body of a refused upload is still read, so that the client can see the refusal and stop.
@@ -32,13 +32,14 @@ const LINGER: Duration = Duration::from_secs(2);
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 pub async fn upload(
+    gateway: &Gateway,
     call: Call,
     op: &Operation,
     head: &Head,
     mut body: Body,
     slot: Arc<Slot>,
 ) -> Result<Response<Body>, ApiError> {
-    let response = relay(call, op, head, &mut body).await;
+    let response = relay(gateway, call, op, head, &mut body).await;
     if response.is_err() {
         // Keep reading the body for a while. Dropping it would reset the HTTP stream, and curl 7.88 would report the
         // reset instead of the refusal.
@@ -51,12 +52,13 @@ pub async fn upload(
 }
 
 async fn relay(
+    gateway: &Gateway,
     call: Call,
     op: &Operation,
     head: &Head,
     body: &mut Body,
 ) -> Result<Response<Body>, ApiError> {
-    let header = upload_header(head)?;
+    let header = upload_header(gateway, head)?;
     let (frames, queue) = mpsc::channel(2);
     let mut reply =
         pin!(async { call.send_all(ReceiverStream::new(queue).boxed()).await?.last().await });
@@ -80,7 +82,7 @@ pub fn detect_by_default(header: &mut UploadHeader) {
     }
 }
 
-fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
+fn upload_header(gateway: &Gateway, head: &Head) -> Result<UploadHeader, ApiError> {
     let descriptor = pool().get_message_by_name(&UploadHeader::full_name());
     let header = DynamicMessage::new(descriptor.expect("storage.proto has it"));
     let mut header: UploadHeader = input::merge(header, &head.query())?.transcode_to()?;
@@ -89,9 +91,15 @@ fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
     header.pad |= header.format.is_empty() && header.bytes == 0;
     detect_by_default(&mut header);
     if header.bytes == 0 {
+        let len = head.header(CONTENT_LENGTH).parse::<u64>().ok();
+        // A leader of release 0.2 refuses a size that is not whole sectors, and relies on the gateway to round it up.
+        // No leader converts at that cluster version, so the file is stored as raw in any case.
+        let is_unaligned = len.is_some_and(|len| !len.is_multiple_of(SECTOR_BYTES));
+        if is_unaligned && header.format == "auto" && gateway.local.may_have_older_leader() {
+            header.format = "raw".into();
+        }
         let unit =
             if header.format == "raw" && header.checksum.is_empty() { SECTOR_BYTES } else { 1 };
-        let len = head.header(CONTENT_LENGTH).parse::<u64>().ok();
         let text =
             "the size of the upload is not known; send `Content-Length`, or `bytes` in the query";
         header.bytes = len

@@ -50,11 +50,16 @@ struct Answer {
 
 struct Controller {
     has_leader: bool,
+    may_have_older_leader: bool,
 }
 
 impl Local for Controller {
     fn has_leader(&self) -> bool {
         self.has_leader
+    }
+
+    fn may_have_older_leader(&self) -> bool {
+        self.may_have_older_leader
     }
 
     fn knows(&self, secret: &str) -> bool {
@@ -85,6 +90,14 @@ fn fixture_with(
     has_leader: bool,
     script: impl Fn(Bytes) -> Script + Clone + Send + Sync + 'static,
 ) -> Fixture {
+    fixture_of(Controller { has_leader, may_have_older_leader: false }, limits, script)
+}
+
+fn fixture_of(
+    controller: Controller,
+    limits: Limits,
+    script: impl Fn(Bytes) -> Script + Clone + Send + Sync + 'static,
+) -> Fixture {
     let seen = Arc::new(Mutex::new(Seen::default()));
     let notes = Arc::clone(&seen);
     let api = Api::new(tower::service_fn(move |request: Request<Body>| {
@@ -95,10 +108,7 @@ fn fixture_with(
         async move { Ok(Grpc::new(Raw).streaming(service, request).await) }
     }));
     let api = crate::at_home(api, tokio::runtime::Handle::current());
-    Fixture {
-        gateway: Gateway::new(api, Controller { has_leader }, limits, None, vec![PROXY]),
-        seen,
-    }
+    Fixture { gateway: Gateway::new(api, controller, limits, None, vec![PROXY]), seen }
 }
 
 struct Scripted {

@@ -63,6 +63,22 @@ async fn a_raw_upload_becomes_frames_without_its_zeros() {
 }
 
 #[tokio::test]
+async fn an_upload_is_rounded_up_to_whole_sectors_for_an_older_leader() {
+    for (may_have_older_leader, expected) in [(true, ("raw", 1024)), (false, ("auto", 513))] {
+        let controller = Controller { has_leader: true, may_have_older_leader };
+        let it = fixture_of(controller, Limits::default(), |frame| {
+            let data = v1::UploadFrame::decode(frame).unwrap().data;
+            replies(data.filter(|data| data.last).map(|_| v1::Volume::default()))
+        });
+        let length = [("content-length", "513")];
+        let answer = it.ask(request("POST /api/v1/upload?name=i", &length, vec![7; 513])).await;
+        assert_eq!(answer.status, 200);
+        let header = it.first_request::<v1::UploadFrame>().header.unwrap();
+        assert_eq!((header.format.as_str(), header.bytes), expected);
+    }
+}
+
+#[tokio::test]
 async fn the_body_of_a_resumed_upload_is_the_rest_of_the_file() {
     const MIB: u64 = 1 << 20;
     let it = fixture(|frame| {
