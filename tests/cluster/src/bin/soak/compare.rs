@@ -135,7 +135,8 @@ impl Listing {
             let volume = volumes.find(|it| it["path"] == found["path"]);
             let volume = volume.with_context(|| format!("{} is not listed", found["path"]))?;
             compare_disk(disk, volume)
-                .and(same("IOPS limit", Some(disk.iops), found["iops"].as_u64()))
+                .and(same("IOPS limit", Some(disk.limits.iops), found["iops"].as_u64()))
+                .and(same("bandwidth limit", Some(disk.limits.mib_s), found["mib_s"].as_u64()))
                 .with_context(|| format!("disk {index}"))?;
         }
         compare_nics(&mut vm.nics, found)?;

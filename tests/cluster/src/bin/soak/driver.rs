@@ -14,6 +14,7 @@ use serde_json::Value;
 use crate::compare::{Listing, OTHER_LISTS, REPLICATION_LISTS, VM_LISTS};
 use crate::model::{Key, Model};
 use crate::operations::Operation;
+use crate::release::Release;
 
 pub const SITE_NAMES: [&str; 2] = ["east", "west"];
 pub const INVALID_COMMAND_LINE: i32 = 2;
@@ -56,6 +57,7 @@ pub struct Soak {
     pub focus: Option<Key>,
     /// The part of the state that the current operation can change.
     pub scope: Scope,
+    pub release: Release,
     /// Whether the sites have the network `lan`.
     pub has_bridge: bool,
     /// Whether controllers and agents may be killed in this round.

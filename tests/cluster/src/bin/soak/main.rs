@@ -17,6 +17,7 @@ mod guest;
 mod leaks;
 mod model;
 mod operations;
+mod release;
 mod settings;
 mod setup;
 mod step;
@@ -33,6 +34,7 @@ use crate::choice::{Choose, NothingDone};
 use crate::driver::Soak;
 use crate::leaks::Baseline;
 use crate::operations::Operation;
+use crate::release::Release;
 
 /// A run of at least this many minutes fails if some kind of operation never succeeded.
 const LONG_RUN_MINUTES: u64 = 10;
@@ -84,12 +86,14 @@ async fn main() -> Result<()> {
     let has_bridge = setup::enter_own_network(cli.programs.as_deref())?;
     let first_seed = cli.seed.unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
     let end = Instant::now() + Duration::from_secs(cli.minutes * 60);
-    let operations = operations::available(&cli.skip, has_bridge).await?;
+    let release = Release::under_test().await?;
+    eprintln!("soak: testing {release:?}");
+    let operations = operations::available(&cli.skip, release, has_bridge);
     let mut total = Successes::from_iter(operations.iter().map(|it| (it.name, 0)));
     let mut failed_seeds = Vec::new();
     for seed in first_seed..=u64::MAX {
         eprintln!("soak: seed {seed}");
-        let mut soak = Soak::start(&cli, has_bridge).await?;
+        let mut soak = Soak::start(&cli, release, has_bridge).await?;
         let mut run = Run { operations: &operations, rng: Rng::new(seed), done: Successes::new() };
         let result = run.rounds(&mut soak, cli.round, end).await;
         run.done.iter().for_each(|(name, count)| *total.entry(name).or_default() += count);

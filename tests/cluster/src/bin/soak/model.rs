@@ -77,9 +77,20 @@ pub struct Disk {
     pub storage: Option<String>,
     pub path: Option<String>,
     pub contents: Contents,
-    pub iops: u64,
+    pub limits: Limits,
     /// Whether the disk came from a quarantined VM. Attaching such a disk quarantines the VM that receives it.
     pub is_quarantined: bool,
+}
+
+/// A disk's I/O limits; 0 means no limit.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Limits {
+    pub iops: u64,
+    pub mib_s: u64,
+}
+
+impl Limits {
+    pub const NONE: Self = Self { iops: 0, mib_s: 0 };
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -165,7 +176,7 @@ impl Model {
         let detached = &mut self.sites[site].detached;
         detached.retain(|disk| !keys.contains(&disk.key));
         let lost = old.into_iter().filter(|disk| !keys.contains(&disk.key));
-        detached.extend(lost.map(|disk| Disk { is_quarantined, iops: 0, ..disk }));
+        detached.extend(lost.map(|disk| Disk { is_quarantined, limits: Limits::NONE, ..disk }));
     }
 
     pub fn disks_at(&self, site: usize) -> impl Iterator<Item = &Disk> {
@@ -306,7 +317,7 @@ impl Disk {
 
     /// Returns a copy of the disk. The copy has no identifier in the model ([`Key`]) yet.
     pub fn copy(&self) -> Self {
-        Self { iops: self.iops, ..Self::new(None, self.contents) }
+        Self { limits: self.limits, ..Self::new(None, self.contents) }
     }
 
     pub fn move_to(&mut self, storage: &str) {

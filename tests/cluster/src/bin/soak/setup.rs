@@ -17,6 +17,7 @@ use crate::Cli;
 use crate::compare::text;
 use crate::driver::{Scope, Soak};
 use crate::model::{BLOCK_BYTES, Contents, MIB, Model};
+use crate::release::Release;
 
 pub const STORAGES: [&str; 2] = ["default", "fast"];
 /// The images that both sites always have.
@@ -61,7 +62,7 @@ pub fn enter_own_network(programs: Option<&Path>) -> Result<bool> {
 impl Soak {
     /// Starts both sites. East has three hosts. West has one, so that losing its leader means losing its whole control
     /// plane.
-    pub async fn start(cli: &Cli, has_bridge: bool) -> Result<Self> {
+    pub async fn start(cli: &Cli, release: Release, has_bridge: bool) -> Result<Self> {
         let options = |nodes| Options { manage_networks: false, ..Options::patient(nodes) };
         let mut soak = Self {
             pair: Pair::start([options(3), options(1)], Shape::NEAR).await?,
@@ -69,6 +70,7 @@ impl Soak {
             rng: Rng::new(0),
             focus: None,
             scope: Scope::BothSites,
+            release,
             has_bridge,
             may_kill: false,
             may_interrupt: !cli.no_interruptions,

@@ -55,7 +55,7 @@ async fn revert_with_memory(soak: &mut Soak) -> Result<()> {
     require(!checkpoint.has_travelled || has_disks_of(&vm, then))?;
     let reverted = |disk: &Disk| {
         let now = soak.model.disks_at(vm.site).find(|it| it.key == disk.key)?;
-        let disk = Disk { contents: disk.contents, iops: disk.iops, ..now.clone() };
+        let disk = Disk { contents: disk.contents, limits: disk.limits, ..now.clone() };
         Some(disk).filter(|it| !it.is_quarantined)
     };
     let disks = Vec::from_iter(then.disks.iter().filter_map(reverted));

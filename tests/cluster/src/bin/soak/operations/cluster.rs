@@ -10,11 +10,12 @@ use crate::choice::Choose;
 use crate::compare::{items, read, same, text};
 use crate::driver::{Scope, Soak};
 use crate::model::{Model, Power, Vm};
+use crate::release::V0_3;
 
 const SCOPE: Scope = Scope::Site;
 
 pub const OPERATIONS: &[Operation] = &[
-    operation!("protection", 4, protection, Need::Command("protection")),
+    operation!("protection", 4, protection, Need::Release(V0_3)),
     operation!("queries", 2, queries),
     operation!("cluster set", 1, set),
     operation!("cluster ha", 1, suspend_failover),
@@ -75,8 +76,7 @@ async fn queries(soak: &mut Soak) -> Result<()> {
     for line in of_vm.iter().map(String::as_str).chain(others) {
         soak.command(vm.site, line).await?;
     }
-    // Release 0.2 lacks `disk show` and `image show`.
-    if soak.bell(vm.site, "disk show --help").await?.code == 0 {
+    if soak.release >= V0_3 {
         show_volumes(soak, &vm).await?;
     }
     // Validate only if all VMs can be protected, because `cluster validate` otherwise exits with 1.

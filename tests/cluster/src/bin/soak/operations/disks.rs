@@ -6,7 +6,8 @@ use serde_json::json;
 use super::{Need, Operation};
 use crate::choice::{Choose, require};
 use crate::driver::{Scope, Soak};
-use crate::model::{Contents, Disk, MIB, Model, Power, Vm};
+use crate::model::{Contents, Disk, Limits, MIB, Model, Power, Vm};
+use crate::release::V0_3;
 use crate::settings::{QUARANTINE_ALLOW, QUARANTINED};
 use crate::setup::STORAGES;
 
@@ -20,7 +21,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("disk create", 1, create),
     operation!("disk import", 2, import),
     operation!("disk resize", 4, resize),
-    operation!("disk rename", 4, rename, Need::Command("disk rename")),
+    operation!("disk rename", 4, rename, Need::Release(V0_3)),
     operation!("disk delete", 4, delete),
     operation!("vm disk add size=", 3, add_new),
     operation!("vm disk add name=", 5, attach),
@@ -133,9 +134,15 @@ async fn remove(soak: &mut Soak) -> Result<()> {
 
 async fn set(soak: &mut Soak) -> Result<()> {
     let (vm, disk) = attached(soak, Vm::is_stopped)?;
-    let iops = if disk.iops == 5000 { 9000 } else { 5000 };
-    let line = format!("vm disk set {} name={},iops={iops}", vm.name, disk.name());
-    soak.step(vm.site, line).changes(|model| model.disk(disk.key).iops = iops).await
+    let (iops, mib_s) = if disk.limits.iops == 5000 { (9000, 900) } else { (5000, 500) };
+    let bandwidth = if soak.release >= V0_3 && !soak.rng.one_in(3) {
+        format!("bandwidth={mib_s}M")
+    } else {
+        format!("mib-s={mib_s}")
+    };
+    let line = format!("vm disk set {} name={},iops={iops},{bandwidth}", vm.name, disk.name());
+    let limits = Limits { iops, mib_s };
+    soak.step(vm.site, line).changes(|model| model.disk(disk.key).limits = limits).await
 }
 
 async fn move_to_other_storage(soak: &mut Soak) -> Result<()> {

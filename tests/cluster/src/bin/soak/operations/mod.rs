@@ -29,15 +29,12 @@ mod restores;
 mod sites;
 mod vms;
 
-use std::path::Path;
-
 use anyhow::Result;
-use bellwether_cluster_tests::bell::Bell;
-use bellwether_cluster_tests::binaries::Binaries;
 use bellwether_cluster_tests::tool;
 use futures::future::LocalBoxFuture;
 
 use crate::driver::{Scope, Soak};
+use crate::release::Release;
 
 const SUBJECTS: [&[Operation]; 14] = [
     vms::OPERATIONS,
@@ -66,23 +63,20 @@ pub struct Operation {
 
 #[derive(Clone, Copy, Debug)]
 enum Need {
-    /// The operation needs a `bell` command that an earlier release lacks.
-    Command(&'static str),
+    /// The operation needs this release or a later one.
+    Release(Release),
     Program(&'static str),
     Bridge,
 }
 
 /// The operations that can run here, and that are not to be skipped.
-pub async fn available(skip: &[String], has_bridge: bool) -> Result<Vec<&'static Operation>> {
-    let bell = Bell::new(&Binaries::find(false)?.bell, Path::new("/dev/null"));
+pub fn available(skip: &[String], release: Release, has_bridge: bool) -> Vec<&'static Operation> {
     let mut available = Vec::new();
     for operation in SUBJECTS.into_iter().flatten() {
         let mut is_available = !skip.iter().any(|text| operation.name.contains(text));
         for need in operation.needs {
             let is_met = match need {
-                Need::Command(line) => {
-                    bell.run(&Vec::from_iter(line.split(' ').chain(["--help"]))).await?.code == 0
-                }
+                Need::Release(first) => release >= *first,
                 Need::Program(name) => tool(name).is_ok(),
                 Need::Bridge => has_bridge,
             };
@@ -93,5 +87,5 @@ pub async fn available(skip: &[String], has_bridge: bool) -> Result<Vec<&'static
         }
         available.extend(is_available.then_some(operation));
     }
-    Ok(available)
+    available
 }

@@ -1,12 +1,16 @@
-//! NICs and their firewall rules.
+//! NICs, networks and their firewall rules.
 
 use anyhow::Result;
+use bellwether_proto::v1;
+use bellwether_proto::v1::networks_client::NetworksClient;
 use serde_json::json;
 
 use super::{Need, Operation};
 use crate::choice::Choose;
+use crate::compare::same;
 use crate::driver::{Scope, Soak};
 use crate::model::{Nic, Vm};
+use crate::release::V0_3;
 
 const SCOPE: Scope = Scope::Vms;
 const NICS_MAX: usize = 2;
@@ -18,6 +22,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm nic set", 2, set, Need::Bridge),
     operation!("vm firewall --rule", 2, set_rules, Need::Bridge),
     operation!("vm firewall --clear", 6, clear_rules, Need::Bridge),
+    operation!("network create with rules", 1, create_network_with_rules, Need::Release(V0_3)),
 ];
 
 /// A VM, and the index of one of its NICs.
@@ -52,7 +57,12 @@ async fn set(soak: &mut Soak) -> Result<()> {
     let (vm, index) = nic(soak, Vm::is_stopped)?;
     let mbit_s = soak.rng.one_of([100, 200])?;
     let mac = vm.nics[index].mac();
-    let line = format!("vm nic set {} mac={mac},network=lan,mbit-s={mbit_s}", vm.name);
+    let limit = if soak.release >= V0_3 && !soak.rng.one_in(3) {
+        format!("bandwidth={mbit_s}Mbit")
+    } else {
+        format!("mbit-s={mbit_s}")
+    };
+    let line = format!("vm nic set {} mac={mac},network=lan,{limit}", vm.name);
     soak.step(vm.site, line).changes_vm(&vm, |vm| vm.nics[index].set("mbit_s", json!(mbit_s))).await
 }
 
@@ -69,4 +79,31 @@ async fn clear_rules(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.nics.iter().any(Nic::has_rules))?;
     let effect = |vm: &mut Vm| vm.nics.iter_mut().for_each(|nic| nic.set("firewall", json!([])));
     soak.step(vm.site, format!("vm firewall {} --clear", vm.name)).changes_vm(&vm, effect).await
+}
+
+/// Creates a network and its firewall rules in one request, and deletes it. This uses gRPC, because `bell` sets the
+/// rules in a second request.
+async fn create_network_with_rules(soak: &mut Soak) -> Result<()> {
+    let site = soak.site();
+    let rule = format!("in,drop,tcp,port={}", soak.rng.one_of([22, 80])?);
+    let request = v1::CreateNetworkRequest {
+        name: "guarded".into(),
+        kind: "bridge".into(),
+        bridge: "br-guarded".into(),
+        firewall: vec![rule.clone()],
+        ..Default::default()
+    };
+    let create = |channel| {
+        let request = request.clone();
+        async move { NetworksClient::new(channel).create_network(request).await }
+    };
+    soak.log(site, &format!("CreateNetwork guarded with the rule {rule}"));
+    soak.leader(site).await?;
+    // A rotation of the CA may have replaced the administrator's certificate.
+    soak.cluster(site).reconnect()?;
+    soak.pair.cluster(site).admin().ask_over(create).await?;
+    let shown = soak.command(site, "network show guarded").await?;
+    same("the network's rules", &json!([rule]), &shown["firewall"])?;
+    soak.command(site, "network delete guarded --yes").await?;
+    soak.verify(site, SCOPE).await
 }

@@ -7,6 +7,7 @@ use super::{Need, Operation};
 use crate::choice::{Choose, require};
 use crate::driver::{Scope, Soak};
 use crate::model::{Power, Vm};
+use crate::release::V0_3;
 use crate::settings::PRE_COPY;
 
 const SCOPE: Scope = Scope::Vms;
@@ -17,7 +18,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm stop", 6, stop),
     operation!("vm shutdown", 5, shut_down),
     operation!("vm reboot", 2, reboot),
-    operation!("vm reboot --detach", 1, reboot_detached, Need::Command("task wait")),
+    operation!("vm reboot --detach", 1, reboot_detached, Need::Release(V0_3)),
     operation!("vm pause", 2, pause),
     operation!("vm resume", 10, resume),
     operation!("vm save", 4, save),

@@ -11,7 +11,8 @@ use crate::choice::{Choose, require};
 use crate::compare::{items, same, text};
 use crate::driver::{Scope, Soak};
 use crate::guest::CMDLINE;
-use crate::model::{Disk, Model, Nic, Vm};
+use crate::model::{Disk, Limits, Model, Nic, Vm};
+use crate::release::V0_3;
 use crate::settings::{
     self, AFFINITY, ANTI_AFFINITY, CDROM, GUEST_VALUE, MEMORY, QUARANTINE_ALLOW, QUARANTINED,
     SETTINGS, VCPUS,
@@ -22,7 +23,7 @@ const SCOPE: Scope = Scope::Vms;
 
 pub const OPERATIONS: &[Operation] = &[
     operation!("vm create", 10, create),
-    operation!("vm create --start", 2, create_started, Need::Command("task wait")),
+    operation!("vm create --start", 2, create_started, Need::Release(V0_3)),
     operation!("vm set", 14, set),
     operation!("vm rename", 6, rename),
     operation!("vm set --after", 2, set_start_order),
@@ -32,14 +33,14 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm quarantine --release", 6, release),
     operation!("vm cdrom", 4, change_cd),
     operation!("vm clone", 3, clone),
-    operation!("vm clone --detach", 1, clone_detached, Need::Command("task wait")),
+    operation!("vm clone --detach", 1, clone_detached, Need::Release(V0_3)),
     operation!("vm export and import", 3, export_and_import, Need::Program("qemu-img")),
     operation!(
         "vm export --detach",
         1,
         export_detached,
         Need::Program("qemu-img"),
-        Need::Command("task wait")
+        Need::Release(V0_3)
     ),
     operation!("apply", 4, apply),
     operation!("vm delete", 6, delete),
@@ -245,7 +246,7 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     for settings in [&mut copy.settings, &mut copy.next] {
         settings.retain(|pointer, _| [MEMORY, VCPUS].contains(pointer));
     }
-    copy.disks.iter_mut().for_each(|disk| disk.iops = 0);
+    copy.disks.iter_mut().for_each(|disk| disk.limits = Limits::NONE);
     copy.nics.fill(Nic::default());
     let network = if vm.nics.is_empty() { "" } else { "--network lan" };
     let import = format!("vm import {} --name {name} --machine virt-1 {network}", file.display());
@@ -287,7 +288,7 @@ async fn apply(soak: &mut Soak) -> Result<()> {
             .retain(|pointer, _| ![QUARANTINED, QUARANTINE_ALLOW, GUEST_VALUE].contains(pointer));
         vm.next = settings::only_hardware(&defaults);
         vm.settings.extend(defaults);
-        vm.disks.iter_mut().for_each(|disk| disk.iops = 0);
+        vm.disks.iter_mut().for_each(|disk| disk.limits = Limits::NONE);
     };
     soak.step(vm.site, line).changes_vm(&vm, effect).await
 }
