@@ -16,6 +16,7 @@ use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Body, Proxy};
 
+use crate::reconnect::{BACKOFF, reconnecting};
 use crate::resume::{Partial, version};
 use crate::{Destination, Error, Job};
 
@@ -23,6 +24,13 @@ const REDIRECTS_MAX: usize = 10;
 /// How long a server may be silent. The download as a whole has no time limit.
 const STALL_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 const STEP: &str = "downloading";
+/// The answers of a server that is overloaded or restarting.
+const TRANSIENT_STATUSES: [StatusCode; 4] = [
+    StatusCode::TOO_MANY_REQUESTS,
+    StatusCode::BAD_GATEWAY,
+    StatusCode::SERVICE_UNAVAILABLE,
+    StatusCode::GATEWAY_TIMEOUT,
+];
 
 /// How many addresses of a server are tried.
 const ADDRESSES_MAX: usize = 8;
@@ -39,6 +47,7 @@ pub enum Reach {
 }
 
 /// Downloads the rest of the file if the server still has the version that `to` holds, and otherwise the whole file.
+/// Reconnects if the connection breaks.
 ///
 /// Returns whether the protocol marked the end of the data. Without such a mark, a broken connection looks the same as
 /// a complete download.
@@ -49,15 +58,18 @@ pub(crate) fn download(
     to: &mut dyn Destination,
 ) -> Result<bool, Error> {
     job.report(STEP, 0, 0)?;
+    reconnecting(job, &BACKOFF, to, |to| attempt(job, url, reach, to))
+}
+
+fn attempt(job: &Job, url: &Uri, reach: &Reach, to: &mut dyn Destination) -> Result<bool, Error> {
     let mut url = url.clone();
     for _ in 0..=REDIRECTS_MAX {
         let (response, rest) = request(&reach.agent(&url)?, &url, Partial::of(to, &url))?;
         if let Some(Range { start, end }) = rest {
             let bytes = receive(job, response.into_body(), to, (start, end))?;
             if bytes != end {
-                return Err(failed(format!(
-                    "it has {bytes} bytes, but the server announced {end}"
-                )));
+                let reason = format!("it has {bytes} bytes, but the server announced {end}");
+                return Err(Error::Download { reason, is_transient: bytes < end });
             }
             return Ok(true);
         }
@@ -73,7 +85,11 @@ pub(crate) fn download(
                 receive(job, response.into_body(), to, (0, length.unwrap_or(0)))?;
                 return Ok(is_delimited);
             }
-            _ => return Err(failed(format!("the server answered {status}"))),
+            _ => {
+                let reason = format!("the server answered {status}");
+                let is_transient = TRANSIENT_STATUSES.contains(&status);
+                return Err(Error::Download { reason, is_transient });
+            }
         }
     }
     Err(failed(format!("the server redirected more than {REDIRECTS_MAX} times")))
@@ -89,9 +105,12 @@ fn request(
     if let Some(partial) = partial {
         let ranged = agent.get(url).header(RANGE, format!("bytes={}-", partial.bytes));
         let ranged = ranged.header(IF_RANGE, partial.validator.as_str());
-        let response = ranged.call().map_err(failed)?;
+        let response = ranged.call().map_err(transient)?;
         let status = response.status();
-        if status == StatusCode::OK || status.is_redirection() {
+        if status == StatusCode::OK
+            || status.is_redirection()
+            || TRANSIENT_STATUSES.contains(&status)
+        {
             return Ok((response, None));
         }
         if status == StatusCode::PARTIAL_CONTENT
@@ -100,7 +119,7 @@ fn request(
             return Ok((response, Some(rest)));
         }
     }
-    Ok((agent.get(url).call().map_err(failed)?, None))
+    Ok((agent.get(url).call().map_err(transient)?, None))
 }
 
 /// Stores a body from the offset `start` on, and returns the size of the file.
@@ -113,13 +132,17 @@ fn receive(
     let from = job.meter(STEP, (start, total_bytes), body.into_reader());
     let stored = job.store_in((to.file(), start), STEP, from, |offset| to.advance(offset));
     stored.map_err(|error| match error {
-        Error::Io { source, .. } => failed(format!("it is incomplete ({source})")),
+        Error::Io { source, .. } => transient(format!("it is incomplete ({source})")),
         other => other,
     })
 }
 
 fn failed(reason: impl ToString) -> Error {
-    Error::Download(reason.to_string())
+    Error::Download { reason: reason.to_string(), is_transient: false }
+}
+
+fn transient(reason: impl ToString) -> Error {
+    Error::Download { reason: reason.to_string(), is_transient: true }
 }
 
 /// Resolves a redirect's target. Redirects are followed here and not by ureq, because ureq would allow a downgrade from
@@ -167,7 +190,8 @@ impl Reach {
         if let Some(proxy) = proxy.for_destination(url) {
             return Ok(config(Some(Proxy::new(proxy.secret_text()).map_err(failed)?)).new_agent());
         }
-        let resolved = resolved.map_err(|error| failed(format!("{}: {error}", excerpt(host))))?;
+        let resolved =
+            resolved.map_err(|error| transient(format!("{}: {error}", excerpt(host))))?;
         Ok(Agent::with_parts(config(None), DefaultConnector::default(), Checked(resolved)))
     }
 }

@@ -16,8 +16,9 @@ pub enum Error {
     Io { step: String, source: io::Error },
     #[error("a temporary file in `{}` cannot be written: {source}", directory.display())]
     Scratch { directory: PathBuf, source: io::Error },
-    #[error("the download failed: {0}")]
-    Download(String),
+    /// `is_transient` says whether another attempt may succeed.
+    #[error("the download failed: {reason}")]
+    Download { reason: String, is_transient: bool },
     #[error("the URL leads to {0}, which is a loopback or link-local address")]
     LocalAddress(std::net::IpAddr),
     #[error("the checksum of `{file}` is {actual}, but {expected} was expected")]
@@ -60,7 +61,7 @@ impl Error {
             Self::QemuImg(stderr) if stderr.contains("No space left") => TMPDIR.into(),
             Self::QemuImg(_) => "check the image and its format with `qemu-img check`".into(),
             Self::NoQemuImg => "install it; on Debian, `apt-get install qemu-utils`".into(),
-            Self::Download(_) => {
+            Self::Download { .. } => {
                 "check the URL and the proxy settings (https_proxy, no_proxy), and try again".into()
             }
             Self::LocalAddress(_) => {

@@ -11,6 +11,7 @@ use ureq::http::Uri;
 use crate::download::download;
 use crate::format::signature;
 use crate::job::read_at;
+use crate::resume::Temporary;
 use crate::unpack::unpack;
 use crate::{Checksum, Destination, Error, Image, Job, Reach};
 
@@ -64,9 +65,9 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
     let image = match from {
         Location::File(path) => Image::open(path)?,
         Location::Url(url) => {
-            let mut file = job.file()?;
-            fetch_into(job, (url, &Reach::Anywhere), checksum.is_some(), &mut file)?;
-            Image::unnamed(file, from.file_name())
+            let mut to = Temporary::new(job.file()?);
+            fetch_into(job, (url, &Reach::Anywhere), checksum.is_some(), &mut to)?;
+            Image::unnamed(to.file, from.file_name())
         }
     };
     image.verify(job, checksum)?;

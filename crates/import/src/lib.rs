@@ -20,6 +20,7 @@ mod format;
 mod job;
 mod ova;
 mod qemu;
+mod reconnect;
 mod resume;
 mod unpack;
 

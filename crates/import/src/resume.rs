@@ -1,5 +1,6 @@
 //! Decides whether an interrupted download can continue with a range request (RFC 9110, sections 13.1.5 and 14).
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -21,21 +22,37 @@ pub trait Destination {
     fn advance(&self, offset: u64) -> io::Result<()>;
 }
 
-/// A plain file as the destination. It must be empty, and an interrupted download into it is never resumed.
-impl Destination for File {
+/// A temporary file as the destination. A download into it can continue only within this process.
+pub(crate) struct Temporary {
+    pub file: File,
+    version: String,
+    bytes: Cell<u64>,
+}
+
+impl Temporary {
+    /// `file` must be empty.
+    pub fn new(file: File) -> Self {
+        Self { file, version: String::new(), bytes: Cell::new(0) }
+    }
+}
+
+impl Destination for Temporary {
     fn file(&self) -> &File {
-        self
+        &self.file
     }
 
     fn stored(&self) -> (u64, &str) {
-        (0, "")
+        (self.bytes.get(), &self.version)
     }
 
-    fn restart(&mut self, _: &str) -> io::Result<()> {
-        Ok(())
+    fn restart(&mut self, version: &str) -> io::Result<()> {
+        version.clone_into(&mut self.version);
+        self.bytes.set(0);
+        bellwether_broker::fs::set_len(&self.file, 0)
     }
 
-    fn advance(&self, _: u64) -> io::Result<()> {
+    fn advance(&self, offset: u64) -> io::Result<()> {
+        self.bytes.set(offset);
         Ok(())
     }
 }

@@ -248,7 +248,7 @@ impl From<Error> for Failure {
                 return full();
             }
             Error::Scratch { .. } => Some("check the storage's mount on this node".into()),
-            Error::Download(_) => {
+            Error::Download { .. } => {
                 Some("check the URL, and `[proxy]` in this node's agent.toml".into())
             }
             Error::NoQemuImg => Some("install the package qemu-utils on the nodes".into()),

@@ -80,6 +80,24 @@ fn a_download_follows_redirects_and_must_be_complete() {
 }
 
 #[test]
+fn a_download_into_a_temporary_file_continues_after_a_broken_connection() {
+    let bench = Bench::new();
+    let (bytes, stored) = (bench.disk.len(), 1 << 20);
+    let answer = |head: &str, length: usize, body: &[u8]| {
+        let head = format!("HTTP/1.1 {head}\r\nETag: \"a\"\r\nContent-Length: {length}\r\n\r\n");
+        [head.as_bytes(), body].concat()
+    };
+    let broken = answer("200 OK", bytes, &bench.disk[..stored + 1]);
+    let range =
+        format!("206 Partial Content\r\nContent-Range: bytes {stored}-{}/{bytes}", bytes - 1);
+    let rest = answer(&range, bytes - stored, &bench.disk[stored..]);
+    assert!(download(&bench, vec![broken.clone(), rest]).unwrap() == bench.disk);
+    // If the server sends the whole file instead, nothing of the first attempt remains.
+    let changed = [&vec![0; stored][..], &bench.disk[stored..]].concat();
+    assert!(download(&bench, vec![broken, answer("200 OK", bytes, &changed)]).unwrap() == changed);
+}
+
+#[test]
 fn a_download_without_a_length_must_show_that_it_is_complete() {
     let bench = Bench::new();
     let unsized_download =

@@ -43,11 +43,15 @@ struct Download {
 }
 
 impl Download {
+    async fn new() -> Self {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self { dir: tempfile::tempdir().unwrap(), server }
+    }
+
     /// Begins to download the file that `original` returns, which is served with these headers. Then cancels the job
     /// partway.
     async fn interrupted(headers: &str) -> Self {
-        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let download = Self { dir: tempfile::tempdir().unwrap(), server };
+        let download = Self::new().await;
         let mut running = download.start();
         let (mut connection, _) = download.accept().await;
         let whole = response("200 OK", headers, &original());
@@ -94,7 +98,7 @@ impl Download {
         (connection, headers)
     }
 
-    /// Runs the download job again, and answers its HTTP requests with `responses`, in order. Checks that the
+    /// Runs the download job, and answers its HTTP requests with `responses`, in order. Checks that the
     /// downloaded file equals `contents`. Returns the range headers of each request.
     async fn finish(&self, responses: &[Vec<u8>], contents: &[u8]) -> Vec<Vec<String>> {
         let (running, mut requests) = (self.start(), Vec::new());
@@ -123,6 +127,26 @@ async fn an_interrupted_download_continues_where_it_was() {
         // A complete file needs no request.
         download.finish(&[], &original()).await;
     }
+}
+
+#[tokio::test]
+async fn a_download_reconnects_when_its_connection_breaks() {
+    let (file, half) = (original(), STORED / 2);
+    // Ends a response shortly after the file's byte `offset`.
+    let cut =
+        |whole: Vec<u8>, offset: usize| whole[..whole.len() - (BYTES - offset) + 100].to_vec();
+    let responses = [
+        cut(response("200 OK", TAG, &file), half),
+        // The server closes this connection without an answer.
+        Vec::new(),
+        cut(partial(TAG, &file, half..BYTES), STORED),
+        response("503 Service Unavailable", "Server: test", b""),
+        partial(TAG, &file, STORED..BYTES),
+    ];
+    let requests = Download::new().await.finish(&responses, &file).await;
+    let from =
+        |offset: usize| vec!["if-range: \"a\"".to_owned(), format!("range: bytes={offset}-")];
+    assert_eq!(requests, [Vec::new(), from(half), from(half), from(STORED), from(STORED)]);
 }
 
 #[tokio::test]
