@@ -1,6 +1,6 @@
 //! Reads the files of backups.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
@@ -29,6 +29,25 @@ pub struct Reader {
 struct Batch {
     chunks: Vec<u64>,
     blobs: Vec<Blob>,
+}
+
+/// The ranges of a file that have been read. Threads finish them in any order.
+struct Finished {
+    /// Everything before this offset has been read.
+    until: u64,
+    /// The ends of the ranges beyond `until`, by their starts.
+    ahead: BTreeMap<u64, u64>,
+}
+
+impl Finished {
+    /// Adds a range, and returns the offset of the first gap.
+    fn insert(&mut self, range: Range<u64>) -> u64 {
+        self.ahead.insert(range.start, range.end);
+        while let Some(end) = self.ahead.remove(&self.until) {
+            self.until = end;
+        }
+        self.until
+    }
 }
 
 impl Repository {
@@ -74,22 +93,29 @@ impl Reader {
         Ok(batch.chunks.first().map_or(self.bytes, |chunk| chunk * CHUNK).max(offset))
     }
 
-    /// The fastest way to read everything. Calls `sink(offset, data)` for each chunk that is not all zero, from several
-    /// threads and in roughly ascending order. The skipped zeros count as progress too, so in total `progress.bytes()`
-    /// grows by [`Self::bytes`].
-    pub fn read_all<E: From<Error> + Send>(
+    /// The fastest way to read everything from the chunk that contains the offset `from`. Calls `sink(offset, data)` for
+    /// each chunk that is not all zero, from several threads and in roughly ascending order. What is skipped counts as
+    /// progress too, so in total `progress.bytes()` grows by [`Self::bytes`].
+    ///
+    /// `reached` is called with offsets before which `sink` has accepted every chunk, so a later read can start there.
+    pub fn read_from<E: From<Error> + Send>(
         &self,
+        from: u64,
         progress: &Progress,
         sink: impl Fn(u64, &[u8]) -> Result<(), E> + Sync,
+        reached: impl Fn(u64) + Sync,
     ) -> Result<(), E> {
         progress.expect(self.bytes);
-        let mut rest = 0..self.bytes.div_ceil(CHUNK);
+        let mut rest = from.min(self.bytes) / CHUNK..self.bytes.div_ceil(CHUNK);
+        let skipped_bytes = rest.start * CHUNK;
+        progress.advance(skipped_bytes);
+        let finished = Mutex::new(Finished { until: skipped_bytes, ahead: BTreeMap::new() });
         let batches = std::iter::from_fn(|| {
             let start = rest.clone().next()? * CHUNK;
             let batch = self.next_batch(&mut rest, CHUNKS_PER_FETCH);
-            Some((batch, self.bytes.min(rest.start.saturating_mul(CHUNK)) - start))
+            Some((batch, start..self.bytes.min(rest.start.saturating_mul(CHUNK))))
         });
-        for_each(readers(), batches, |(batch, covered_bytes)| {
+        for_each(readers(), batches, |(batch, covered)| {
             self.fetch(&batch?, |offset, data| {
                 // Chunks are stored without the zeros at their end.
                 let length = (self.bytes - offset).min(CHUNK) as usize;
@@ -101,7 +127,8 @@ impl Reader {
                 padded.resize(length, 0);
                 sink(offset, &padded)
             })?;
-            progress.advance(covered_bytes);
+            progress.advance(covered.end - covered.start);
+            reached(lock(&finished).insert(covered));
             Ok(())
         })
     }
@@ -158,5 +185,16 @@ impl Reader {
             chunk * CHUNK,
             self.fetcher.repository.store
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reached_offset_never_passes_an_unfinished_range() {
+        let mut finished = Finished { until: 2, ahead: BTreeMap::new() };
+        assert_eq!([4..6, 8..9, 2..4, 6..8].map(|it| finished.insert(it)), [2, 2, 6, 9]);
     }
 }

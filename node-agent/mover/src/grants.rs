@@ -49,7 +49,10 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
         }
         Kind::Restore(restore) => {
             to.add(repository, Reach::Tree, Read);
-            restore.targets.iter().for_each(|it| to.file(path_of(it.file.as_ref()), Write));
+            for target in &restore.targets {
+                let path = path_of(target.file.as_ref());
+                if target.resumable { to.resumable_file(path) } else { to.file(path, Write) }
+            }
         }
         Kind::Feed(_) => {
             to.add(repository, Reach::Tree, Read);
@@ -64,11 +67,7 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
             to.tracking(storage_of(&replica), &send.vm_id, Read);
             to.vmm(&job.vmm_socket, &NBD_EXTENSIONS);
         }
-        Kind::Fetch(fetch) => {
-            let path = path_of(fetch.target.as_ref());
-            to.file(path, Write);
-            to.add(bellwether_volume::sidecar_path(Path::new(path)), Reach::File, Write);
-        }
+        Kind::Fetch(fetch) => to.resumable_file(path_of(fetch.target.as_ref())),
         Kind::Import(import) => {
             let files = import.source.iter().chain(import.disks.values()).chain(&import.cd);
             files.for_each(|file| to.file(&file.path, Write));
@@ -207,6 +206,12 @@ impl Builder<'_> {
             self.add(bellwether_volume::part_path(path), Reach::File, Write);
             self.add(staged_path(path), Reach::File, Write);
         }
+    }
+
+    /// Grants write access to a new file, and to the record of how much of it is stored.
+    fn resumable_file(&mut self, path: &str) {
+        self.file(path, Write);
+        self.add(bellwether_volume::sidecar_path(Path::new(path)), Reach::File, Write);
     }
 
     /// Grants access to a VM's changed-block tracking files, and read-only access to its claim. Tracking files are

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_backup::{CHUNK_BYTES, Reader};
 use bellwether_proto::v1;
-use bellwether_volume::{Restored, Target, require_space};
+use bellwether_volume::{Restored, Target, VolumeError, require_space, resume_offset};
 use tonic::Status;
 
 use crate::catalog::Catalog;
@@ -25,7 +25,8 @@ struct Planned {
     target: Target,
     reader: Reader,
     on_demand: bool,
-    /// The ranges that have data, within the first `surveyed_bytes` of the file.
+    is_resumable: bool,
+    /// The ranges that have data and are not stored yet, within the first `surveyed_bytes` of the file.
     data: Vec<Range<u64>>,
     surveyed_bytes: u64,
 }
@@ -37,7 +38,11 @@ pub fn run(catalog: &Catalog, job: &v1::RestoreJob, link: &Link) -> Result<v1::B
     for wanted in &job.targets {
         let reader = catalog.repository.reader(backup.file(&wanted.name)?)?;
         let (target, on_demand) = (target(wanted.file.as_ref())?, wanted.on_demand);
-        let mut file = Planned { target, reader, on_demand, data: Vec::new(), surveyed_bytes: 0 };
+        let is_resumable = wanted.resumable && !on_demand;
+        // What an earlier attempt has stored needs no more space.
+        let surveyed_bytes = if is_resumable { resume_offset(&target)? } else { 0 };
+        let mut file =
+            Planned { target, reader, on_demand, is_resumable, data: Vec::new(), surveyed_bytes };
         file.survey(deadline, link)?;
         files.push(file);
     }
@@ -87,21 +92,48 @@ impl Planned {
     }
 
     fn write(self, link: &Link, proceed: impl Fn() -> Result<()> + Sync) -> Result<()> {
+        if self.on_demand {
+            return self.write_first_chunk(proceed);
+        }
+        let bytes = self.reader.bytes();
+        let file = if self.is_resumable {
+            Restored::resume(&self.target, bytes, || {
+                link.check().map_err(|_| VolumeError::Cancelled)
+            })?
+        } else {
+            Some(Restored::create(self.target, bytes)?)
+        };
+        let Some(file) = file else {
+            link.meter.advance(bytes);
+            return Ok(());
+        };
+        let store = |offset: u64, data: &[u8]| -> Result<()> {
+            file.write(offset, data)?;
+            proceed()
+        };
+        let copied = self
+            .reader
+            .read_from(file.offset(), &link.meter.counted, store, |offset| file.advance(offset));
+        if let Err(failure) = copied.and_then(|()| proceed()) {
+            // The job may have been cancelled only because the leader changed. If the task itself was cancelled, the
+            // leader removes the partial file.
+            if link.check().is_err() {
+                file.interrupt();
+            }
+            return Err(failure);
+        }
+        Ok(file.commit(&[])?)
+    }
+
+    /// Writes the map of an instant restore, and the first chunk. A VMM reads the first block before the guest runs, to
+    /// check that the image is raw.
+    fn write_first_chunk(self, proceed: impl Fn() -> Result<()>) -> Result<()> {
         let bytes = self.reader.bytes();
         let file = Restored::create(self.target, bytes)?;
-        let mut missing = Vec::new();
-        if self.on_demand {
-            // Write the first chunk now. A VMM reads the first block before the guest runs, to check that the image is
-            // raw.
-            file.write(0, &self.reader.read_at(0, CHUNK_BYTES)?)?;
-            let all = self.data.into_iter().chain(std::iter::once(self.surveyed_bytes..bytes));
-            missing.extend(all.map(|it| it.start.max(CHUNK)..it.end).filter(|it| !it.is_empty()));
-        } else {
-            self.reader.read_all(&link.meter.counted, |offset, data| {
-                file.write(offset, data)?;
-                proceed()
-            })?;
-        }
+        file.write(0, &self.reader.read_at(0, CHUNK_BYTES)?)?;
+        let all = self.data.into_iter().chain(std::iter::once(self.surveyed_bytes..bytes));
+        let missing =
+            Vec::from_iter(all.map(|it| it.start.max(CHUNK)..it.end).filter(|it| !it.is_empty()));
         proceed()?;
         Ok(file.commit(&missing)?)
     }

@@ -58,7 +58,7 @@ impl Backups {
             Ok::<_, Error>(())
         };
         let last = reader.read_at(file.bytes.saturating_sub(9), 64);
-        reader.read_all(&progress, keep).ok()?;
+        reader.read_from(0, &progress, keep, drop).ok()?;
         assert_eq!((progress.bytes(), last.unwrap().len() as u64), (file.bytes, file.bytes.min(9)));
         let starts = starts.into_inner().unwrap();
         let first = starts.iter().map(|(offset, _)| *offset).min();

@@ -176,7 +176,12 @@ async fn restore(
         // other site's replicas does not cover the extra size.
         let file = vm.files.get(&stored.name).filter(|file| stored.bytes <= file.bytes)?;
         let file = Some(files::reference(&controller.state(), file));
-        Some(v1::RestoreTarget { name: stored.name.clone(), file, on_demand: false })
+        Some(v1::RestoreTarget {
+            name: stored.name.clone(),
+            file,
+            on_demand: false,
+            resumable: false,
+        })
     };
     let targets = backup.files.iter().filter_map(target).collect();
     let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });

@@ -63,10 +63,14 @@ pub fn back_up(repository: &Repository, vm: &str, data: &[u8]) -> Result<Manifes
 pub fn restore(repository: &Repository, backup: &Manifest) -> Result<Vec<u8>> {
     let (reader, progress) = (repository.reader(backup.file(DISK)?)?, Progress::default());
     let out = Mutex::new(vec![0; reader.bytes() as usize]);
-    reader.read_all(&progress, |offset, data| {
+    let reached = Mutex::new(0);
+    let keep = |offset: u64, data: &[u8]| {
+        assert!(offset >= *reached.lock().unwrap(), "a chunk was reported before it was read");
         out.lock().unwrap()[offset as usize..][..data.len()].copy_from_slice(data);
         Ok::<_, Error>(())
-    })?;
+    };
+    reader.read_from(0, &progress, keep, |offset| *reached.lock().unwrap() = offset)?;
+    assert_eq!(reached.into_inner().unwrap(), reader.bytes());
     assert_eq!((progress.bytes(), progress.total_bytes()), (reader.bytes(), reader.bytes()));
     Ok(out.into_inner().unwrap())
 }

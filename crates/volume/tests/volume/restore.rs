@@ -1,5 +1,7 @@
 use bellwether_tracking::restoring::Map;
-use bellwether_volume::{Restored, copy_storage, create, download, grow, remove, replace};
+use bellwether_volume::{
+    Restored, copy_storage, create, download, grow, remove, replace, resume_offset,
+};
 use tempfile::tempdir;
 
 use super::*;
@@ -39,4 +41,20 @@ fn the_restore_map_is_copied_and_removed_with_its_disk() {
     assert_eq!(names(copy.path()), ["disk", "mark"]);
     remove(&disk).unwrap();
     assert_eq!(names(dir.path()), ["mark"]);
+}
+
+#[test]
+fn a_resumable_restore_records_its_offset_only_when_it_flushes() {
+    let dir = tempdir().unwrap();
+    let disk = target(dir.path(), "disk");
+    let file = Restored::resume(&disk, 1024 * MIB, || Ok(())).unwrap().unwrap();
+    file.advance(300 * MIB);
+    assert_eq!(resume_offset(&disk).unwrap(), 0);
+    // This is enough to cause a flush. It lies beyond a gap, so it does not count as stored.
+    file.write(400 * MIB, &vec![0; 64 << 20]).unwrap();
+    assert_eq!(resume_offset(&disk).unwrap(), 300 * MIB);
+    file.advance(310 * MIB);
+    file.interrupt();
+    let file = Restored::resume(&disk, 1024 * MIB, || Ok(())).unwrap().unwrap();
+    assert_eq!(file.offset(), 310 * MIB);
 }

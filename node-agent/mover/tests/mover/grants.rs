@@ -115,8 +115,12 @@ fn a_backup_reads_a_disk_only_while_no_vmm_runs_it() {
 #[test]
 fn a_restore_writes_only_its_targets() {
     let target = v1::RestoreTarget { file: Some(file("/own")), ..<_>::default() };
-    let restore = v1::RestoreJob { targets: vec![target], ..<_>::default() };
-    assert_grants(&on_repository(Job::Restore(restore)), &["r /repo/**", OWN_DISK]);
+    let restore = |target| {
+        on_repository(Job::Restore(v1::RestoreJob { targets: vec![target], ..<_>::default() }))
+    };
+    assert_grants(&restore(target.clone()), &["r /repo/**", OWN_DISK]);
+    let resumable = v1::RestoreTarget { resumable: true, ..target };
+    assert_grants(&restore(resumable), &["r /repo/**", OWN_DISK, "w /own.part.pos"]);
     let feed = v1::FeedJob { files: [("/own".into(), "disk-0".into())].into(), ..<_>::default() };
     assert_grants(&with_vmm(on_repository(Job::Feed(feed))), &["r /repo/**, socket /run/api.sock"]);
 }

@@ -201,7 +201,8 @@ impl Site {
         on_demand: bool,
     ) -> Result<(), Status> {
         let file = self.file(&format!("restored/{name}"));
-        let targets = vec![v1::RestoreTarget { name: name.into(), file, on_demand }];
+        let targets =
+            vec![v1::RestoreTarget { name: name.into(), file, on_demand, resumable: false }];
         let job = v1::RestoreJob { backup_id: backup.id.clone(), targets };
         self.run(Job::Restore(job)).await.map(drop)
     }

@@ -1,6 +1,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use bellwether_tracking::restoring::Map;
+use bellwether_volume::{Restored, Target};
 use prost::Message;
 
 use super::*;
@@ -43,6 +44,60 @@ async fn a_restore_of_damaged_data_leaves_no_file() {
     let backup = site.back_up().await;
     site.damage();
     assert_eq!(site.restore(&backup, "disk-0", false).await.unwrap_err().code(), Code::DataLoss);
+    assert_eq!(fs::read_dir(site.path("restored")).unwrap().count(), 0);
+}
+
+/// Leaves the partial file of a restore that was interrupted at 4 MiB. Its data is not the backup's, so a test can see
+/// what is kept. Another thread had already written further on, where the disk has a hole.
+fn interrupt_restore(site: &Site) {
+    let target = Target::new(Some(site.dir.path()), &site.path("restored/disk-0")).unwrap();
+    let file = Restored::resume(&target, DISK_BYTES, || Ok(())).unwrap().unwrap();
+    file.write(0, b"kept").unwrap();
+    file.write(5 * MIB, b"discarded").unwrap();
+    file.advance(4 * MIB);
+    file.interrupt();
+}
+
+async fn resume_restore(site: &Site, backup: &v1::Backup) -> Result<v1::BackupProgress, Status> {
+    let (name, file) = ("disk-0".into(), site.file("restored/disk-0"));
+    let targets = vec![v1::RestoreTarget { name, file, on_demand: false, resumable: true }];
+    site.run(Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets })).await
+}
+
+#[tokio::test]
+async fn an_interrupted_restore_continues_at_its_recorded_offset() {
+    let site = Site::new().await;
+    let backup = site.back_up().await;
+    interrupt_restore(&site);
+    let mut expected = site.read("disk");
+    expected[..4 << 20].fill(0);
+    expected[..4].copy_from_slice(b"kept");
+    // The second job finds the file complete.
+    for _ in 0..2 {
+        let done = resume_restore(&site, &backup).await.unwrap();
+        assert_eq!((done.bytes, done.total_bytes), (DISK_BYTES, DISK_BYTES));
+        assert!(site.read("restored/disk-0") == expected);
+        assert_eq!(fs::read_dir(site.path("restored")).unwrap().count(), 1);
+    }
+}
+
+#[tokio::test]
+async fn a_resumed_restore_trusts_neither_a_torn_offset_nor_damaged_data() {
+    let site = Site::new().await;
+    let backup = site.back_up().await;
+    let tear = || {
+        interrupt_restore(&site);
+        let torn = format!("{:020} {:020}\n", 4 * MIB, 0);
+        fs::write(site.path("restored/disk-0.part.pos"), torn).unwrap();
+    };
+    tear();
+    resume_restore(&site, &backup).await.unwrap();
+    assert!(site.read("restored/disk-0") == site.read("disk"));
+
+    fs::remove_file(site.path("restored/disk-0")).unwrap();
+    tear();
+    site.damage();
+    assert_eq!(resume_restore(&site, &backup).await.unwrap_err().code(), Code::DataLoss);
     assert_eq!(fs::read_dir(site.path("restored")).unwrap().count(), 0);
 }
 
