@@ -1,10 +1,10 @@
 //! `bell vm set`, `bell vm disk …`, `bell vm nic …` and `bell vm cdrom …`.
 
 use bellwether_proto::v1;
-use bellwether_types::LinkState;
 use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
 use bellwether_types::vm::{DiskBus, Display, Firmware, NicModel};
+use bellwether_types::{LinkState, VmState};
 
 use super::{act, finish, finish_with, get, get_to, name_of, number, resolve, show, task_ids};
 use crate::args::{CdromCommand, ConfirmArgs, DiskArgs, DiskCommand, NicArgs, NicCommand, SetArgs};
@@ -114,6 +114,9 @@ async fn conclude(
 ) -> Result<(), Failure> {
     let tasks = task_ids(&reply);
     let mut vm = reply.vm.unwrap_or_default();
+    if let Some(why) = why_not_live(&vm).filter(|_| tasks.is_empty()) {
+        session.output.note(&escape(&why));
+    }
     let Some(ended) = session.wait(cluster, &tasks).await? else {
         return session.output.result(&vm.to_json(), || number(&tasks));
     };
@@ -125,6 +128,20 @@ async fn conclude(
     }
     let shown = show(session, cluster, &vm, &[]).await;
     check_tasks(&ended).and(shown)
+}
+
+/// Explains the pending changes of a VM that has no running guest to which they could be applied.
+fn why_not_live(vm: &v1::Vm) -> Option<String> {
+    let states = [VmState::Saved, VmState::Restoring, VmState::Starting, VmState::Unknown];
+    let state = states.into_iter().find(|it| it.as_str() == vm.state)?;
+    (!vm.next_changes.is_empty()).then(|| {
+        format!(
+            "the state of VM {} is {}, so its pending changes cannot be applied live; they apply at its next \
+             stop, or repeat a change of a disk or NIC once it runs",
+            name_of(vm),
+            state.as_str()
+        )
+    })
 }
 
 pub async fn disk(session: &Session<'_>, command: DiskCommand) -> Result<(), Failure> {
@@ -285,4 +302,19 @@ pub async fn nic(session: &Session<'_>, command: NicCommand) -> Result<(), Failu
         }
     };
     conclude(session, cluster, set_hardware(cluster, vm, hardware).await?).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_changes_are_explained_only_if_the_guest_is_not_running() {
+        let why = |state: &str, next_changes: Vec<String>| {
+            why_not_live(&v1::Vm { state: state.into(), next_changes, ..Default::default() })
+        };
+        let pending = || vec!["add disk /a".to_owned()];
+        assert!(why("saved", pending()).is_some_and(|it| it.contains("is saved")));
+        assert_eq!((why("running", pending()), why("saved", Vec::new())), (None, None));
+    }
 }

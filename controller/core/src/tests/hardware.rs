@@ -202,6 +202,24 @@ fn a_stop_replaces_a_hotplug_task_and_applies_its_changes() {
     assert_eq!(disks(&model, vm).len(), 2);
 }
 
+#[test]
+fn a_hotplug_that_cannot_begin_says_why_and_can_be_repeated() {
+    let mut model = Model::new(1);
+    model.state.version = crate::version::TASKS;
+    let vm = started(&mut model, "web");
+    model.begin(vm, TaskKind::Save);
+    model.settle(4);
+    let add = || vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))];
+    assert_eq!(reconfigure_now(&mut model, vm, add()), Outcome::Done);
+    let message = &model.state.events.back().unwrap().text;
+    assert!(message.contains("not hotplugged") && message.contains("is not running"), "{message}");
+    model.begin(vm, TaskKind::Restore);
+    model.settle(6);
+    assert!(matches!(reconfigure_now(&mut model, vm, add()), Outcome::Task(_)));
+    model.settle(2);
+    assert_eq!(disks(&model, vm), ["/a"]);
+}
+
 /// A hotplug is pending when the node is lost, so the failover ends by querying the VMM's devices.
 #[test]
 fn a_stop_replaces_a_failover_that_only_queries_devices() {

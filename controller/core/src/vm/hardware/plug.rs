@@ -7,14 +7,15 @@
 //!                           knows, and the VMM is then asked which those are
 //! ```
 
-use bellwether_types::VmPatch;
+use bellwether_types::{VmId, VmPatch};
 
 use super::{HardwareChange, Plugged, in_words};
-use crate::apply::Applied;
+use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::saga::transition::{Next, Transition};
-use crate::state::{State, Vm};
+use crate::state::{Level, State, Vm};
 use crate::tasks::task::{Step, StepEvent, Task, TaskKind, TaskRequest};
+use crate::version::TASKS;
 use crate::vm::hardware;
 
 impl State {
@@ -36,11 +37,28 @@ impl State {
         }
         let new_changes = vm.not_yet_pending(&hardware);
         let changed = self.reconfigure(at, request.vm, name, patch, new_changes)?;
+        let id = request.vm;
         match self.begin_task(at, request, None) {
-            Ok(task @ Outcome::Task(_)) => Ok(task),
-            // No hotplug task began, for example because the VM has stopped meanwhile. The changes are recorded anyway.
-            _ => Ok(changed),
+            Ok(task @ Outcome::Task(_)) => return Ok(task),
+            Ok(_) => {}
+            Err(refusal) => self.report_refused_hotplug(at, id, &refusal),
         }
+        // The changes are recorded even without a hotplug, so the request has succeeded.
+        Ok(changed)
+    }
+
+    /// Raises an event that says why a hotplug could not begin, for example because the VM was saved or lost its node
+    /// after the request was checked. A VM that has stopped meanwhile already has its changes, and gets no event.
+    fn report_refused_hotplug(&mut self, at: u64, id: VmId, refusal: &Rejection) {
+        let Some(vm) = self.vms.get(&id).filter(|vm| self.version >= TASKS && vm.has_to_plug())
+        else {
+            return;
+        };
+        let text = format!(
+            "the changes of VM {} were not hotplugged, and stay pending: {refusal}",
+            vm.spec.name
+        );
+        self.event(at, Level::Warn, EventSubject::vm(id), text);
     }
 }
 
