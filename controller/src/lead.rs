@@ -28,7 +28,7 @@ use crate::{
 
 /// The work that a new leader can resume.
 const JOBS: &[&tasks::Job] = &[
-    &storage::storages::MOVE_STORAGE,
+    &storage::move_default::MOVE_STORAGE,
     &storage::volumes::CREATE_DISK,
     &vms::clone::CLONE,
     &vms::disk_checkpoints::DISK_CHECKPOINT,

@@ -7,7 +7,7 @@ mod storages;
 mod streams;
 mod threads;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use bellwether_mover::volume_status as status;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_files_server::HostFiles;
 use bellwether_types::ClusterId;
-use bellwether_volume::{self as volume, Report, Target, VolumeError, checked_path};
+use bellwether_volume::{self as volume, Attempt, Report, Target, VolumeError, checked_path};
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
@@ -91,6 +91,13 @@ impl FilesService {
     /// data mover, works on the storage.
     pub(crate) async fn require_mounted(&self, storage: v1::StorageRef) -> Result<(), Status> {
         self.check_mounted(Storage::parse(storage)?).await.map(drop)
+    }
+
+    /// Checks that a directory can hold the default storage, and returns the lane for work in it.
+    async fn check_destination(&self, to: &Path) -> Result<Lane, Status> {
+        let root = to.to_owned();
+        self.check(to.to_owned(), move |_| storages::require_supported(&root)).await?;
+        Ok(Lane::Work(Some(to.to_owned())))
     }
 
     /// Checks the file's storage, and then runs `work`.
@@ -255,20 +262,67 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CopyStorageRequest>,
     ) -> Answered<Self::CopyStorageStream> {
-        let request = request.into_inner();
-        let (from, to) = (parse_path(&request.from)?, parse_path(&request.to)?);
+        let from = parse_path(&request.get_ref().from)?;
+        let (to, attempt) = parse_storage_copy(request.into_inner())?;
         let (this, (progress, reports)) = (self.clone(), streams::progress_channel());
         let work = async move {
             this.check_mounted(Storage { path: from.clone(), marker: None }).await?;
-            let root = to.clone();
-            this.check(to.clone(), move |_| storages::require_supported(&root)).await?;
-            let lane = Lane::Work(Some(to.clone()));
+            let lane = this.check_destination(&to).await?;
             this.threads
-                .run(lane, move |_| volume::copy_storage(&from, &to, STORAGE_MARK, &progress))
+                .run(lane, move |_| {
+                    if attempt.key.is_empty() {
+                        volume::copy_storage(&from, &to, STORAGE_MARK, &progress)
+                    } else {
+                        volume::resume_storage_copy(&from, &to, STORAGE_MARK, &attempt, &progress)
+                    }
+                })
                 .await
         };
         Ok(Response::new(streams::with_progress(work, reports)))
     }
+
+    async fn begin_storage_copy(
+        &self,
+        request: Request<v1::CopyStorageRequest>,
+    ) -> Answered<v1::Done> {
+        let from = parse_path(&request.get_ref().from)?;
+        let (to, attempt) = parse_storage_copy(request.into_inner())?;
+        let lane = self.check_destination(&to).await?;
+        let begun = self
+            .threads
+            .run(lane, move |report| volume::begin_storage_copy(&from, &to, &attempt, report));
+        begun.await.map(done)
+    }
+
+    async fn finish_storage_copy(
+        &self,
+        request: Request<v1::CopyStorageRequest>,
+    ) -> Answered<v1::Done> {
+        let (to, attempt) = parse_storage_copy(request.into_inner())?;
+        let lane = Lane::Work(Some(to.clone()));
+        let finished = self
+            .threads
+            .run(lane, move |report| volume::finish_storage_copy(&to, &attempt, report));
+        finished.await.map(done)
+    }
+
+    async fn discard_storage_copy(
+        &self,
+        request: Request<v1::CopyStorageRequest>,
+    ) -> Answered<v1::Done> {
+        let (to, attempt) = parse_storage_copy(request.into_inner())?;
+        let lane = Lane::Work(Some(to.clone()));
+        let discarded = self.threads.run(lane, move |report| {
+            volume::discard_storage_copy(&to, STORAGE_MARK, &attempt, report)
+        });
+        discarded.await.map(done)
+    }
+}
+
+/// The destination and the attempt of a storage copy.
+fn parse_storage_copy(request: v1::CopyStorageRequest) -> Result<(PathBuf, Attempt), Status> {
+    let v1::CopyStorageRequest { to, key, attempt, .. } = request;
+    Ok((parse_path(&to)?, Attempt { key, number: attempt }))
 }
 
 fn done((): ()) -> Response<v1::Done> {

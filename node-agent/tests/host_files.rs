@@ -154,7 +154,11 @@ async fn the_copy_of_the_default_storage_passes_the_check() {
     let host = Host::new().await;
     let mut client = host.client.clone();
     assert_fails(client.check_storage(host.storage("empty")).await, Code::FailedPrecondition, "");
-    let request = v1::CopyStorageRequest { from: host.text("default"), to: host.text("empty") };
+    let request = v1::CopyStorageRequest {
+        from: host.text("default"),
+        to: host.text("empty"),
+        ..Default::default()
+    };
     let replies = client.copy_storage(request).await.unwrap().into_inner();
     assert!(replies.try_collect::<Vec<_>>().await.unwrap().pop().unwrap().done);
     client.check_storage(host.storage("empty")).await.unwrap();

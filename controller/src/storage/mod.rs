@@ -2,6 +2,7 @@
 
 pub mod checks;
 pub mod clean_up;
+pub mod move_default;
 pub mod move_records;
 pub mod new_volumes;
 pub mod probe;

@@ -1,25 +1,17 @@
-//! Named storages: adding, checking, removing, and moving the default one.
+//! Named storages: adding, checking and removing them.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use bellwether_core::Node;
-use bellwether_core::command::Change;
-use bellwether_core::storage::catalog::{CatalogChange, DEFAULT_STORAGE, Storage, is_low};
+use bellwether_core::storage::catalog::{CatalogChange, Storage, is_low};
 use bellwether_proto::v1;
 use futures::future::join_all;
-use prost::Message;
 use tonic::Status;
 
-use super::new_volumes::follow_copy;
 use crate::base::agents::within;
 use crate::base::commit::refusal;
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
-use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
-use crate::tasks::{Begin, Job, Step, Task, job};
-
-pub const MOVE_STORAGE: Job = job!(MoveStorage, AdminApi::copy_default_storage);
 
 impl AdminApi {
     pub async fn list_storages(
@@ -58,7 +50,7 @@ impl AdminApi {
         }
     }
 
-    fn first_worker(&self) -> Result<Worker, Status> {
+    pub(super) fn first_worker(&self) -> Result<Worker, Status> {
         let nodes = files::workers(&self.controller.state());
         Worker::on(&self.controller, nodes.first().ok_or_else(files::no_worker)?)
     }
@@ -92,42 +84,9 @@ impl AdminApi {
         files::change(&self.controller, CatalogChange::RemoveStorage { name }).await?;
         Ok(v1::Done {})
     }
-
-    pub async fn move_default_storage(
-        &self,
-        request: v1::MoveStorageRequest,
-    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
-        self.run_task(&MOVE_STORAGE, &request).await
-    }
-
-    async fn copy_default_storage(
-        &self,
-        request: v1::MoveStorageRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.require_catalog()?;
-        let to = normalised(&request.path);
-        let (from, since_event) = {
-            let state = self.controller.state();
-            state.check_default_movable(&to).map_err(refusal)?;
-            (state.storage(DEFAULT_STORAGE).map_err(refusal)?.path, state.next_event)
-        };
-        let worker = self.first_worker()?;
-        let subject = format!("move of the default storage to {}", to.display());
-        task.begin(Begin { subject, request: request.encode_to_vec(), ..Begin::default() }).await?;
-        let request = v1::CopyStorageRequest {
-            from: from.display().to_string(),
-            to: to.display().to_string(),
-        };
-        let started = worker.client.clone().copy_storage(request).await;
-        follow_copy(Some(task), "copying the storage", &worker, started).await?;
-        let moved = Change::Catalog(CatalogChange::MoveDefaultStorage { to, since_event });
-        task.commit(Step::result(v1::WorkProgress::default()), moved).await?;
-        Ok(v1::WorkProgress::default())
-    }
 }
 
 /// Removes doubled and trailing slashes from a path.
-fn normalised(path: &str) -> PathBuf {
+pub(super) fn normalised(path: &str) -> PathBuf {
     PathBuf::from(path).components().collect()
 }

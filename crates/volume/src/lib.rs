@@ -35,7 +35,10 @@ pub use source::{Source, next_extent};
 pub use space::{Space, require_space, space};
 pub use target::{Target, checked_path, sync_parent};
 pub use transfer::{FRAME_BYTES_MAX, Frame, download, upload, upload_from};
-pub use tree::copy_storage;
+pub use tree::{
+    Attempt, begin_storage_copy, copy_storage, discard_storage_copy, finish_storage_copy,
+    resume_storage_copy,
+};
 
 /// The progress of long work. Holes count as copied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -1,20 +1,27 @@
 //! Copies a whole storage into an empty directory.
+//!
+//! [`copy_storage`] does that in one call. A copy that must survive interruptions takes several:
+//!
+//! ```text
+//!   begin_storage_copy --> resume_storage_copy, repeated --> finish_storage_copy or discard_storage_copy
+//! ```
 
+mod journal;
 mod plan;
 
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::parent;
-use bellwether_claim::identity::refresh_name;
-
-use self::plan::{Entry, Kind, LOST_AND_FOUND, Plan};
+pub use self::journal::Attempt;
+use self::journal::{Journal, list, not_empty};
+use self::plan::{Entry, Kind, Plan, version_of};
 use crate::copy::copy;
 use crate::disk::set_owner;
 use crate::error::{Context, Result, VolumeError, if_found};
-use crate::part::{FILE_MODE, Part};
+use crate::part::{FILE_MODE, Part, part_path};
 use crate::source::Source;
 use crate::space::{require_space, writing_to};
 use crate::target::{DIRECTORY_MODE, Target, sync_parent};
@@ -26,73 +33,169 @@ use crate::{Progress, Report};
 /// The file named `mark` appears last, so an incomplete copy is never mistaken for the storage. A failure removes all
 /// that was copied.
 pub fn copy_storage(from: &Path, to: &Path, mark: &str, report: Report) -> Result<u64> {
-    let from = &fs::canonicalize(from).context("open", from)?;
-    require_empty(to, from)?;
-    let plan = Plan::new(from, to, mark, report)?;
-    let total_bytes = plan.total_bytes;
-    let reached = |bytes: u64| report(Progress { bytes: bytes.min(total_bytes), total_bytes });
     writing_to(to, || {
-        let old_mark = Source::open(&from.join(mark))?;
-        let new_mark = Part::create(&Target::new(Some(to), &to.join(mark))?)?;
-        // Copying the marker file also tests whether reflinks work. If they do, the copy needs no free space.
-        if !new_mark.writer().reflink(&old_mark)? {
-            require_space(to, plan.needed_bytes)?;
-            copy(&old_mark, new_mark.writer(), to, &|_| Ok(()))?;
-        }
-        keep_attributes(new_mark.file(), &old_mark.metadata, &to.join(mark))?;
-        let mut tree = NewTree { from, to, created: Vec::new() };
-        tree.fill(&plan.entries, &reached)?;
-        sync_parent(&to.join(mark))?;
-        // Add the marker file to the clean-up list before committing it, because the commit can still fail after it has
-        // renamed the file.
-        tree.created.push(to.join(mark));
-        new_mark.commit(|| reached(total_bytes))?;
-        tree.created.clear();
-        Ok(total_bytes)
+        require_outside(to, from)?;
+        let journal = Journal::create(to, &Attempt::default(), report)?;
+        let mut tree = NewTree { to, mark: Path::new(mark), journal };
+        let copied = tree.copy(from, report);
+        // Ignore errors: after a failure the original one is reported, and a leftover journal does no harm.
+        let _ = if copied.is_ok() { tree.journal.remove() } else { tree.discard() };
+        copied
     })
 }
 
-fn require_empty(to: &Path, from: &Path) -> Result<()> {
-    let refused = |problem: String| {
-        let to = to.display();
-        Err(VolumeError::Refused(format!("`{to}` {problem}; give an empty directory elsewhere")))
-    };
-    if fs::canonicalize(to).context("open", to)?.starts_with(from) {
-        return refused(format!("is part of the storage `{}`", from.display()));
-    }
-    refresh_name(to.join(LOST_AND_FOUND));
-    for entry in fs::read_dir(to).context("list", to)? {
-        let name = entry.context("list", to)?.file_name();
-        if name != LOST_AND_FOUND {
-            return refused(format!("is not empty: it contains `{}`", name.display()));
-        }
+/// Reserves the empty directory `to` for a copy of `from`.
+pub fn begin_storage_copy(from: &Path, to: &Path, attempt: &Attempt, report: Report) -> Result<()> {
+    require_outside(to, from)?;
+    writing_to(to, || Journal::create(to, attempt, report).map(drop))
+}
+
+/// Like [`copy_storage`], into a reserved directory. Keeps each complete file whose source has not changed since an
+/// earlier attempt copied it. A failure leaves the files for the next attempt.
+pub fn resume_storage_copy(
+    from: &Path,
+    to: &Path,
+    mark: &str,
+    attempt: &Attempt,
+    report: Report,
+) -> Result<u64> {
+    writing_to(to, || {
+        let journal = Journal::resume(to, attempt, report)?.ok_or_else(|| {
+            VolumeError::Refused(format!(
+                "`{}` no longer holds the copy that this move began; check that it is mounted, empty it, and \
+                 repeat the move",
+                to.display()
+            ))
+        })?;
+        NewTree { to, mark: Path::new(mark), journal }.copy(from, report)
+    })
+}
+
+/// Ends the reservation of `to`, after which no attempt can change it.
+pub fn finish_storage_copy(to: &Path, attempt: &Attempt, report: Report) -> Result<()> {
+    Journal::resume(to, attempt, report)?.map_or(Ok(()), Journal::remove)
+}
+
+/// Removes all that the attempts have copied. Does nothing unless `to` is still reserved for this copy.
+pub fn discard_storage_copy(
+    to: &Path,
+    mark: &str,
+    attempt: &Attempt,
+    report: Report,
+) -> Result<()> {
+    let Some(journal) = Journal::resume(to, attempt, report)? else { return Ok(()) };
+    NewTree { to, mark: Path::new(mark), journal }.discard()
+}
+
+fn require_outside(to: &Path, from: &Path) -> Result<()> {
+    let from = fs::canonicalize(from).context("open", from)?;
+    if fs::canonicalize(to).context("open", to)?.starts_with(&from) {
+        return Err(VolumeError::Refused(format!(
+            "`{}` is part of the storage `{}`; give an empty directory elsewhere",
+            to.display(),
+            from.display()
+        )));
     }
     Ok(())
 }
 
-/// The copy that is being made. Dropping it removes the paths in `created`.
+/// The copy that is being made.
 struct NewTree<'a> {
-    from: &'a Path,
     to: &'a Path,
-    /// The files and directories that the copy has created directly in `to`.
-    created: Vec<PathBuf>,
+    mark: &'a Path,
+    journal: Journal,
 }
 
 impl NewTree<'_> {
-    fn fill(&mut self, entries: &[Entry], reached: &dyn Fn(u64) -> Result<()>) -> Result<()> {
+    fn copy(&mut self, from: &Path, report: Report) -> Result<u64> {
+        let (to, mark) = (self.to, self.mark);
+        let from = &fs::canonicalize(from).context("open", from)?;
+        let plan = Plan::new(from, to, mark, report)?;
+        let kept = self.prune(&plan.entries)?;
+        let total_bytes = plan.total_bytes;
+        let reached = |bytes: u64| report(Progress { bytes: bytes.min(total_bytes), total_bytes });
+        let old_mark = Source::open(&from.join(mark))?;
+        self.begin(&part_path(mark))?;
+        let new_mark = Part::create(&Target::new(Some(to), &to.join(mark))?)?;
+        // Copying the marker file also tests whether reflinks work. If they do, the copy needs no free space.
+        if !new_mark.writer().reflink(&old_mark)? {
+            require_space(to, plan.needed_bytes(&kept))?;
+            copy(&old_mark, new_mark.writer(), to, &|_| Ok(()))?;
+        }
+        keep_attributes(new_mark.file(), &old_mark.metadata, &to.join(mark))?;
+        self.fill(from, &plan.entries, &kept, &reached)?;
+        sync_parent(&to.join(mark))?;
+        self.begin(mark)?;
+        new_mark.commit(|| reached(total_bytes))?;
+        Ok(total_bytes)
+    }
+
+    fn discard(self) -> Result<()> {
+        self.prune(&[])?;
+        self.journal.remove()
+    }
+
+    /// Removes what earlier attempts have created, except the directories and the up-to-date files among `wanted`.
+    /// Returns the names of those.
+    fn prune(&self, wanted: &[Entry]) -> Result<HashSet<PathBuf>> {
+        let wanted: HashMap<&Path, &Kind> =
+            wanted.iter().map(|it| (it.name.as_path(), &it.kind)).collect();
+        let (mut kept, mut names) = (HashSet::new(), list(self.to)?);
+        names.retain(|name| self.journal.version(name).is_some());
+        // Remove the marker file first, because it says that the copy is complete.
+        names.sort_by_key(|name| name.as_path() == self.mark);
+        while let Some(name) = names.pop() {
+            let path = self.to.join(&name);
+            let found = fs::symlink_metadata(&path).context("look up", &path)?;
+            match wanted.get(name.as_path()).copied() {
+                Some(Kind::Directory(_)) if found.is_dir() => {
+                    names.extend(list(&path)?.iter().map(|inner| name.join(inner)));
+                    kept.insert(name);
+                }
+                Some(Kind::File { bytes, version, .. })
+                    if found.is_file()
+                        && found.len() == *bytes
+                        && self.journal.version(&name) == Some(version.as_str()) =>
+                {
+                    kept.insert(name);
+                }
+                _ if found.is_dir() => fs::remove_dir_all(&path).context("remove", &path)?,
+                _ => {
+                    fs::remove_file(&path).context("remove", &path)?;
+                    sync_parent(&path)?;
+                }
+            }
+        }
+        Ok(kept)
+    }
+
+    fn fill(
+        &mut self,
+        from: &Path,
+        entries: &[Entry],
+        kept: &HashSet<PathBuf>,
+        reached: &dyn Fn(u64) -> Result<()>,
+    ) -> Result<()> {
         let mut copied_bytes = 0_u64;
         for Entry { name, kind } in entries {
             reached(copied_bytes)?;
-            let path = self.to.join(name);
-            match kind {
-                Kind::Directory(_) => {
-                    self.create(&path, DirBuilder::new().mode(DIRECTORY_MODE).create(&path))?;
+            if !kept.contains(name) {
+                self.begin(name)?;
+                let path = self.to.join(name);
+                match kind {
+                    Kind::Directory(_) => {
+                        let created = DirBuilder::new().mode(DIRECTORY_MODE).create(&path);
+                        created.context("create", &path)?;
+                    }
+                    Kind::Link(target) => symlink(target, &path).context("create", &path)?,
+                    Kind::File { .. } => {
+                        let reached = |offset: u64| reached(copied_bytes.saturating_add(offset));
+                        self.copy_file(from, name, &reached)?;
+                    }
                 }
-                Kind::Link(target) => self.create(&path, symlink(target, &path))?,
-                Kind::File { bytes } => {
-                    self.copy_file(name, &|offset| reached(copied_bytes.saturating_add(offset)))?;
-                    copied_bytes = copied_bytes.saturating_add(*bytes);
-                }
+            }
+            if let Kind::File { bytes, .. } = kind {
+                copied_bytes = copied_bytes.saturating_add(*bytes);
             }
         }
         // Set the directories' attributes last, innermost first, because a directory may be read-only.
@@ -105,32 +208,33 @@ impl NewTree<'_> {
         Ok(())
     }
 
-    fn copy_file(&mut self, name: &Path, reached: &dyn Fn(u64) -> Result<()>) -> Result<()> {
+    fn copy_file(
+        &mut self,
+        from: &Path,
+        name: &Path,
+        reached: &dyn Fn(u64) -> Result<()>,
+    ) -> Result<()> {
         // The source storage is in use, so this file may have been deleted since the storage was listed.
-        let Some(source) = if_found(Source::open(&self.from.join(name)))? else { return Ok(()) };
+        let Some(source) = if_found(Source::open(&from.join(name)))? else { return Ok(()) };
         let path = self.to.join(name);
         let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&path);
-        let file = self.create(&path, file)?;
+        let file = file.context("create", &path)?;
         copy(&source, Writer::new(&file, &path), self.to, reached)?;
-        keep_attributes(&file, &source.metadata, &path)
+        keep_attributes(&file, &source.metadata, &path)?;
+        // This version was read before the data. So if the source changed during the copy, it is copied again.
+        self.journal.record(name, &version_of(&source.metadata))
     }
 
-    /// Passes on the `outcome` of creating `path`, and adds the path to an error. If `path` was created directly in the
-    /// destination directory, records it for removal on drop.
-    fn create<T>(&mut self, path: &Path, outcome: std::io::Result<T>) -> Result<T> {
-        if outcome.is_ok() && parent(path) == self.to {
-            self.created.push(path.into());
+    /// Prepares the creation of an entry. An entry directly in `to` is recorded, because only recorded ones are ever
+    /// removed. An earlier copy of a file stops counting as complete.
+    fn begin(&mut self, name: &Path) -> Result<()> {
+        if fs::symlink_metadata(self.to.join(name)).is_ok() {
+            return Err(not_empty(self.to, name));
         }
-        outcome.context("create", path)
-    }
-}
-
-impl Drop for NewTree<'_> {
-    fn drop(&mut self) {
-        for path in self.created.iter().rev() {
-            // Ignore errors, because the original error is the one to report.
-            let _ = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path));
+        if name.components().count() == 1 || self.journal.version(name).is_some() {
+            self.journal.record(name, "")?;
         }
+        Ok(())
     }
 }
 

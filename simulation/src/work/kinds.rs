@@ -52,7 +52,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         DiskCheckpoint => job(ReadsDisks, &[Volume, Copy, Finish]),
         Revert => job(ReplacesDisks, &[Copy, Note, Final, Copy, Note, Done]),
         MoveDisk => job(ReplacesDisks, &[Volume, Copy, Finish]),
-        MoveStorage => job(Nothing, &[Copy, Done]),
+        MoveStorage => job(Nothing, &[Note, Copy, Done]),
         RestoreBackup => job(ReplacesDisks, &[Volume, Copy, Note, Final, Finish]),
         Upload => job(Nothing, &[Volume, Copy, Finish]),
         Download => job(ReadsDisks, &[Copy]),

@@ -125,7 +125,43 @@ async fn clone_checkpoint_revert_and_disk_move_survive_leader_loss_at_every_step
     ensure!(disks_of(&site, "twin").await?.iter().all(|disk| disk.starts_with(&fast)));
     let disks = site.bell("disk list").await?;
     ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
+    a_move_of_the_default_storage_keeps_its_complete_files(&mut site, &contents).await?;
     site.finish().await
+}
+
+async fn a_move_of_the_default_storage_keeps_its_complete_files(
+    site: &mut Site,
+    contents: &[u8],
+) -> Result<()> {
+    let to = site.cluster.root().join("moved");
+    fs::create_dir(&to)?;
+    let disk = disks_of(site, "web").await?.remove(0);
+    let disk = to.join(disk.strip_prefix(site.cluster.storage())?);
+    let line = format!("storage move default --to {} --detach", to.display());
+    for is_cancelled in [true, false] {
+        let hold = site.cluster.failpoints()?.hold("copy.begun")?;
+        let task = site.bell(&line).await?["task_id"].clone();
+        hold.wait_reached(SOON).await?;
+        // The node copies the storage while the leader is held at the failpoint, and writes the marker file last.
+        let is_complete = async || Ok(to.join("cluster.id").exists().then_some(()));
+        wait_for("the copy", SOON, is_complete).await?;
+        if is_cancelled {
+            site.bell(&format!("task cancel {task}")).await?;
+            hold.release();
+            ensure!(files_below(&to).is_empty(), "the cancelled move left its files");
+            continue;
+        }
+        // Keep the copy open, so that no other file can reuse its inode number.
+        let copy = fs::File::open(&disk)?;
+        site.cluster.node(1).kill_controller();
+        hold.release();
+        site.cluster.ensure_running()?;
+        site.cluster.wait_whole().await?;
+        site.bell(&format!("task wait {task}")).await?;
+        ensure!(fs::metadata(&disk)?.ino() == copy.metadata()?.ino(), "it was copied again");
+    }
+    ensure!(disks_of(site, "web").await?[0] == disk && !to.join("storage-move.journal").exists());
+    has_both_disks(site, "web", contents).await
 }
 
 async fn a_revert_continues_its_own_copy_and_no_other(

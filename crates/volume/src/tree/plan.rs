@@ -1,12 +1,15 @@
 //! Lists the files of a storage before it is copied. If one of them cannot be copied, the copy is refused before
 //! anything is written.
 
+use std::collections::HashSet;
 use std::fs::{self, Metadata};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::parent;
 use rustix::io::Errno;
 
+use super::journal::JOURNAL;
 use crate::error::{Context, Result, VolumeError, if_found};
 use crate::source::Source;
 use crate::{Progress, Report};
@@ -21,8 +24,6 @@ pub(super) struct Plan {
     pub(super) entries: Vec<Entry>,
     /// The sum of the file sizes.
     pub(super) total_bytes: u64,
-    /// The sum of the file sizes without their holes.
-    pub(super) needed_bytes: u64,
 }
 
 pub(super) struct Entry {
@@ -33,13 +34,14 @@ pub(super) struct Entry {
 
 pub(super) enum Kind {
     Directory(Box<Metadata>),
-    File { bytes: u64 },
+    File { bytes: u64, needed_bytes: u64, version: String },
     Link(PathBuf),
 }
 
 impl Plan {
-    /// Lists everything below `from`, except the marker file `mark` and `lost+found`. `from` must be canonical.
-    pub(super) fn new(from: &Path, to: &Path, mark: &str, report: Report) -> Result<Self> {
+    /// Lists everything below `from`, except the marker file `mark`, a journal and `lost+found`. `from` must be
+    /// canonical.
+    pub(super) fn new(from: &Path, to: &Path, mark: &Path, report: Report) -> Result<Self> {
         let mut plan = Self::default();
         let mut directories = vec![PathBuf::new()];
         while let Some(directory) = directories.pop() {
@@ -47,7 +49,7 @@ impl Plan {
             for entry in fs::read_dir(&path).context("list", &path)? {
                 report(Progress::default())?;
                 let name = directory.join(entry.context("list", &path)?.file_name());
-                if name == Path::new(mark) || name == Path::new(LOST_AND_FOUND) {
+                if [mark, Path::new(JOURNAL), Path::new(LOST_AND_FOUND)].contains(&name.as_path()) {
                     continue;
                 }
                 let Some(kind) = if_found(plan.inspect(&from.join(&name), from, to))? else {
@@ -77,10 +79,27 @@ impl Plan {
             return Err(refused(path, "it is a device, FIFO or socket; remove it or move it away"));
         }
         let source = Source::open(path)?;
-        self.needed_bytes = self.needed_bytes.saturating_add(source.needed_bytes()?);
         self.total_bytes = self.total_bytes.saturating_add(source.bytes);
-        Ok(Kind::File { bytes: source.bytes })
+        let (needed_bytes, version) = (source.needed_bytes()?, version_of(&source.metadata));
+        Ok(Kind::File { bytes: source.bytes, needed_bytes, version })
     }
+
+    /// The sum of the file sizes without their holes, except those of the files in `copied`.
+    pub(super) fn needed_bytes(&self, copied: &HashSet<PathBuf>) -> u64 {
+        let needed = self.entries.iter().map(|entry| match entry.kind {
+            Kind::File { needed_bytes, .. } if !copied.contains(&entry.name) => needed_bytes,
+            _ => 0,
+        });
+        needed.fold(0, u64::saturating_add)
+    }
+}
+
+/// A text that changes whenever the file is written or replaced. It includes the change time, which, unlike the
+/// modification time, no program can set back.
+pub(super) fn version_of(file: &Metadata) -> String {
+    let (inode, bytes) = (file.ino(), file.size());
+    let modified = format!("{}.{:09}", file.mtime(), file.mtime_nsec());
+    format!("{inode} {bytes} {modified} {}.{:09}", file.ctime(), file.ctime_nsec())
 }
 
 /// The target for the copy of a symbolic link. If the link points into the storage, its copy points to the same place

@@ -34,6 +34,8 @@ fn a_full_storage_is_named_and_keeps_no_partial_file() {
         let full = format!("storage `{}` does not have enough free space", storage.display());
         let needed = format!("{full} (12 MiB needed, 8 MiB free); delete disks");
         assert_fails(create(&disk, Some(&large), 0, &proceed), &needed);
+        // The copy's journal takes one block.
+        let needed = needed.replace("8 MiB free", "7.9 MiB free");
         assert_fails(copy_storage(dir.path(), storage, MARK, &proceed), &needed);
 
         let frames = (0..12).map(|at| data(at * MIB, MIB)).chain([last()]);

@@ -1,7 +1,10 @@
 use std::cell::Cell;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use bellwether_volume::{VolumeError, copy_storage};
+use bellwether_volume::{
+    Attempt, VolumeError, begin_storage_copy, copy_storage, discard_storage_copy,
+    finish_storage_copy, resume_storage_copy,
+};
 use tempfile::{TempDir, tempdir};
 
 use super::*;
@@ -99,4 +102,67 @@ fn cancelling_at_any_step_empties_the_target_again() {
         result.is_ok()
     };
     assert!((0..100).find(|steps| succeeds_with(*steps)).unwrap() > 10);
+}
+
+fn attempt(number: u32) -> Attempt {
+    Attempt { key: "move".into(), number }
+}
+
+#[test]
+fn a_copy_that_is_interrupted_at_every_step_completes() {
+    let (_dir, from, to) = storages();
+    symlink("disks", from.join("link")).unwrap();
+    begin_storage_copy(&from, &to, &attempt(0), &proceed).unwrap();
+    let succeeds_with = |steps: u32| {
+        let left = Cell::new(steps);
+        let cancel =
+            |_| left.get().checked_sub(1).map(|rest| left.set(rest)).ok_or(VolumeError::Cancelled);
+        let result = resume_storage_copy(&from, &to, MARK, &attempt(steps), &cancel);
+        assert!(matches!(result, Ok(_) | Err(VolumeError::Cancelled)), "{result:?}");
+        assert_eq!(to.join(MARK).exists(), result.is_ok());
+        result.is_ok()
+    };
+    let last = (0..100).find(|steps| succeeds_with(*steps)).unwrap();
+    finish_storage_copy(&to, &attempt(last), &proceed).unwrap();
+    assert_eq!(names(&to), ["claims", MARK, "disks", "link", "lost+found"]);
+    for name in [MARK, "disks/a.raw", "disks/old/b.raw"] {
+        assert_same(&from.join(name), &to.join(name));
+    }
+}
+
+#[test]
+fn a_resumed_copy_keeps_only_the_files_whose_source_is_unchanged() {
+    let (_dir, from, to) = storages();
+    fs::write(from.join("disks/deleted"), "x").unwrap();
+    begin_storage_copy(&from, &to, &attempt(0), &proceed).unwrap();
+    resume_storage_copy(&from, &to, MARK, &attempt(1), &proceed).unwrap();
+    // Keep the copy open, so that no other file can reuse its inode number.
+    let kept = File::open(to.join("disks/a.raw")).unwrap();
+    let changed = File::options().write(true).open(from.join("disks/old/b.raw")).unwrap();
+    changed.write_all_at(b"new", 0).unwrap();
+    // The clock may not have ticked since the file was created.
+    changed.set_modified(std::time::UNIX_EPOCH).unwrap();
+    fs::remove_file(from.join("disks/deleted")).unwrap();
+    resume_storage_copy(&from, &to, MARK, &attempt(2), &proceed).unwrap();
+    assert_eq!(kept.metadata().unwrap().ino(), fs::metadata(to.join("disks/a.raw")).unwrap().ino());
+    assert_same(&from.join("disks/old/b.raw"), &to.join("disks/old/b.raw"));
+    assert_eq!(names(&to.join("disks")), ["a.raw", "old"]);
+}
+
+#[test]
+fn only_the_latest_attempt_changes_the_copy_and_it_removes_only_its_own_files() {
+    let (_dir, from, to) = storages();
+    let resume = |it: &Attempt| resume_storage_copy(&from, &to, MARK, it, &proceed);
+    // A directory that was not reserved may be the mount point of a storage that is not mounted.
+    assert_fails(resume(&attempt(1)), "no longer holds the copy");
+    begin_storage_copy(&from, &to, &attempt(0), &proceed).unwrap();
+    resume(&attempt(2)).unwrap();
+    for other in [attempt(1), Attempt { key: "other".into(), number: 3 }] {
+        assert_fails(resume(&other), "no longer holds the copy");
+        discard_storage_copy(&to, MARK, &other, &proceed).unwrap();
+        assert_same(&from.join("disks/a.raw"), &to.join("disks/a.raw"));
+    }
+    fs::write(to.join("notes"), "mine").unwrap();
+    discard_storage_copy(&to, MARK, &attempt(2), &proceed).unwrap();
+    assert_eq!(names(&to), ["lost+found", "notes"]);
 }

@@ -1,0 +1,168 @@
+//! Moves the default storage: the node copies it, and one commit then switches to the copy.
+//!
+//! If the task outlives its leader, the node keeps a journal in the destination, and the next leader's attempt copies
+//! only the files that are incomplete or have changed. Each attempt is a step of the task. Committing that step settles
+//! whether an earlier attempt has switched, and its number makes the node refuse that attempt's delayed calls.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::{CatalogChange, DEFAULT_STORAGE};
+use bellwether_core::{State, version};
+use bellwether_proto::v1;
+use prost::Message;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::new_volumes::follow_copy;
+use super::storages::normalised;
+use crate::base::agents::within;
+use crate::base::commit::{refusal, until};
+use crate::base::files::{self, CALL_TIMEOUT};
+use crate::base::rpc::BoxStream;
+use crate::scope::handler::AdminApi;
+use crate::tasks::{Begin, Job, Step, Task, job};
+
+pub const MOVE_STORAGE: Job = job!(MoveStorage, AdminApi::copy_default_storage);
+
+/// How long a resumed move waits for the node, which may have restarted together with the previous leader.
+const NODE_WAIT_MAX: Duration = Duration::from_secs(120);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often one attempt brings the copy up to date if the cluster changes while it is made.
+const PASSES_MAX: usize = 3;
+
+impl AdminApi {
+    pub async fn move_default_storage(
+        &self,
+        request: v1::MoveStorageRequest,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&MOVE_STORAGE, &request).await
+    }
+
+    async fn copy_default_storage(
+        &self,
+        request: v1::MoveStorageRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
+        self.require_catalog()?;
+        let to = normalised(&request.path);
+        let mut copy = self.copy_request(&request, &to, task);
+        if !task.is_resumed {
+            copy.from = self.check_movable(&to)?.0;
+            let mut worker = self.first_worker()?;
+            // Reserve the directory before the task exists. A later attempt can then tell it from an empty mount point.
+            if !copy.key.is_empty() {
+                let reserve = within(CALL_TIMEOUT, copy.clone());
+                let reserved = worker.client.begin_storage_copy(reserve).await;
+                reserved.map_err(|status| worker.failed(&status))?;
+            }
+        }
+        let subject = format!("move of the default storage to {}", to.display());
+        task.begin(Begin { subject, request: request.encode_to_vec(), ..Begin::default() }).await?;
+        copy.attempt = begin_attempt(task).await?;
+        let since_event = match self.copy_files(task, &to, &copy).await {
+            Ok(since_event) => since_event,
+            Err(status) => {
+                self.discard_copy(&to, copy).await;
+                return Err(status);
+            }
+        };
+        let moved =
+            Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
+        if let Err(status) = task.commit(Step::result(v1::WorkProgress::default()), moved).await {
+            // After any other error, the commit may still take effect, so the copy must stay.
+            if task.has_given_up() {
+                self.discard_copy(&to, copy).await;
+            }
+            return Err(status);
+        }
+        if !copy.key.is_empty()
+            && let Ok(mut worker) = self.first_worker()
+        {
+            let finish = within(CALL_TIMEOUT, copy);
+            let _else_the_journal_stays = worker.client.finish_storage_copy(finish).await;
+        }
+        Ok(v1::WorkProgress::default())
+    }
+
+    /// The request to the node, without its source. It has a key only if a later leader can resume the copy.
+    fn copy_request(
+        &self,
+        request: &v1::MoveStorageRequest,
+        to: &Path,
+        task: &Task,
+    ) -> v1::CopyStorageRequest {
+        let key = task.read(|work| work.key.clone());
+        let state = self.controller.state();
+        let is_resumable = (request.keep_running || request.detach)
+            && state.version >= version::TASKS
+            && files::can_resume(&state);
+        v1::CopyStorageRequest {
+            to: to.display().to_string(),
+            key: if is_resumable { key } else { String::new() },
+            ..Default::default()
+        }
+    }
+
+    /// Checks that the default storage can move now. Returns its path, which another move may have changed, and the
+    /// number of the next event.
+    fn check_movable(&self, to: &Path) -> Result<(String, u64), Status> {
+        let state = self.controller.state();
+        state.check_default_movable(to).map_err(refusal)?;
+        let from = state.storage(DEFAULT_STORAGE).map_err(refusal)?.path;
+        Ok((from.display().to_string(), state.next_event))
+    }
+
+    /// Has the node copy the storage. Returns the number that the next event had when the last pass began.
+    async fn copy_files(
+        &self,
+        task: &Task,
+        to: &Path,
+        copy: &v1::CopyStorageRequest,
+    ) -> Result<u64, Status> {
+        if task.is_resumed {
+            let has_node = |state: &State| (!files::workers(state).is_empty()).then_some(());
+            let online = task.unless_cancelled(until(&self.controller, has_node));
+            timeout(NODE_WAIT_MAX, online).await.map_err(|_| files::no_worker())??;
+        }
+        let mut passes_left = if copy.key.is_empty() { 1 } else { PASSES_MAX };
+        loop {
+            let ((from, since_event), worker) = (self.check_movable(to)?, self.first_worker()?);
+            let request = v1::CopyStorageRequest { from, ..copy.clone() };
+            let started = worker.client.clone().copy_storage(request).await;
+            follow_copy(Some(task), "copying the storage", &worker, started).await?;
+            passes_left -= 1;
+            if passes_left == 0 || self.check_movable(to)?.1 == since_event {
+                return Ok(since_event);
+            }
+        }
+    }
+
+    /// Removes a copy that has a key, unless its directory has become a storage. The node removes any other copy
+    /// itself.
+    async fn discard_copy(&self, to: &Path, copy: v1::CopyStorageRequest) {
+        let storages = self.controller.state().storages();
+        let is_used =
+            storages.values().any(|it| it.path.starts_with(to) || to.starts_with(&it.path));
+        if copy.key.is_empty() || is_used {
+            return;
+        }
+        let Ok(mut worker) = self.first_worker() else { return };
+        let discarded = worker.client.discard_storage_copy(within(DISCARD_TIMEOUT, copy)).await;
+        if let Err(status) = discarded {
+            tracing::warn!(error = status.message(), "cannot remove an unused copy of the storage");
+        }
+    }
+}
+
+/// Records another attempt at the copy, and returns its number.
+async fn begin_attempt(task: &Task) -> Result<u32, Status> {
+    let mut number = 1_u32;
+    while task.value(&format!("attempt {number}")).is_some() {
+        number += 1;
+    }
+    task.note(Step::new(format!("attempt {number}"), &number)).await?;
+    Ok(number)
+}
