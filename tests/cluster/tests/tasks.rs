@@ -332,3 +332,34 @@ async fn a_released_client_cancels_by_disconnecting(site: &Site) -> Result<()> {
     ensure!(ended.cancelled && site.cluster.admin().vm("gone").await.is_err(), "{ended:?}");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_cancelled_plan_waits_for_its_switchovers_and_reports_where_the_vms_are() -> Result<()> {
+    let pair = Pair::small().await?;
+    let (east, west, admin) = (&pair.sites[EAST], &pair.sites[WEST], pair.cluster(WEST).admin());
+    let kernel = east.cluster.guest("any")?.kernel;
+    for vm in ["db", "web"] {
+        let create = format!("vm create {vm} --memory 64M --no-nic --kernel {}", kernel.display());
+        east.bell(&create).await?;
+        east.bell(&format!("vm disk add {vm} size=4M")).await?;
+        pair.enable(vm).await?;
+    }
+    let tier = |vm: &str| format!("[[tier]]\nname = \"{vm}\"\nvms = [\"{vm}\"]\n");
+    pair.apply_plan(WEST, &format!("name = \"shop\"\n{}{}", tier("db"), tier("web"))).await?;
+
+    // Once the owner has surrendered the first tier, it is too late to keep that tier there.
+    let hold = east.cluster.failpoints()?.hold("dr.switchover.surrendered")?;
+    let begun = west.bell("dr plan run shop --switchover --detach").await?;
+    let id = begun["task_id"].as_u64().context("no task")?;
+    hold.wait_reached(SOON).await?;
+    admin.ask(|mut it| async move { it.cancel_task(v1::TaskRequest { id }).await }).await?;
+    hold.release();
+    let ended = admin.task_ended(id, SOON).await?;
+    ensure!(ended.cancelled, "{ended:?}");
+    let report = west.bell("dr plan reports --number 1").await?.to_string();
+    for words in ["too late", "it is at this site", "it is still at site east"] {
+        ensure!(report.contains(words), "{report}");
+    }
+    ensure!(admin.vm("db").await.is_ok() && admin.vm("web").await.is_err());
+    pair.finish()
+}

@@ -13,9 +13,9 @@ use futures::future::join_all;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::run::{MOVERS_MAX, Mode, Recovered, Run, about};
+use super::run::{MOVERS_MAX, Mode, NOT_READY, Recovered, Run, about};
 use super::{cleanup, is_running, reports};
 use crate::base::commit;
 use crate::dr::{self, Problems, incoming, link};
@@ -95,25 +95,93 @@ impl Run<'_> {
         .await
     }
 
-    /// Runs the plan as a switchover. A consistency group switches over with the first tier that has one of its VMs.
+    /// Runs the plan as a switchover. If the run is cancelled, it waits until each switchover under way has been aborted
+    /// or has completed, and reports where the VMs are.
     pub(super) async fn switch_over(&mut self, cold: bool, dry_run: bool) -> Result<(), Status> {
-        let mut away = self.check().await?;
         if dry_run {
-            return Ok(());
+            return self.check().await.map(drop);
         }
-        self.prepare(&away).await?;
+        let mut result = self.switch_tiers(cold).await;
+        if result.is_ok() || self.canceller().is_none() {
+            return result;
+        }
+        // The owner may still be serving a request of the previous leader, for a tier that this run has not reached.
+        let unsettled = self.unsettled();
+        if self.task.is_resumed && !unsettled.is_empty() {
+            result = self.switch_all(&unsettled, cold).await.and(result);
+        }
+        self.note_sites();
+        result
+    }
+
+    /// A consistency group switches over with the first tier that has one of its VMs.
+    async fn switch_tiers(&mut self, cold: bool) -> Result<(), Status> {
+        let task = self.task;
+        let mut away = task.unless_cancelled(self.check()).await?;
+        task.unless_cancelled(self.prepare(&away)).await?;
         for tier in 0..self.resolved.tiers.len() {
             let (now, later): (Vec<_>, Vec<_>) =
                 away.into_iter().partition(|it| self.is_in(tier, it));
             away = later;
-            let moves = Vec::from_iter(now.iter().map(|it| self.switch_one(it, cold)));
-            let results = join_all(moves).await;
-            self.note_moves(&now, results);
+            self.switch_all(&now, cold).await?;
             self.keep_report().await?;
-            self.await_arrivals(tier).await;
-            self.bring_up(tier).await?;
+            let started = async {
+                self.await_arrivals(tier).await;
+                self.bring_up(tier).await
+            };
+            task.unless_cancelled(started).await?;
         }
         Ok(())
+    }
+
+    /// Switches the replications over together, and notes the result of each. Fails only if the run is cancelled. Each
+    /// switchover sees the cancellation itself, so none is dropped before its outcome is known.
+    async fn switch_all(&mut self, replications: &[Replication], cold: bool) -> Result<(), Status> {
+        let moves = Vec::from_iter(replications.iter().map(|it| self.switch_one(it, cold)));
+        let results = join_all(moves).await;
+        let unknown = results
+            .iter()
+            .find_map(|it| it.as_ref().err().filter(|it| it.code() == Code::Aborted).cloned());
+        self.note_moves(replications, results);
+        match self.canceller() {
+            Some(who) => Err(unknown.unwrap_or_else(|| self.task.give_up(&who))),
+            None => Ok(()),
+        }
+    }
+
+    fn canceller(&self) -> Option<String> {
+        self.task.canceller(&self.controller.state())
+    }
+
+    /// The replications that this site does not own, and for which the report has no result.
+    fn unsettled(&self) -> Vec<Replication> {
+        let has_result = |id: &str| {
+            let mut entries = self.resolved.members.iter().zip(&self.report.vms);
+            entries.any(|(member, entry)| member.replication == id && !entry.error.is_empty())
+        };
+        let state = self.controller.state();
+        let all = self.resolved.replications.values();
+        let current = all.filter_map(|it| state.dr.replications.get(&it.id));
+        current.filter(|it| it.role == Role::Replica && !has_result(&it.id)).cloned().collect()
+    }
+
+    /// Adds its present site to the report of each VM that is not ready.
+    fn note_sites(&mut self) {
+        let controller = self.controller;
+        let state = controller.state();
+        let entries = self.resolved.members.iter().zip(&mut self.report.vms);
+        for (member, entry) in entries.filter(|(_, entry)| entry.rto_ms == 0) {
+            let Some(replication) = state.dr.replications.get(&member.replication) else {
+                continue;
+            };
+            let place = if replication.owns() {
+                "at this site".to_owned()
+            } else {
+                format!("still at site {}", state.site_name(replication.peer))
+            };
+            let why = if entry.error.is_empty() { NOT_READY } else { entry.error.as_str() };
+            entry.error = format!("it is {place}: {why}");
+        }
     }
 
     async fn switch_one(&self, replication: &Replication, cold: bool) -> Moved {

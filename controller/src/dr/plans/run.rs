@@ -29,6 +29,7 @@ const KEEP_S_MAX: u64 = 30 * 86_400;
 /// How many replications are processed at once. Each of them occupies a data mover.
 pub const MOVERS_MAX: usize = 32;
 const PLAN_STEP: &str = "plan";
+pub const NOT_READY: &str = "the run stopped before this VM was ready";
 
 /// The parts of a [`Plan`] that a run needs, recorded when the run begins.
 #[derive(Message)]
@@ -197,9 +198,10 @@ pub async fn run(
     reports::open(task, &mut run.report).await?;
     run.recall_report();
     let result = match resolved {
-        // A test handles its cancellation itself, because it has to remove its copies.
-        Ok(()) if matches!(mode, Mode::Test | Mode::Drill) => Box::pin(run.execute(request)).await,
-        Ok(()) => task.unless_cancelled(run.execute(request)).await,
+        Ok(()) if mode == Mode::Failover => task.unless_cancelled(run.execute(request)).await,
+        // The other modes handle a cancellation themselves: a test removes its copies, and a switchover waits for the
+        // other site.
+        Ok(()) => Box::pin(run.execute(request)).await,
         Err(status) => Err(status),
     };
     let mut report = run.finish(result);
@@ -309,7 +311,7 @@ impl<'a> Run<'a> {
         if let Err(status) = result {
             report.error = status.message().to_owned();
             for vm in report.vms.iter_mut().filter(|it| it.rto_ms == 0 && it.error.is_empty()) {
-                vm.error = "the run stopped before this VM was ready".into();
+                vm.error = NOT_READY.into();
             }
         } else if let Some(vm) = report.vms.iter().find(|it| !it.error.is_empty()) {
             report.error = format!("VM {}: {}", vm.vm, vm.error);
