@@ -122,6 +122,8 @@ struct Status {
     completing: bool,
     complete: bool,
     failed: Option<Arc<LoadError>>,
+    /// How often the load was restarted after a failure.
+    retries: u64,
 }
 
 struct Pace {
@@ -156,6 +158,7 @@ impl Loader {
                 completing: false,
                 complete: false,
                 failed: None,
+                retries: 0,
             }),
             groups: OnceLock::new(),
             next: AtomicUsize::new(0),
@@ -256,6 +259,7 @@ impl Loader {
     /// bytes loaded.
     pub(crate) fn load(&self, chunks: &[u64], buffer: &mut AlignedBuf) -> u64 {
         let Some(first) = chunks.first().copied() else { return 0 };
+        let retries = self.status().retries;
         match self.read(chunks, buffer) {
             Ok(()) => {
                 // With `Sink::Behind` the pages were read straight into guest memory. The buffer is then unused and may
@@ -269,8 +273,14 @@ impl Loader {
             Err(error) => match self.read_again(first, error, buffer) {
                 Ok(()) => self.place(first, buffer.as_slice()),
                 Err(error) => {
+                    let status = self.status();
+                    // The load was restarted meanwhile, so this error may be from before the storage was repaired.
+                    if error.may_pass() && status.retries != retries {
+                        drop(status);
+                        return self.load(chunks, buffer);
+                    }
                     self.set_state(first, if error.may_pass() { UNREAD } else { FAILED });
-                    self.fail(error);
+                    self.fail_with(status, error);
                     0
                 }
             },
@@ -330,6 +340,7 @@ impl Loader {
         self.next.store(0, Ordering::Relaxed);
         self.ram.set_content(Content::Loading);
         status.failed = None;
+        status.retries += 1;
         accepted();
         Ok(true)
     }
@@ -384,16 +395,18 @@ impl Loader {
 
     /// Records and reports the first failure. The memory then stays incomplete unless the load is retried.
     pub(crate) fn fail(&self, error: LoadError) {
-        let event = LazyEvent::Failed { chunk: error.chunk(), error: error.to_string() };
-        {
-            let mut status = self.status();
-            if status.failed.is_some() || status.complete {
-                return;
-            }
-            self.ram.set_content(Content::Failed);
-            status.failed = Some(Arc::new(error));
-            self.changed.notify_all();
+        self.fail_with(self.status(), error);
+    }
+
+    fn fail_with(&self, mut status: MutexGuard<'_, Status>, error: LoadError) {
+        if status.failed.is_some() || status.complete {
+            return;
         }
+        let event = LazyEvent::Failed { chunk: error.chunk(), error: error.to_string() };
+        self.ram.set_content(Content::Failed);
+        status.failed = Some(Arc::new(error));
+        self.changed.notify_all();
+        drop(status);
         self.report(event);
     }
 

@@ -340,14 +340,9 @@ fn failed_load_can_be_retried() {
     assert!(restore.retry(|| {}).unwrap(), "the retry must be accepted");
     assert!(matches!(events.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
     repair(&sealed, &whole);
-    // A thread whose read failed before the repair can report that after the retry, which fails the load once more.
-    let LazyOptions { fill_threads, fault_threads, .. } = LazyOptions::default();
-    let is_complete = (0..=fill_threads + fault_threads).any(|_| {
-        let mut accepted = false;
-        assert!(restore.retry(|| accepted = true).unwrap() && accepted);
-        events.recv_timeout(LONG).unwrap() == LazyEvent::Complete
-    });
-    assert!(is_complete, "the load still fails after the repair");
+    let mut accepted = false;
+    assert!(restore.retry(|| accepted = true).unwrap() && accepted);
+    assert_eq!(events.recv_timeout(LONG).unwrap(), LazyEvent::Complete);
     restore.wait_done().unwrap();
     assert_eq!(&reader.join().unwrap(), &pages[&last]);
     assert_same(&target, &pages);
