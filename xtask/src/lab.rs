@@ -17,7 +17,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::cluster::build_guest;
 use crate::command::{Profile, cargo, root, run};
-use crate::{package, qemu, setup, test_disk};
+use crate::lab_tests::{self, Kind};
+use crate::{package, qemu, setup};
 
 const HELP: &str = "\
 Runs a cluster of emulated hosts on this machine. Each host is a QEMU machine with Debian's kernel and
@@ -40,6 +41,8 @@ Commands:
   tests      Run the VMM's and the agent's KVM tests inside a host; `tests plug boot`
              runs those of these modules
              [--share 2/4]  only the second quarter of the modules
+  clusters   Run the cluster tests inside a host, a minute or more each; takes modules, tests
+             or `--share` in the same way
   image      Only build the hosts' boot image
 
 With a lab that is up (another terminal, or `up --keep`):
@@ -66,8 +69,9 @@ Debian packages; LAB_MIRROR names another mirror. docs/dev/lab.md explains steps
 /// The directory with the files from which the hosts' boot image is built.
 const RECIPE: &str = "tests/lab/hosts";
 /// The lab commands that boot hosts.
-const BOOTING: [&str; 4] = ["up", "run", "image", TESTS];
+const BOOTING: [&str; 5] = ["up", "run", "image", TESTS, CLUSTERS];
 const TESTS: &str = "tests";
+const CLUSTERS: &str = "clusters";
 /// The programs that `--storage ceph` needs on this machine, with their Debian packages.
 const CEPH_PACKAGES: [(&str, &[&str]); 5] = [
     ("ceph", &["ceph-common"]),
@@ -149,10 +153,10 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
             return Ok(0);
         }
         lab.env("BELLWETHER_LAB_IMAGE", image);
-        if let [TESTS, names @ ..] = arguments {
+        if let [TESTS | CLUSTERS, names @ ..] = arguments {
             setup::ensure_test_packages()?;
-            words.truncate(1);
-            words.extend(test_disk::make(&place, names)?);
+            let kind = if command == TESTS { Kind::Vms } else { Kind::Clusters(profile) };
+            words = vec![TESTS.into(), lab_tests::list(&place, kind, names)?];
         }
     } else {
         build_lab(profile)?

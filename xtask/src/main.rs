@@ -10,6 +10,7 @@ mod cluster;
 mod command;
 mod fuzz;
 mod lab;
+mod lab_tests;
 #[cfg(test)]
 mod links;
 mod linux;
@@ -24,7 +25,6 @@ mod setup;
 mod sim;
 mod source;
 mod suite;
-mod test_disk;
 #[cfg(test)]
 mod tried_by;
 mod upgrade;

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 
 use self::runner::Scope;
+pub use self::runner::WITH_SERVERS;
 use crate::command::{cargo, guest_cargo, run};
 use crate::{cluster, lab, setup, sim, verify, web};
 

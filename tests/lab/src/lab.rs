@@ -14,7 +14,7 @@ use crate::channel::{Channel, Recipients};
 use crate::console::Console;
 use crate::fabric::{Direction, Fabric, Network, mac};
 use crate::listener::{self, HostChannels, Request};
-use crate::machine::{ExtraDisk, Image, Machine, Role, Spec, socket};
+use crate::machine::{Clock, ExtraDisk, Image, Machine, Role, Spec, socket};
 use crate::monitor::Monitor;
 use crate::supply::{Panel, Power, SwitchMode};
 use crate::timeline::{LAB, Timeline};
@@ -93,11 +93,10 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Creates a lab with a single host, which has a disk with test programs.
-    pub fn for_tests(plan: &Plan, name: &str, programs: &Path) -> Result<Self> {
+    /// Creates a lab with a single host, which can read this machine's files.
+    pub fn for_tests(plan: &Plan, name: &str, clock: Clock) -> Result<Self> {
         let mut lab = Self::empty(&plan.directory)?;
-        let extra_disks = vec![ExtraDisk { serial: "tests", path: programs.to_owned() }];
-        lab.add(plan, Spec { extra_disks, ..Spec::of(Role::Tests, name, 1) })?;
+        lab.add(plan, Spec::of(Role::Tests(clock), name, 1))?;
         Ok(lab)
     }
 

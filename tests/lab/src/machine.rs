@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
+use serde::Deserialize;
 
 use crate::fabric::{Network, mac, mac_text};
 use crate::supply::{Power, Supply};
@@ -19,8 +20,18 @@ const TRANSLATION_MIB: u32 = 192;
 pub enum Role {
     Node,
     Storage,
-    /// Runs test programs, and belongs to no cluster.
-    Tests,
+    /// Runs this machine's test programs, and belongs to no cluster.
+    Tests(Clock),
+}
+
+/// What the clock of a host follows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Clock {
+    Real,
+    /// One nanosecond per instruction, and real time while the CPU is idle. The host then appears to be as fast as
+    /// hardware, so timeouts hold however slow the emulation is.
+    Instructions,
 }
 
 /// The hardware of a machine.
@@ -33,7 +44,7 @@ pub struct Spec {
     pub cpus: u32,
     /// The size of the machine's own disk, without `extra_disks`.
     pub disk_mib: u64,
-    /// Further disks, from `/dev/vdd` on: test programs, or guests' images. The host's writes to them are discarded.
+    /// Further disks, from `/dev/vdd` on, with guests' images. The host's writes to them are discarded.
     pub extra_disks: Vec<ExtraDisk>,
     /// If set, the host mounts CephFS with this key instead of NFS.
     pub ceph_key: Option<String>,
@@ -55,7 +66,7 @@ impl Spec {
             Role::Node => (768, 1, 2048),
             // Use only one CPU. With two, each emulated by its own QEMU thread, the host's guests die of triple faults
             // (docs/dev/lab.md).
-            Role::Tests => (3072, 1, 512),
+            Role::Tests(_) => (5120, 1, 32 << 10),
         };
         Self {
             name: name.to_owned(),
@@ -154,8 +165,13 @@ impl Machine {
     }
 
     fn arguments(&self) -> Vec<String> {
+        let accelerator = match self.spec.role {
+            // QEMU counts instructions only with a single thread. A whole cluster's code needs the default cache size.
+            Role::Tests(Clock::Instructions) => "-accel tcg".to_owned(),
+            _ => format!("-accel tcg,thread=multi,tb-size={TRANSLATION_MIB}"),
+        };
         let mut words = vec![
-            format!("-accel tcg,thread=multi,tb-size={TRANSLATION_MIB}"),
+            accelerator,
             // The emulated CPU offers AMD-V with nested paging, whatever this machine's CPU is. ERMS is off, because
             // Linux would otherwise copy and clear memory by `rep movsb`, which QEMU emulates a byte at a time.
             "-cpu max,+svm,+npt,-erms -machine q35,usb=off,vmport=off".to_owned(),
@@ -163,6 +179,12 @@ impl Machine {
             format!("-m {} -smp {}", self.spec.memory_mib, self.spec.cpus),
             "-device virtio-rng-pci -device i6300esb -action watchdog=reset".to_owned(),
         ];
+        if let Role::Tests(clock) = self.spec.role {
+            let files =
+                "local,path=/,mount_tag=machine,security_model=none,readonly=on,multidevs=remap";
+            words.push(format!("-virtfs {files}"));
+            words.extend((clock == Clock::Instructions).then(|| "-icount shift=0".to_owned()));
+        }
         words.push(self.ports());
         words.extend(Network::ALL.map(|network| self.nic(network)));
         let mut arguments: Vec<String> =
@@ -232,7 +254,7 @@ impl Machine {
         let role = match self.spec.role {
             Role::Node => "node",
             Role::Storage => "storage",
-            Role::Tests => "tests",
+            Role::Tests(_) => "tests",
         };
         let ceph = self.spec.ceph_key.as_ref().map(|key| format!(" lab.ceph={key}"));
         // With `norandmaps` and `init_on_alloc=0`, an emulated host starts processes in half the time.

@@ -14,7 +14,7 @@ use bellwether_lab::debian::Variant;
 use bellwether_lab::lab::{Lab, Plan};
 use bellwether_lab::listener::{Client, ClientRequest};
 use bellwether_lab::machine::{ExtraDisk, Image};
-use bellwether_lab::programs::{Program, TestHost};
+use bellwether_lab::programs::{Program, Suite, TestHost};
 use bellwether_lab::scenario::{Library, Needs, Report, Runner, Scenario};
 use bellwether_lab::{client, form, shell};
 use clap::{Args, Parser, Subcommand};
@@ -110,9 +110,7 @@ enum Command {
     /// Run test programs in a host of their own.
     #[command(hide = true)]
     Tests {
-        /// A disk image with the test programs and the files that they need, at the same paths as on this machine.
-        disk: PathBuf,
-        /// A JSON file that lists the test programs, each with its `name`, working `directory`, `path` and `tests`.
+        /// A JSON file that describes the programs and their host.
         list: PathBuf,
     },
     /// List the hosts of the running lab, with their power state and cut links.
@@ -197,7 +195,7 @@ fn run(arguments: &Arguments) -> Result<i32> {
             library(arguments)?.print(&mut std::io::stdout())?;
             Ok(0)
         }
-        Command::Tests { disk, list } => run_tests(arguments, disk, list),
+        Command::Tests { list } => run_tests(arguments, list),
         Command::Run { .. } => run_scenarios(arguments),
         Command::List { json } => {
             client::command(directory, if *json { "list --json" } else { "list" })
@@ -262,23 +260,23 @@ fn plan(arguments: &Arguments, nodes: u8) -> Plan {
 
 /// Runs the test programs, and retries each failure once, as `cargo xtask test` does on a machine with KVM. The retry
 /// is needed because slow hosts miss deadlines, and an emulated host can stall indefinitely.
-fn run_tests(arguments: &Arguments, disk: &Path, list: &Path) -> Result<i32> {
+fn run_tests(arguments: &Arguments, list: &Path) -> Result<i32> {
     let text = fs::read(list).with_context(|| format!("read {}", list.display()))?;
-    let programs: Vec<Program> = serde_json::from_slice(&text)?;
+    let suite: Suite = serde_json::from_slice(&text)?;
     let plan = plan(arguments, 1);
-    let failed = run_programs(&plan, disk, &programs)?;
+    let failed = run_programs(&plan, &suite, &suite.programs)?;
     if failed.is_empty() {
         return Ok(0);
     }
     eprintln!("retrying on a new host: {}", names(&failed));
-    let failed = run_programs(&plan, disk, &failed)?;
+    let failed = run_programs(&plan, &suite, &failed)?;
     if failed.is_empty() { Ok(0) } else { bail!("tests failed twice in {}", names(&failed)) }
 }
 
 /// Runs the programs, and returns those that failed. If a program does not finish, the host on which it ran is not used
 /// again.
-fn run_programs(plan: &Plan, disk: &Path, programs: &[Program]) -> Result<Vec<Program>> {
-    let mut host = TestHost::boot(plan, disk)?;
+fn run_programs(plan: &Plan, suite: &Suite, programs: &[Program]) -> Result<Vec<Program>> {
+    let mut host = TestHost::boot(plan, suite)?;
     let mut failed = Vec::new();
     for program in programs {
         eprintln!("running {}", program.name);
@@ -294,7 +292,7 @@ fn run_programs(plan: &Plan, disk: &Path, programs: &[Program]) -> Result<Vec<Pr
             Err(error) => {
                 eprintln!("{error:#}; the remaining tests run on a new host");
                 drop(host);
-                host = TestHost::boot(plan, disk)?;
+                host = TestHost::boot(plan, suite)?;
                 false
             }
         };

@@ -1,36 +1,58 @@
 //! Runs this machine's test programs in a lab host, which has KVM even if this machine does not.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
 use crate::lab::{Lab, Plan};
+use crate::machine::Clock;
 
 const HOST: &str = "tests";
-/// A script that mounts the test programs' files at the same paths as on the build machine, because tests find their
-/// build artifacts by absolute path. The files are on an extra disk. Whatever the tests write under those paths goes to
-/// that disk, and is visible only to this lab host.
-const PREPARE: &str = "
+/// A script that mounts this machine's whole file system at `/tests`, because tests find their files and tools by
+/// absolute path. Whatever they write goes to the host's own disk. The arguments are the directories for temporary
+/// files, which become plain ext4 instead of an overlay.
+const PREPARE: &str = r#"
     set -e
-    mkdir /tests
-    mount -t ext4 /dev/vdd /tests
-    while read -r directory; do
-        mkdir -p \"$directory\"
-        mount --bind \"/tests$directory\" \"$directory\"
-    done </tests/directories
-    chmod 1777 /tmp
-    cp -an /tests/tools/. /
-    modprobe -a kvm-amd tun loop
+    modprobe -a 9p 9pnet_virtio kvm-amd tun loop fuse
     test -c /dev/kvm
-";
-const PREPARATION: Duration = Duration::from_secs(60);
+    mkdir /machine /own /tests
+    mount -t 9p -o ro,trans=virtio,cache=loose,msize=512000 machine /machine
+    mount -t ext4 /dev/vdc /own
+    mkdir /own/upper /own/work
+    mount -t overlay -o lowerdir=/machine,upperdir=/own/upper,workdir=/own/work tests /tests
+    for directory; do
+        mkdir -p "/own/scratch$directory" "/tests$directory"
+        chmod 1777 "/own/scratch$directory"
+        mount --bind "/own/scratch$directory" "/tests$directory"
+    done
+    for directory in /dev /proc /sys /run /lib/modules; do
+        mkdir -p "/tests$directory"
+        mount --rbind "$directory" "/tests$directory"
+    done
+"#;
+/// A script that runs a command with `/tests` as its root, in the directory that is its first argument. It cannot use
+/// `chroot`, which forbids user namespaces.
+const ENTER: &str =
+    r#"cd /tests && busybox pivot_root . mnt && cd "$1" && shift && exec "$@" 2>&1"#;
+const PREPARATION: Duration = Duration::from_secs(300);
 /// The timeout for a test program with all its tests, meant only to catch a hang. It is long because emulated CPUs are
 /// slow.
 const LONGEST: Duration = Duration::from_secs(1800);
 /// The prefix with which tests report that a guest lost data or ran twice.
 const BROKEN_PROMISE: &str = "broken promise: ";
+
+/// What a host is to run.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Suite {
+    pub clock: Clock,
+    /// The directories in which tests make temporary files.
+    pub scratch: Vec<String>,
+    /// Variables for the tests, as `NAME=VALUE`.
+    pub environment: Vec<String>,
+    pub programs: Vec<Program>,
+}
 
 /// A test program that cargo has built, and which of its tests to run.
 #[derive(Clone, Debug, Deserialize)]
@@ -52,18 +74,21 @@ pub struct Ended {
     pub text: String,
 }
 
-/// The lab host that runs test programs. They are on a disk that is attached to it.
+/// The lab host that runs test programs.
 pub struct TestHost {
     lab: Lab,
+    environment: Vec<String>,
 }
 
 impl TestHost {
-    pub fn boot(plan: &Plan, disk: &Path) -> Result<Self> {
-        let mut lab = Lab::for_tests(plan, HOST, disk)?;
+    pub fn boot(plan: &Plan, suite: &Suite) -> Result<Self> {
+        let mut lab = Lab::for_tests(plan, HOST, suite.clock)?;
         lab.switch_on(HOST)?;
         lab.await_boot(HOST)?;
-        lab.exec_ok(HOST, &["sh", "-c", PREPARE], PREPARATION).context("prepare the host")?;
-        Ok(Self { lab })
+        let mut argv = vec!["sh", "-c", PREPARE, "sh"];
+        argv.extend(suite.scratch.iter().map(String::as_str));
+        lab.exec_ok(HOST, &argv, PREPARATION).context("prepare the host")?;
+        Ok(Self { lab, environment: suite.environment.clone() })
     }
 
     /// Runs the tests one after the other.
@@ -73,9 +98,9 @@ impl TestHost {
             bail!("the path {} is not valid UTF-8", program.path.display());
         };
         let started = self.lab.timeline.now();
-        let script = "cd \"$1\" && shift && exec \"$@\" 2>&1";
-        let mut argv = vec!["sh", "-c", script, "sh", directory, path];
-        argv.extend(["--test-threads=1", "--include-ignored", "--exact"]);
+        let mut argv = vec!["unshare", "--mount", "sh", "-c", ENTER, "sh", directory, "env"];
+        argv.extend(self.environment.iter().map(String::as_str));
+        argv.extend([path, "--test-threads=1", "--include-ignored", "--exact"]);
         argv.extend(program.tests.iter().map(String::as_str));
         let outcome = self.lab.exec(HOST, &argv, "", LONGEST)?;
         Ok(Ended {

@@ -52,7 +52,7 @@ const SLOW_TESTS: &str = "\
 const CLUSTER_TESTS: &str = "package(bellwether-cluster-tests) & kind(test)";
 const MIGRATION_TESTS: &str = "test(/^(cancel|change_places|migration_faults|pre_copy|torture)::/)";
 /// Part of the name of each test that needs the programs of `cargo xtask setup --servers`.
-const WITH_SERVERS: &str = "with_servers_";
+pub const WITH_SERVERS: &str = "with_servers_";
 
 /// Which of the workspace's tests run. `Standard` is the union of `Crates` and `Clusters`. Apart from `Standard`, the
 /// scopes do not overlap, and together they cover every test.
