@@ -409,6 +409,10 @@ async fn request_switchover(
     let request =
         v1::RequestSwitchoverRequest { of: Some(v1::Generation { id, generation }), cold };
     let mut client = link::bulk(controller, peer).await?;
+    // Connecting can take a while, and a task that was cancelled meanwhile must not begin a switchover.
+    if task.canceller(&controller.state()).is_some() {
+        return Ok(None);
+    }
     // Do not interrupt this call on a cancellation. The owner answers only once its switchover task has begun. So a
     // later `AwaitSwitchover` call, which waits for that task to end, cannot arrive before the task exists.
     let mut reports = client.request_switchover(request).await.map_err(failed)?.into_inner();

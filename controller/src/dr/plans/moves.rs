@@ -108,7 +108,12 @@ impl Run<'_> {
         // The owner may still be serving a request of the previous leader, for a tier that this run has not reached.
         let unsettled = self.unsettled();
         if self.task.is_resumed && !unsettled.is_empty() {
-            result = self.switch_all(&unsettled, cold).await.and(result);
+            // This begins no switchover: for a cancelled task, `switchover_here` only waits for the owner.
+            let settled = self.switch_all(&unsettled, cold).await;
+            // Keep an earlier error which says that the outcome of a switchover is unknown.
+            if !result.as_ref().is_err_and(|it| it.code() == Code::Aborted) {
+                result = settled;
+            }
         }
         self.note_sites();
         result
