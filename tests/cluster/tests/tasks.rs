@@ -361,5 +361,19 @@ async fn a_cancelled_plan_waits_for_its_switchovers_and_reports_where_the_vms_ar
         ensure!(report.contains(words), "{report}");
     }
     ensure!(admin.vm("db").await.is_ok() && admin.vm("web").await.is_err());
+
+    // A cancelled failover does not give back a VM that it has taken over.
+    let hold = west.cluster.failpoints()?.hold("dr.arrival.promoted")?;
+    let begun = west.bell("dr plan run shop --failover --yes --detach").await?;
+    let id = begun["task_id"].as_u64().context("no task")?;
+    hold.wait_reached(SOON).await?;
+    admin.ask(|mut it| async move { it.cancel_task(v1::TaskRequest { id }).await }).await?;
+    let ended = admin.task_ended(id, SOON).await?;
+    ensure!(ended.cancelled, "{ended:?}");
+    let report = west.bell("dr plan reports --number 2").await?.to_string();
+    for words in ["it is at this site", "it is arriving at this site"] {
+        ensure!(report.contains(words), "{report}");
+    }
+    hold.release();
     pair.finish()
 }

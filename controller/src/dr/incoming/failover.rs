@@ -69,6 +69,29 @@ pub async fn failover(
     Ok(report)
 }
 
+/// Fails over as one part of a recovery plan's task. A cancellation ends the preparation and the wait for the VMs, but
+/// never interrupts the commit. So when this returns, the state shows which site owns the VMs.
+pub async fn failover_in_plan(
+    task: &Task,
+    id: &str,
+    request: &v1::FailoverRequest,
+) -> Result<v1::RecoveryReport, Status> {
+    let (controller, progress) = (&task.controller, Progress::default());
+    let prepared = prepare(controller, id, request, &task.by, &progress);
+    let (mut report, failover) = task.unless_cancelled(prepared).await?;
+    if let Some(failover) = failover {
+        change(controller, failover).await?;
+    }
+    let generation = std::mem::take(&mut report.number);
+    if generation != 0 {
+        tokio::select! {
+            arrived = follow(controller, id, generation, &progress) => arrived?,
+            _ = task.cancellation() => {}
+        }
+    }
+    Ok(report)
+}
+
 /// Returns the failover's report, and the command to commit. There is no command if this site is already the owner. The
 /// report's `number` field holds the generation whose VMs the caller must wait for, or 0 for none.
 async fn prepare(

@@ -31,7 +31,7 @@ use tonic::Status;
 use super::jobs;
 use crate::backup::mover::{Job, Mover, Output};
 use crate::base::controller::Controller;
-pub use failover::failover;
+pub use failover::{failover, failover_in_plan};
 pub use files::first_paths;
 pub use install::{install, promote};
 pub use local::{check_creatable, local_vm};

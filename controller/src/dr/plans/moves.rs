@@ -19,7 +19,6 @@ use super::run::{MOVERS_MAX, Mode, NOT_READY, Recovered, Run, about};
 use super::{cleanup, is_running, reports};
 use crate::base::commit;
 use crate::dr::{self, Problems, incoming, link};
-use crate::tasks::Progress;
 
 /// How long a run of a recovery plan waits for the VMs of one tier to arrive at this site. An earlier run may have
 /// begun to move them.
@@ -28,25 +27,44 @@ const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
 type Moved = Result<v1::RecoveryReport, Status>;
 
 impl Run<'_> {
+    /// Runs the plan as a failover. If the run is cancelled, it takes over no further VMs, and reports where the VMs are.
     pub(super) async fn fail_over(&mut self, dry_run: bool) -> Result<(), Status> {
-        let away = self.check().await?;
         if dry_run {
+            let away = self.check().await?;
             self.warn_of_losses(&away);
             return Ok(());
         }
+        let result = self.fail_tiers().await;
+        if result.is_err() && self.canceller().is_some() {
+            self.note_sites();
+        }
+        result
+    }
+
+    async fn fail_tiers(&mut self) -> Result<(), Status> {
+        let task = self.task;
+        let away = task.unless_cancelled(self.check()).await?;
         self.keep_report().await?;
-        self.prepare(&away).await?;
+        task.unless_cancelled(self.prepare(&away)).await?;
         self.progress.step("failing over");
         let slots = Semaphore::new(MOVERS_MAX);
         let moves = Vec::from_iter(away.iter().map(|it| self.fail_one(it, &slots)));
         let results = join_all(moves).await;
-        self.note_moves(&away, results);
+        self.end_moves(&away, results)?;
         self.keep_report().await?;
         for tier in 0..self.resolved.tiers.len() {
-            self.await_arrivals(tier).await;
-            self.bring_up(tier).await?;
+            self.start_tier(tier).await?;
         }
         Ok(())
+    }
+
+    async fn start_tier(&mut self, tier: usize) -> Result<(), Status> {
+        let task = self.task;
+        let started = async {
+            self.await_arrivals(tier).await;
+            self.bring_up(tier).await
+        };
+        task.unless_cancelled(started).await
     }
 
     /// Adds general warnings about a failover to the report of a plan's dry run. [`Self::check`] adds each VM's data
@@ -84,15 +102,7 @@ impl Run<'_> {
     async fn fail_one(&self, replication: &Replication, slots: &Semaphore) -> Moved {
         let (_slot, point) = (slots.acquire().await, Some(self.choice_for(replication)));
         let request = v1::FailoverRequest { point, no_start: true, ..Default::default() };
-        let current = dr::find(self.controller, &replication.id)?;
-        incoming::failover(
-            self.controller,
-            &current,
-            &request,
-            (self.by, None),
-            &Progress::default(),
-        )
-        .await
+        incoming::failover_in_plan(self.task, &replication.id, &request).await
     }
 
     /// Runs the plan as a switchover. If the run is cancelled, it waits until each switchover under way has been aborted
@@ -130,11 +140,7 @@ impl Run<'_> {
             away = later;
             self.switch_all(&now, cold).await?;
             self.keep_report().await?;
-            let started = async {
-                self.await_arrivals(tier).await;
-                self.bring_up(tier).await
-            };
-            task.unless_cancelled(started).await?;
+            self.start_tier(tier).await?;
         }
         Ok(())
     }
@@ -144,6 +150,15 @@ impl Run<'_> {
     async fn switch_all(&mut self, replications: &[Replication], cold: bool) -> Result<(), Status> {
         let moves = Vec::from_iter(replications.iter().map(|it| self.switch_one(it, cold)));
         let results = join_all(moves).await;
+        self.end_moves(replications, results)
+    }
+
+    /// Notes the result of each move. Fails only if the run is cancelled.
+    fn end_moves(
+        &mut self,
+        replications: &[Replication],
+        results: Vec<Moved>,
+    ) -> Result<(), Status> {
         let unknown = results
             .iter()
             .find_map(|it| it.as_ref().err().filter(|it| it.code() == Code::Aborted).cloned());
@@ -179,10 +194,12 @@ impl Run<'_> {
             let Some(replication) = state.dr.replications.get(&member.replication) else {
                 continue;
             };
-            let place = if replication.owns() {
-                "at this site".to_owned()
-            } else {
-                format!("still at site {}", state.site_name(replication.peer))
+            let peer = state.site_name(replication.peer);
+            let place = match replication.role {
+                Role::Arriving { .. } => "arriving at this site".to_owned(),
+                Role::Surrendered { .. } => format!("switching over to site {peer}"),
+                _ if replication.owns() => "at this site".to_owned(),
+                _ => format!("still at site {peer}"),
             };
             let why = if entry.error.is_empty() { NOT_READY } else { entry.error.as_str() };
             entry.error = format!("it is {place}: {why}");

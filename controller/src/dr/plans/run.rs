@@ -198,9 +198,7 @@ pub async fn run(
     reports::open(task, &mut run.report).await?;
     run.recall_report();
     let result = match resolved {
-        Ok(()) if mode == Mode::Failover => task.unless_cancelled(run.execute(request)).await,
-        // The other modes handle a cancellation themselves: a test removes its copies, and a switchover waits for the
-        // other site.
+        // Each mode handles a cancellation itself: a test removes its copies, and the others find out where the VMs are.
         Ok(()) => Box::pin(run.execute(request)).await,
         Err(status) => Err(status),
     };
