@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::check::{Target, target};
 use super::*;
-use crate::storage::new_volumes;
+use crate::storage::{new_volumes, volumes};
 
 fn operator(pool: Option<&str>, permission: Permission) -> Scope {
     let mut rights = Rights::default();
@@ -289,6 +289,20 @@ fn texts_and_errors_name_disks_and_show_no_host_path() {
         }
         assert_eq!(operator(None, Permission::VmView).censor(&state, text, ""), text);
     }
+}
+
+#[test]
+fn a_user_of_a_pool_sees_the_source_and_expiry_only_of_an_export() {
+    let (state, scope) = (cluster(), operator(Some("dev"), Permission::VmView));
+    let shown = |kind, pool: &str| {
+        let volume = new_volumes::volume(kind, "copy", "", "VM web");
+        let volume = Volume { pool: pool.into(), created_at: 5, ..volume };
+        let view = volumes::view(&scope, &state, "/s/copy", &volume);
+        scope.sees_volume(&state, &volume).then_some((view.source, view.expires_ms))
+    };
+    assert_eq!(shown(VolumeKind::Export, "dev"), Some(("VM web".to_owned(), 86_400_005)));
+    assert_eq!(shown(VolumeKind::Export, "dev-eu"), None);
+    assert_eq!(shown(VolumeKind::Disk, "dev"), Some((String::new(), 0)));
 }
 
 #[test]

@@ -25,6 +25,7 @@ use crate::scope::Scope;
 use crate::scope::handler::AdminApi;
 use crate::scope::listing::COMPLETE_LISTS;
 use crate::tasks::{Begin, Job, Task, job};
+use crate::transfer::export::KEPT_MS;
 
 pub const CREATE_DISK: Job = job!(CreateDisk, AdminApi::write_new_disk);
 
@@ -35,8 +36,9 @@ pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
     kind.ok_or_else(|| Status::invalid_argument("the kind of a volume is disk, image or export"))
 }
 
-fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume {
+pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume {
     let users = state.users_of(path).filter(|vm| scope.sees(&vm.profile.pool));
+    let is_export = volume.kind == VolumeKind::Export;
     v1::Volume {
         name: volume.name.clone(),
         kind: volume.kind.as_str().into(),
@@ -47,10 +49,11 @@ fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume
         used_by: users.map(|vm| vm.spec.name.clone()).collect(),
         created_at_ms: volume.created_at,
         // Hide the source from callers who see only some pools, because it can name a VM of another pool, or a URL with
-        // credentials.
-        source: if scope.sees("") { volume.source.clone() } else { String::new() },
+        // credentials. An export's source is the name that its VM had in the export's own pool.
+        source: if is_export || scope.sees("") { volume.source.clone() } else { String::new() },
         pool: volume.pool.clone(),
         task: 0,
+        expires_ms: if is_export { volume.created_at.saturating_add(KEPT_MS) } else { 0 },
     }
 }
 

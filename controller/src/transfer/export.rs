@@ -27,7 +27,7 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 
 pub const EXPORT: Job = job!(Export, AdminApi::write_ova);
 
-const KEPT_MS: u64 = 24 * 3_600_000;
+pub const KEPT_MS: u64 = 24 * 3_600_000;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Exports count against no quota, so the users of a pool can keep only this many.
 const PER_POOL_MAX: usize = 8;

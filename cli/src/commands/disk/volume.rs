@@ -65,9 +65,10 @@ pub async fn list(session: &Session<'_>, kind: Kind) -> Result<(), Failure> {
             Table::new(&["NAME", "SIZE", "STORAGE", "STATE", "SOURCE"]),
             "no images yet; see `bell image import --help`",
         ),
-        Kind::Export => {
-            (Table::new(&["NAME", "SIZE", "STORAGE", "STATE", "SOURCE", "CREATED"]), "no exports")
-        }
+        Kind::Export => (
+            Table::new(&["NAME", "SIZE", "STORAGE", "STATE", "SOURCE", "CREATED", "EXPIRES"]),
+            "no exports",
+        ),
     };
     for volume in &volumes {
         let v1::Volume { name, storage, state, used_by, path, source, .. } = volume.clone();
@@ -76,7 +77,9 @@ pub async fn list(session: &Session<'_>, kind: Kind) -> Result<(), Failure> {
             Kind::Disk if used_by.is_empty() => row.extend(["-".to_owned(), path]),
             Kind::Disk => row.extend([used_by.join(", "), path]),
             Kind::Image => row.push(source),
-            Kind::Export => row.extend([source, local(volume.created_at_ms)]),
+            Kind::Export => {
+                row.extend([source, local(volume.created_at_ms), local(volume.expires_ms)])
+            }
         }
         table.row(row);
     }

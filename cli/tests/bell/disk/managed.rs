@@ -138,10 +138,12 @@ fn an_export_is_listed_with_its_vm_and_deleted() {
         kind: "export".into(),
         name: "ova".into(),
         source: "VM web".into(),
+        expires_ms: 1_910_000_000_000,
         ..Default::default()
     };
     site.state.lock().unwrap().add(export, vec![0; 512]);
     site.expect("vm export --list", 0, "VM web");
+    site.expect("vm export --list", 0, "2030-07-");
     site.expect("vm export --delete ova", 2, "bell vm export --delete ova --yes");
     site.expect("vm export --delete ova --yes", 0, "export ova deleted");
     let missing = site.expect("vm export --delete ova --yes", 3, "there is no export `ova`");
