@@ -174,8 +174,10 @@ impl NewVolumes {
             source: source.into(),
             bytes,
             bytes_per_s: self.bytes_per_s,
-            resumable: self.task.as_ref().is_some_and(|task| task.keeps_running())
-                && files::can_resume(&self.controller.state()),
+            resumable: match &self.task {
+                Some(task) => task.writes_resumably().await?,
+                None => false,
+            },
         };
         let started = worker.client.clone().create_file(request).await;
         let bytes = follow_copy(self.task.as_deref(), step, &worker, started).await?;

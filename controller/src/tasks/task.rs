@@ -22,12 +22,15 @@ use super::attend::Ended;
 use super::{Begin, Progress, Reply, Running};
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
+use crate::base::files::can_resume;
 use crate::base::parts::Parts;
 use crate::scope::handler::AdminApi;
 
 /// How long a write is retried while its file is locked. A file that a node was writing for the previous leader stays
 /// locked until the node notices that this leader is gone.
 const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
+/// The step which records that an attempt has rewritten the task's files without updating their resume offsets.
+const STALE_OFFSETS: &str = "stale offsets";
 /// The bits of a version 7 UUID that are random.
 const RANDOM_BITS: u128 = (1 << 62) - 1;
 
@@ -176,6 +179,21 @@ impl Task {
     /// Records the step as done, without committing any other change.
     pub async fn note(&self, step: Step) -> Result<(), Status> {
         self.take(step.0, None).await.map(drop)
+    }
+
+    /// Whether the resume offsets that earlier attempts have saved beside their files are valid.
+    pub fn trusts_offsets(&self) -> bool {
+        can_resume(&self.controller.state()) && self.value(STALE_OFFSETS).is_none()
+    }
+
+    /// Decides whether the next file is written so that a later attempt can continue it. A write that is not can leave an
+    /// earlier attempt's offset behind, so after it this task trusts no offset again.
+    pub async fn writes_resumably(&self) -> Result<bool, Status> {
+        let is_resumable = self.keeps_running() && self.trusts_offsets();
+        if !is_resumable && self.is_resumed {
+            self.once(STALE_OFFSETS, ()).await?;
+        }
+        Ok(is_resumable)
     }
 
     /// Runs `write`, and retries it while the node refuses because a call from the previous leader may still have the

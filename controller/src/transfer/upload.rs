@@ -20,7 +20,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::import::{Product, SOURCE, SOURCE_CHARS_MAX, STORED};
 use super::movers::{can_convert, stored_bytes};
-use crate::base::files::{Worker, can_resume};
+use crate::base::files::Worker;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
 use crate::tasks::{Begin, Job, Reply, Running, Task, job};
@@ -161,7 +161,7 @@ impl AdminApi {
         let path = NewVolumes::recall(&task, ROLE).or_else(|| NewVolumes::recall(&task, SOURCE));
         // Below this version, a follower does not forward an upload that has an offset.
         let takes_offset = self.controller.state().version >= version::TASKS;
-        let path = path.filter(|_| takes_offset && can_resume(&self.controller.state()));
+        let path = path.filter(|_| takes_offset && task.trusts_offsets());
         if task.recall::<()>(STORED).is_some() {
             offset = header.bytes;
         } else if let Some(path) = path {
@@ -229,7 +229,7 @@ impl AdminApi {
         if task.is_resumed && !has_key {
             return Err(Status::aborted("the leader changed during the upload; start it again"));
         }
-        let can_wait = has_key && task.keeps_running() && can_resume(&self.controller.state());
+        let can_wait = has_key && task.writes_resumably().await?;
         task.unless_cancelled(self.relay_attempts(task, (path, header.bytes), can_wait)).await
     }
 

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::base::agents::within;
 use crate::base::commit::{confirm, refusal};
-use crate::base::files::{CALL_TIMEOUT, Worker, can_resume, staged_path};
+use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes, copying, follow_copy};
@@ -201,7 +201,7 @@ async fn replace_disks(
 
 impl Staged {
     async fn copy(&self, task: &Task) -> Result<(), Status> {
-        let resumable = task.keeps_running() && can_resume(&task.controller.state());
+        let resumable = task.writes_resumably().await?;
         if resumable {
             self.clear(task).await?;
         }

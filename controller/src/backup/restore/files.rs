@@ -14,7 +14,7 @@ use super::{Restore, is_instant};
 use crate::backup::mover::{self, Job, Mover, Output};
 use crate::backup::record::{self, INITRD, KERNEL, WITHOUT_NICS, paths};
 use crate::base::agents;
-use crate::base::files::{can_resume, no_worker};
+use crate::base::files::no_worker;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
 use crate::tasks::{Step, Task};
@@ -158,7 +158,7 @@ impl AdminApi {
     ) -> Result<(), Status> {
         let step = format!("restoring {}", vm.spec.name);
         task.progress.step(&step);
-        let resumable = task.keeps_running() && can_resume(&self.controller.state());
+        let resumable = task.writes_resumably().await?;
         let mut targets = Vec::new();
         for (index, file) in files.iter().enumerate() {
             if file.is_reused {
