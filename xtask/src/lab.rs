@@ -41,7 +41,7 @@ Commands:
   tests      Run the VMM's and the agent's KVM tests inside a host; `tests plug boot`
              runs those of these modules
              [--share 2/4]  only the second quarter of the modules
-  clusters   Run the cluster tests inside a host, a minute or more each; takes modules, tests
+  clusters   Run the cluster tests inside a host, minutes for each; takes modules, tests
              or `--share` in the same way
   image      Only build the hosts' boot image
 
