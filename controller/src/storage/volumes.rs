@@ -25,9 +25,10 @@ use crate::scope::Scope;
 use crate::scope::handler::AdminApi;
 use crate::scope::listing::COMPLETE_LISTS;
 use crate::tasks::{Begin, Job, Task, job};
-use crate::transfer::export::KEPT_MS;
 
 pub const CREATE_DISK: Job = job!(CreateDisk, AdminApi::write_new_disk);
+/// How long the cluster keeps an export.
+pub const EXPORT_KEPT_MS: u64 = 24 * 3_600_000;
 
 pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
     let kind = [VolumeKind::Disk, VolumeKind::Image, VolumeKind::Export]
@@ -53,7 +54,7 @@ pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Vo
         source: if is_export || scope.sees("") { volume.source.clone() } else { String::new() },
         pool: volume.pool.clone(),
         task: 0,
-        expires_ms: if is_export { volume.created_at.saturating_add(KEPT_MS) } else { 0 },
+        expires_ms: if is_export { volume.created_at.saturating_add(EXPORT_KEPT_MS) } else { 0 },
     }
 }
 

@@ -22,12 +22,11 @@ use crate::base::rpc::BoxStream;
 use crate::base::{agents, files};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
-use crate::storage::volumes::at_rest;
+use crate::storage::volumes::{EXPORT_KEPT_MS, at_rest};
 use crate::tasks::{Begin, Job, Step, Task, job};
 
 pub const EXPORT: Job = job!(Export, AdminApi::write_ova);
 
-pub const KEPT_MS: u64 = 24 * 3_600_000;
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Exports count against no quota, so the users of a pool can keep only this many.
 const PER_POOL_MAX: usize = 8;
@@ -144,7 +143,7 @@ impl AdminApi {
 /// Deletes the exports that nobody has deleted within a day. Runs while this controller leads.
 pub async fn expire(controller: Arc<Controller>) {
     loop {
-        let before_ms = controller.clock.now_ms().saturating_sub(KEPT_MS);
+        let before_ms = controller.clock.now_ms().saturating_sub(EXPORT_KEPT_MS);
         let is_expired = |it: &Volume| {
             (it.kind, it.state) == (VolumeKind::Export, VolumeState::Ready)
                 && it.created_at < before_ms
