@@ -135,6 +135,16 @@ fn a_task_conflict_names_the_blocking_task_and_never_blocks_a_failover() {
 }
 
 #[test]
+fn conflicting_work_is_refused_even_if_the_leader_proposes_it() {
+    let (mut model, vm) = cluster();
+    let revert = begin(&mut model, work(Operation::Revert, vm));
+    let (subject, by, pool) = Default::default();
+    let clone = WorkChange::Begin { subject, by, pool, work: work(Operation::Clone, vm) };
+    let Outcome::Rejected(refusal) = model.apply(Change::Work(clone)) else { panic!("accepted") };
+    assert!(refusal.text.contains(&format!("bell task wait {revert}")), "{refusal:?}");
+}
+
+#[test]
 fn a_switchover_blocks_clones_and_refusals_name_it_rather_than_its_save_task() {
     let (mut model, vm) = cluster();
     let switchover = begin(&mut model, work(Operation::Switchover, vm));

@@ -10,6 +10,7 @@ use crate::command::{Change, Command, Outcome, Rejection};
 use crate::state::{Level, State};
 use crate::tasks::cancel::apply::{ENDED, refused};
 use crate::tasks::cancel::cancelled_by;
+use crate::tasks::exclusion::{Rule, with_remedy};
 use crate::tasks::task::append_to_log;
 use crate::tasks::work::{RESULT, RUNNING_MAX, Target, Work, WorkChange, WorkStep};
 use crate::version::TASKS;
@@ -95,6 +96,13 @@ impl State {
                     return Err(Rejection::conflict(format!(
                         "{RUNNING_MAX} long operations are under way, which is the limit; try again when one has ended"
                     )));
+                }
+                // The leader has checked this, but it does not see a start that is still being committed if that request's
+                // client has gone.
+                if self.version >= TASKS
+                    && let Some(obstacle) = self.obstacle((&work, Rule::Refused), [])
+                {
+                    return Err(Rejection::conflict(with_remedy(&obstacle.text, obstacle.task)));
                 }
                 let id = self.insert_cluster_task(at, ClusterTaskKind::Work, subject, by);
                 if let Some(task) = self.active_cluster_task(id) {
