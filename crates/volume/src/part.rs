@@ -36,7 +36,7 @@ pub(crate) const FILE_MODE: u32 = 0o600;
 const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
 /// How long to wait for the previous writer's lock. If a former leader started that write, the lock is held until the
 /// agent notices that the leader is gone.
-const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
+pub(crate) const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
 const VERSION_BYTES_MAX: usize = 2048;
 const SIDECAR_BYTES_MAX: u64 = 64 + VERSION_BYTES_MAX as u64;
 
@@ -118,7 +118,7 @@ fn remove_own_sidecar(destination: &Path) -> Result<Option<()>> {
     if_found(fs::remove_file(&path).context("remove", &path))
 }
 
-fn open(path: &Path, how: Open) -> io::Result<File> {
+pub(crate) fn open(path: &Path, how: Open) -> io::Result<File> {
     open_undelegated(path, how.flags(OFlags::NOFOLLOW.bits().cast_signed()))
 }
 

@@ -9,23 +9,20 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bellwether_broker::fs::Open;
+use bellwether_claim::DiskLock;
 use bellwether_claim::identity::refresh_name;
-use bellwether_claim::{DiskLock, open_undelegated};
-use rustix::fs::OFlags;
 
 use super::plan::LOST_AND_FOUND;
 use crate::disk::lock;
 use crate::error::{Context, Result, VolumeError, if_found};
-use crate::part::FILE_MODE;
+use crate::part::{FILE_MODE, RESUME_WAIT_MAX, open};
 use crate::target::sync_parent;
 use crate::{Progress, Report};
 
 pub(super) const JOURNAL: &str = "storage-move.journal";
-/// How long to wait for the lock of an earlier attempt, which holds it until the agent notices that its leader is gone.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// One attempt at a storage copy that can be resumed.
 #[derive(Clone, Default, Debug)]
@@ -91,10 +88,9 @@ impl Journal {
     }
 
     fn locked(to: &Path, how: Open, report: Report) -> Result<Self> {
-        let (path, until) = (to.join(JOURNAL), Instant::now() + LOCK_WAIT_MAX);
+        let (path, until) = (to.join(JOURNAL), Instant::now() + RESUME_WAIT_MAX);
         refresh_name(&path);
-        let how = how.flags(OFlags::NOFOLLOW.bits().cast_signed());
-        let file = open_undelegated(&path, how).context("open", &path)?;
+        let file = open(&path, how).context("open", &path)?;
         let _lock = loop {
             match lock(&file, &path, false) {
                 Err(VolumeError::InUse { .. }) if Instant::now() < until => {
