@@ -29,7 +29,7 @@ const SKIPPED: [(&str, &str); 2] = [
     ("browser", "emulated hosts are too slow for Chromium"),
 ];
 
-/// Writes the list of what a host is to run, and returns its path. The list has the tests in `names`, or all if `names`
+/// Writes the list of a host's tests, and returns its path. The list has the tests in `names`, or all if `names`
 /// is empty.
 pub fn list(place: &Path, kind: Kind, names: &[&str]) -> Result<PathBuf> {
     build_guest()?;

@@ -39,7 +39,7 @@ pub fn run(catalog: &Catalog, job: &v1::RestoreJob, link: &Link) -> Result<v1::B
         let reader = catalog.repository.reader(backup.file(&wanted.name)?)?;
         let (target, on_demand) = (target(wanted.file.as_ref())?, wanted.on_demand);
         let is_resumable = wanted.resumable && !on_demand;
-        // What an earlier attempt has stored needs no more space.
+        // The data that an earlier attempt has stored needs no more space.
         let surveyed_bytes = if is_resumable { resume_offset(&target)? } else { 0 };
         let mut file =
             Planned { target, reader, on_demand, is_resumable, data: Vec::new(), surveyed_bytes };

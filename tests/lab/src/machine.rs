@@ -24,7 +24,7 @@ pub enum Role {
     Tests(Clock),
 }
 
-/// What the clock of a host follows.
+/// The time source of a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Clock {
