@@ -155,7 +155,7 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         lab.env("BELLWETHER_LAB_IMAGE", image);
         if let [TESTS | CLUSTERS, names @ ..] = arguments {
             setup::ensure_test_packages()?;
-            let kind = if command == TESTS { Kind::Vms } else { Kind::Clusters(profile) };
+            let kind = if command == TESTS { Kind::Vms } else { Kind::Clusters(profile, released) };
             words = vec![TESTS.into(), lab_tests::list(&place, kind, names)?];
         }
     } else {

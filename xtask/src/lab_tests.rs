@@ -11,16 +11,17 @@ use serde_json::{Value, json};
 use crate::cluster::build_guest;
 use crate::command::{Profile, cargo, output, root};
 use crate::suite::WITH_SERVERS;
+use crate::upgrade::RELEASED_DIR;
 use crate::{prerequisites, sim};
 
 /// Which of the tests that need KVM run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum Kind<'a> {
     /// The tests that start VMs without a cluster. They run in real time.
     Vms,
     /// The clusters of processes, built with this profile. Their timeouts hold only if the host's clock counts
-    /// instructions.
-    Clusters(Profile),
+    /// instructions. With the directory of a release's programs, the tests of an upgrade from it can run too.
+    Clusters(Profile, Option<&'a Path>),
 }
 
 /// The modules that do not run, and why.
@@ -31,15 +32,17 @@ const SKIPPED: [(&str, &str); 2] = [
 
 /// Writes the list of a host's tests, and returns its path. The list has the tests in `names`, or all if `names`
 /// is empty.
-pub fn list(place: &Path, kind: Kind, names: &[&str]) -> Result<PathBuf> {
+pub fn list(place: &Path, kind: Kind<'_>, names: &[&str]) -> Result<PathBuf> {
     build_guest()?;
     let path = env::var("PATH").context("read PATH")?;
     let mut environment = vec![format!("PATH={path}")];
     let (clock, modules) = match kind {
-        Kind::Vms => ("real", modules_of(&build(&["hypervisor", "node-agent"])?)?),
-        Kind::Clusters(profile) => {
+        Kind::Vms => ("real", modules_of(&build(&["hypervisor", "node-agent"])?, false)?),
+        Kind::Clusters(profile, released) => {
             environment.push(format!("BELLWETHER_BIN_DIR={}", profile.directory().display()));
-            ("instructions", one_by_one(&modules_of(&build(&["tests/cluster"])?)?))
+            environment.extend(released.map(|it| format!("{RELEASED_DIR}={}", it.display())));
+            let modules = modules_of(&build(&["tests/cluster"])?, released.is_some())?;
+            ("instructions", one_by_one(&modules))
         }
     };
     let suite = json!({
@@ -93,7 +96,8 @@ fn named(mut modules: Vec<Value>, names: &[&str]) -> Result<Vec<Value>> {
 }
 
 /// Lists the programs' tests by module. Tests with prerequisites are included, because an emulated host meets them all.
-fn modules_of(programs: &[Value]) -> Result<Vec<Value>> {
+/// The other ignored tests are included only with `all_ignored`.
+fn modules_of(programs: &[Value], all_ignored: bool) -> Result<Vec<Value>> {
     let with_prerequisites = prerequisites::tests()?;
     let has_prerequisite = |test: &str| {
         with_prerequisites.iter().any(|it| test.rsplit("::").next() == Some(&it.function))
@@ -105,7 +109,7 @@ fn modules_of(programs: &[Value]) -> Result<Vec<Value>> {
         };
         let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
         let is_run =
-            |test: &&str| has_prerequisite(test) || !listed(&ignored).any(|it| it == *test);
+            |test: &&str| all_ignored || has_prerequisite(test) || !listed(&ignored).any(|it| it == *test);
         modules.extend(by_module(program, listed(&all).filter(is_run))?);
     }
     for (name, reason) in SKIPPED {

@@ -20,7 +20,7 @@ use crate::{cluster, lab, setup, sim};
 /// about 15 minutes on two cores after the builds.
 ///
 /// The upgrade from 0.2 runs tests/cluster/tests/upgrade.rs on this machine, in about two minutes. That also checks
-/// backups, and upgrades one of two paired sites before the other.
+/// backups, and upgrades one of two paired sites before the other. Without /dev/kvm, it runs on an emulated host.
 #[derive(clap::Args)]
 pub struct Args {
     /// The release to begin with [default: each in turn]
@@ -51,7 +51,10 @@ impl Release {
     }
 }
 
-/// The programs of a release. Each is built by the package of the same name.
+/// The variable that tells the upgrade tests where the released programs are.
+pub const RELEASED_DIR: &str = "BELLWETHER_RELEASED_DIR";
+
+/// The programs of a release.
 const PROGRAMS: [&str; 6] = [
     "bell",
     "bellwether-agent",
@@ -83,7 +86,8 @@ fn upgrade(release: Release, programs: &Path) -> Result<()> {
         Release::First => {
             in_lab(&["run", &root().join("tests/lab/upgrade.scenario").to_string_lossy()], programs)
         }
-        Release::Second => on_this_machine(programs),
+        Release::Second if setup::check_kvm().is_ok() => on_this_machine(programs),
+        Release::Second => in_lab(&["clusters", "upgrade"], programs),
     }
 }
 
@@ -95,11 +99,10 @@ fn in_lab(words: &[&str], programs: &Path) -> Result<()> {
 }
 
 fn on_this_machine(programs: &Path) -> Result<()> {
-    setup::check_kvm()?;
     cluster::build_guest()?;
     run(&mut cargo(&["build", "--workspace", "--bins"]))?;
     let mut test = cargo(&["test", "--workspace", "--test", "cluster", "--", "upgrade::"]);
-    run(test.args(["--ignored", "--test-threads=1"]).env("BELLWETHER_RELEASED_DIR", programs))
+    run(test.args(["--ignored", "--test-threads=1"]).env(RELEASED_DIR, programs))
 }
 
 /// A directory with the released programs. They are built once.
@@ -131,9 +134,12 @@ fn check_out(commit: &str, source: &Path) -> Result<()> {
 }
 
 /// Builds the release's programs in our own target directory. They do not collide with our crates there, because the
-/// versions differ.
+/// versions differ. With the settings of our `lab` profile, they share the dependencies that we have compiled.
 fn build(source: &Path) -> Result<()> {
-    let mut build = cargo(&["build", "--locked", "--profile", Profile::Lab.name()]);
-    build.args(PROGRAMS.into_iter().flat_map(|name| ["-p", name, "--bin", name]));
+    let mut build = cargo(&["build", "--locked", "--workspace", "--profile", Profile::Lab.name()]);
+    for setting in ["lto='off'", "codegen-units=1", "panic='unwind'", "incremental=false"] {
+        build.args(["--config", &format!("profile.lab.{setting}")]);
+    }
+    build.args(PROGRAMS.into_iter().flat_map(|name| ["--bin", name]));
     run(build.current_dir(source).env("CARGO_TARGET_DIR", sim::target()?))
 }

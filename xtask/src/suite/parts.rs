@@ -58,7 +58,7 @@ const PARTS: &[Part] = &[
     Part("emulated-vms-3", WithoutKvm, Xtask(&["lab --profile dev tests --share 3/4"])),
     Part("emulated-vms-4", WithoutKvm, Xtask(&["lab --profile dev tests --share 4/4"])),
     Part("upgrade-0.1", Any, Xtask(&["upgrade-test --from 0.1"])),
-    Part("upgrade-0.2", WithKvm, Xtask(&["upgrade-test --from 0.2"])),
+    Part("upgrade-0.2", Any, Xtask(&["upgrade-test --from 0.2"])),
     Part("lab-power", Any, Xtask(&["lab run power-loss leader-and-node two-nodes two-nodes-lost host-reboot freeze-and-thaw"])),
     Part("lab-restarts", Any, Xtask(&["lab run cold-start cluster-shutdown rolling-restart maintain"])),
     Part("lab-controllers", Any, Xtask(&["lab run no-controllers lost-quorum"])),
