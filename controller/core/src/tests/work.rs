@@ -177,14 +177,18 @@ fn checkpoint_names_conflict_only_within_a_vm_and_a_running_plan_is_locked() {
 
 #[test]
 fn work_does_not_begin_once_its_name_is_taken_or_its_vm_is_gone() {
-    let (model, vm) = cluster();
-    let clone = |vm, name: &str| {
+    let (mut model, vm) = cluster();
+    let taken = model.state.vm_name(vm);
+    let mut begins = |vm, name: &str| {
         let targets = [Target::Vm(vm), Target::NewVm(name.into())].into();
-        model.state.check_targets(&Work { targets, ..work(Operation::Clone, vm) })
+        let work = Work { targets, ..work(Operation::Clone, vm) };
+        let (subject, by, pool) = Default::default();
+        let begin = WorkChange::Begin { subject, by, pool, work };
+        matches!(model.apply(Change::Work(begin)), Outcome::Task(_))
     };
-    assert!(clone(vm, "twin").is_ok());
-    assert!(clone(vm, &model.state.vm_name(vm)).is_err());
-    assert!(clone(VmId::from_uuid(Default::default()), "twin").is_err());
+    assert!(!begins(vm, &taken));
+    assert!(!begins(VmId::from_uuid(Default::default()), "twin"));
+    assert!(begins(vm, "twin"));
 }
 
 #[test]

@@ -124,7 +124,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
             self.admit(run, &subject, &work).map_err(|it| refused::<L>(&it))?;
         }
         // The work is now registered, so no request can delete its VM or take the VM name that it needs. Check that no
-        // request has already done so.
+        // request has already done so. `apply` repeats this check, but only from cluster version 3 on.
         run.log.state().check_targets(&work).map_err(L::rejected)?;
         work.request.take_if(|_| !run.keeps_running);
         let recorded = match run.log.state().version {

@@ -97,12 +97,14 @@ impl State {
                         "{RUNNING_MAX} long operations are under way, which is the limit; try again when one has ended"
                     )));
                 }
-                // The leader has checked this, but it does not see a start that is still being committed if that request's
-                // client has gone.
-                if self.version >= TASKS
-                    && let Some(obstacle) = self.obstacle((&work, Rule::Refused), [])
-                {
-                    return Err(Rejection::conflict(with_remedy(&obstacle.text, obstacle.task)));
+                // The leader has checked both, but it does not see a change that is still being committed if that
+                // request's client has gone.
+                if self.version >= TASKS {
+                    if let Some(obstacle) = self.obstacle((&work, Rule::Refused), []) {
+                        let text = with_remedy(&obstacle.text, obstacle.task);
+                        return Err(Rejection::conflict(text));
+                    }
+                    self.check_targets(&work)?;
                 }
                 let id = self.insert_cluster_task(at, ClusterTaskKind::Work, subject, by);
                 if let Some(task) = self.active_cluster_task(id) {
