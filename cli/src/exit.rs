@@ -190,14 +190,21 @@ fn remedy(status: &Status, cause: &str, subject: &Subject) -> Option<String> {
     if let Some(own) = status.metadata().get(REMEDY_HEADER).and_then(|it| it.to_str().ok()) {
         return Some(own.to_owned());
     }
-    // These errors have many causes, so their general advice is only a guess. Omit it if the message has the form
-    // `CAUSE; REMEDY`.
+    // These errors have many causes, so their general advice is only a guess.
     let is_guess = status.code() == Code::FailedPrecondition
         || matches!(subject, Subject::Backup | Subject::Recovery);
-    if is_guess && split_remedy(cause).1.is_some() {
+    if is_guess && ends_with_remedy(cause) {
         return None;
     }
     general_remedy(status.code(), subject)
+}
+
+/// Whether a message has the form `CAUSE; REMEDY`.
+///
+/// Controllers send a remedy as metadata only if the cause itself has a semicolon, and releases 0.1 and 0.2 never do.
+/// The answer only decides whether a line of general advice is printed. The message and the exit code stay the same.
+pub fn ends_with_remedy(message: &str) -> bool {
+    split_remedy(message).1.is_some()
 }
 
 fn general_remedy(code: Code, subject: &Subject) -> Option<String> {

@@ -8,7 +8,6 @@ mod secret;
 mod user;
 
 use bellwether_proto::v1;
-use bellwether_schema::split_remedy;
 use tonic::{Response, Status};
 
 pub use self::credentials::{certificate, token};
@@ -17,7 +16,7 @@ pub use self::role::role;
 pub use self::secret::read_secret;
 pub use self::user::user;
 use crate::client::{Cluster, Service, Sessions};
-use crate::exit::{Exit, Failure, Subject};
+use crate::exit::{Exit, Failure, Subject, ends_with_remedy};
 use crate::output::local;
 
 pub async fn current_session(cluster: &Cluster) -> Result<v1::Session, Failure> {
@@ -41,7 +40,7 @@ async fn change<S: Service, T>(
     cluster.change(what, &Subject::Cluster, call).await.map_err(|failure| match failure.exit {
         Exit::Unknown => failure.remedy("check `bell audit list` before you retry"),
         // The cluster's message already ends with a remedy. Drop the default remedy, which is about VMs.
-        _ if split_remedy(&failure.message).1.is_some() => Failure { remedy: None, ..failure },
+        _ if ends_with_remedy(&failure.message) => Failure { remedy: None, ..failure },
         _ => failure,
     })
 }
