@@ -4,7 +4,7 @@
 use bellwether_core::command::Change;
 use bellwether_core::fencing::ha::HaChange;
 use bellwether_core::placement::balance::{self, Loads, Mode, Plan, Usage};
-use bellwether_core::{Liveness, Outcome, Place, Runner, State, Step, Vm};
+use bellwether_core::{Liveness, Outcome, Place, Runner, State, Step, StepEvent, Vm};
 use bellwether_types::VmId;
 
 use crate::admin::{self, AdminReply, HOST};
@@ -76,7 +76,7 @@ fn plan(state: &State, mut busy_percent: impl FnMut(&Vm) -> u64) -> Plan {
 
 /// Checks one committed command: while a VM's failover is suspended, no unreachable runner is revoked and no takeover
 /// begins.
-pub fn check(before: &State, after: &State) -> Result<(), String> {
+pub fn check(before: &State, change: Option<&Change>, after: &State) -> Result<(), String> {
     let liveness = |runner: &Runner| {
         let node = before.nodes.get(&runner.node)?;
         (node.boot_id == Some(runner.boot_id)).then_some(&node.liveness)
@@ -90,8 +90,11 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
     // a migration fail, the guest no longer runs. Its runner may then be revoked although failover is suspended, but
     // the takeover must still wait for the suspension to end.
     let was_sealed = |old: &Vm| {
-        let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
-        matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))
+        let Some(Change::Advance { task, event, .. }) = change else { return false };
+        let has_failed = after.tasks.get(task).is_some_and(|it| matches!(it.outcome, Some(Err(_))));
+        old.task == Some(*task)
+            && has_failed
+            && before.tasks.get(task).is_some_and(|it| is_sealed_for_network(&it.step, event))
     };
     for old in before.vms.values().filter(|vm| before.ha.covering(vm.id).is_some()) {
         let Some(new) = after.vms.get(&old.id) else { continue };
@@ -109,4 +112,20 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         return Err(format!("VM {} {what} although its failover is suspended", old.spec.name));
     }
     Ok(())
+}
+
+/// Whether `event` seals a guest for a migration over the network, or ends a step that resumes such a guest. The loss of
+/// a runner does not count, because a suspension must keep that from revoking it.
+fn is_sealed_for_network(step: &Step, event: &StepEvent) -> bool {
+    match (step, event) {
+        (_, StepEvent::RunnerLost { .. }) => false,
+        (_, StepEvent::Sealed { file, .. } | StepEvent::SealedFor { file, .. })
+        | (
+            Step::Resume { file, .. }
+            | Step::Activate { file: Some(file), .. }
+            | Step::ClaimBack { file, .. },
+            _,
+        ) => file.is_direct(),
+        _ => false,
+    }
 }

@@ -44,12 +44,16 @@ pub fn applied(world: &World, it: &Applied<'_>) {
     }
 }
 
-/// Logs the reason for a VM's placement.
+/// Logs the reason for a VM's placement. If a task repeats its last placement, the line gets the source `task`, which a
+/// scenario's decision log omits.
 fn placed(world: &World, after: &State, task: &Task, event: &StepEvent) {
     let StepEvent::Placed { node, why } = event else { return };
     if matches!(task.step, Step::Prepare(_)) {
         let name = after.node_name(*node);
-        world.say("place", format!("VM {} is placed on {name}. {why}", task.vm_name));
+        let text = format!("VM {} is placed on {name}. {why}", task.vm_name);
+        let last = world.placements.borrow_mut().insert(task.id, text.clone());
+        let source = if last.as_ref() == Some(&text) { "task" } else { "place" };
+        world.say(source, text);
     }
 }
 

@@ -198,7 +198,7 @@ impl Oracle {
         if let Err(broken) = crate::access::check(&self.reference, it.after) {
             self.fail(format!("2: {broken}"));
         }
-        if let Err(broken) = crate::availability::check(&self.reference, it.after) {
+        if let Err(broken) = crate::availability::check(&self.reference, change, it.after) {
             self.fail(format!("4: {broken}"));
         }
         match change {

@@ -133,6 +133,7 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
             }
         }
         world.log.borrow_mut().clear();
+        world.placements.borrow_mut().clear();
         world.opened_at.set(world.kernel.now());
         crate::narrate::opening(world);
     }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bellwether_agent_core::Durable;
 use bellwether_core::{Outcome, Place, State, Timing};
 use bellwether_lease::LeaseView;
-use bellwether_types::{Arbiter, BootId, Epoch, NodeId, StateFileRef, VmId, WatchdogBound};
+use bellwether_types::{Arbiter, BootId, Epoch, NodeId, StateFileRef, TaskId, VmId, WatchdogBound};
 
 use crate::coverage::Coverage;
 use crate::fencer::Armed;
@@ -76,6 +76,8 @@ pub struct World {
     /// The last cluster event written to the decision log.
     pub log_seen: std::cell::Cell<u64>,
     pub places: RefCell<BTreeMap<VmId, Place>>,
+    /// The last placement that was logged for each task.
+    pub placements: RefCell<BTreeMap<TaskId, String>>,
     pub cluster: Cluster,
     pub timing: Timing,
     pub shared_rng: RefCell<Rng>,
@@ -141,6 +143,7 @@ impl World {
             log: RefCell::default(),
             log_seen: std::cell::Cell::new(1),
             places: RefCell::default(),
+            placements: RefCell::default(),
             cluster: cluster.clone(),
             timing: Timing { shutdown_ms: 8_000, ..Timing::default() },
             shared_rng: RefCell::new(Rng::of(seed, "world")),

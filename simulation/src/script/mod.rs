@@ -20,7 +20,6 @@ mod lines;
 mod released;
 pub(crate) mod words;
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 
 pub use expect::Expectation;
@@ -106,7 +105,7 @@ impl Script {
     }
 
     pub(crate) fn judge(&self, run: &Run) -> Played {
-        let entries = without_repetitions(run.log.iter().filter_map(decision_line));
+        let entries = Vec::from_iter(run.log.iter().filter_map(decision_line));
         let log: Vec<String> = entries.iter().map(written).collect();
         let until_ms = self.scenario.heal_at_ms;
         let evidence = Evidence { timeline: &run.timeline, log: &log, until_ms };
@@ -166,25 +165,6 @@ fn decision_line(line: &Line) -> Option<Line> {
         (other, None) => (other, text.clone()),
     };
     Some(Line { at_ms: *at_ms, source: source.to_owned(), text })
-}
-
-/// Drops a placement line if it repeats the previous placement of the same VM.
-fn without_repetitions(lines: impl Iterator<Item = Line>) -> Vec<Line> {
-    let mut placements: BTreeMap<String, String> = BTreeMap::new();
-    let mut is_new = |line: &Line| {
-        let (vm, rest) = line.text.split_once(" is placed on ").unwrap_or_default();
-        if line.source == "place" {
-            let last = placements.insert(vm.to_owned(), rest.to_owned());
-            return last.is_none_or(|last| last != rest);
-        }
-        // A new task of this VM places it again, so forget the previous placement.
-        if let Some((_, vm)) = line.text.split_once(" of VM ").filter(|_| line.source == "cluster")
-        {
-            placements.remove(&format!("VM {}", vm.split(' ').next().unwrap_or_default()));
-        }
-        true
-    };
-    lines.filter(|line| is_new(line)).collect()
 }
 
 /// Formats a log line. Times are in tenths of a second, so that small timing changes do not alter the recorded logs.
