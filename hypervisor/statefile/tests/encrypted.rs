@@ -157,7 +157,7 @@ fn golden_path() -> PathBuf {
 fn the_golden_file_of_format_3_still_opens() {
     let Inspection { header, hash } = StateFile::inspect(&golden_path()).unwrap();
     assert_eq!(header.version, FORMAT_ENCRYPTED);
-    assert_eq!(hash.map(|byte| format!("{byte:02x}")).concat(), GOLDEN_HASH);
+    assert_eq!(bellwether_types::hex::encode(&hash), GOLDEN_HASH);
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories, _) = written(directory.path());
     let expect = Expect { hash, ..expect(&sealed) };

@@ -98,7 +98,7 @@ fn golden_path() -> PathBuf {
 fn the_golden_file_of_format_4_still_opens() {
     let Inspection { header, hash } = StateFile::inspect(&golden_path()).unwrap();
     assert_eq!(header.version, FORMAT_PACKED);
-    assert_eq!(hash.map(|byte| format!("{byte:02x}")).concat(), GOLDEN_HASH);
+    assert_eq!(bellwether_types::hex::encode(&hash), GOLDEN_HASH);
     let directory = tempfile::tempdir().unwrap();
     let (sealed, memories) = written(directory.path(), Some(&key()), true);
     let expect = Expect { hash, ..expect(&sealed) };

@@ -290,7 +290,7 @@ fn the_golden_file_of_format_2_still_opens() {
     let directory = tempfile::tempdir().unwrap();
     let Inspection { header, hash } = StateFile::inspect(&golden_path()).unwrap();
     assert_eq!((header.identity, header.version), (identity(), FORMAT_ROUNDS));
-    assert_eq!(hash.map(|byte| format!("{byte:02x}")).concat(), GOLDEN_HASH);
+    assert_eq!(bellwether_types::hex::encode(&hash), GOLDEN_HASH);
     let (sealed, memories) = golden(directory.path());
     let mut file = StateFile::open(&golden_path(), &Expect { hash, ..expect(&sealed) }).unwrap();
     assert_eq!(read_all(&file).unwrap(), memories);

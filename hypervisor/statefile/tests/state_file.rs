@@ -270,7 +270,7 @@ fn the_golden_file_of_format_1_still_opens() {
     let Inspection { header, hash } = StateFile::inspect(&golden_path()).unwrap();
     let Identity { vm_id, epoch, generation } = identity();
     assert_eq!(header.identity, identity());
-    assert_eq!(hash.map(|byte| format!("{byte:02x}")).concat(), GOLDEN_HASH);
+    assert_eq!(bellwether_types::hex::encode(&hash), GOLDEN_HASH);
     let expect = Expect { vm_id, epoch, generation: Some(generation), hash };
     let mut file = StateFile::open(&golden_path(), &expect).unwrap();
     assert_eq!(read_all(&file).unwrap(), golden_memories());

@@ -181,8 +181,7 @@ impl Receiver {
         let mut body = vec![0; header("content-length: ").parse()?];
         stream.read_exact(&mut body).await?;
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY.as_bytes()), &body);
-        let signature =
-            tag.as_ref().iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
+        let signature = bellwether_types::hex::encode(tag.as_ref());
         let status = match head.split(' ').nth(1).unwrap_or_default() {
             _ if header("x-bellwether-signature: sha256=") != signature => "403 Forbidden",
             "/moved" => "307 Temporary Redirect\r\nLocation: /errors",

@@ -282,7 +282,7 @@ fn lacks_key(file: &Path) -> Result<()> {
 /// Whether the key appears as text, as the `Debug` form of bytes, or in hexadecimal.
 fn shows_key(contents: &[u8]) -> bool {
     let listed = format!("{:?}", KEY.as_bytes());
-    let hexadecimal: String = KEY.bytes().map(|byte| format!("{byte:02x}")).collect();
+    let hexadecimal = bellwether_types::hex::encode(KEY.as_bytes());
     let text = String::from_utf8_lossy(contents);
     [KEY, listed.trim_matches(['[', ']']), &hexadecimal].iter().any(|form| text.contains(form))
 }

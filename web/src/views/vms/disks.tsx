@@ -146,7 +146,7 @@ function AddDisk({ seen }: { seen: Seen }) {
   const mayCreate = can('volume.manage', vm.pool);
 
   const create = async () => {
-    const body = { name: values.name, bytes: values.gib * GIB, storage, pool: vm.pool };
+    const body = { name: values.name, bytes: values.gib * GIB, storage, pool: vm.pool, keep_running: true };
     const path = (await ok(api.POST('/disks', { body }))).volume?.path ?? '';
     // If attaching fails, the next attempt uses this disk.
     set({ path });
