@@ -1,7 +1,7 @@
 //! Moves the default storage: the node copies it, and one commit then switches to the copy.
 //!
 //! If the task outlives its leader, the node keeps a journal in the destination, and the next leader's attempt copies
-//! only the files that are incomplete or have changed. Each attempt is a step of the task. Committing that step settles
+//! only what is missing or has changed. Each attempt is a step of the task. Committing that step settles
 //! whether an earlier attempt has switched, and its number makes the node refuse that attempt's delayed calls.
 
 use std::path::Path;
@@ -61,7 +61,9 @@ impl AdminApi {
         }
         let subject = format!("move of the default storage to {}", to.display());
         task.begin(Begin { subject, request: request.encode_to_vec(), ..Begin::default() }).await?;
-        copy.attempt = begin_attempt(task).await?;
+        // Each attempt adds a step, so this number is higher than that of any earlier attempt.
+        copy.attempt = task.read(|work| work.steps.len() as u32) + 1;
+        task.note(Step::new(format!("attempt {}", copy.attempt), &())).await?;
         let since_event = match self.copy_files(task, &to, &copy).await {
             Ok(since_event) => since_event,
             Err(status) => {
@@ -155,14 +157,4 @@ impl AdminApi {
             tracing::warn!(error = status.message(), "cannot remove an unused copy of the storage");
         }
     }
-}
-
-/// Records another attempt at the copy, and returns its number.
-async fn begin_attempt(task: &Task) -> Result<u32, Status> {
-    let mut number = 1_u32;
-    while task.value(&format!("attempt {number}")).is_some() {
-        number += 1;
-    }
-    task.note(Step::new(format!("attempt {number}"), &number)).await?;
-    Ok(number)
 }

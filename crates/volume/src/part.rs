@@ -36,7 +36,7 @@ pub(crate) const FILE_MODE: u32 = 0o600;
 const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
 /// How long to wait for the previous writer's lock. If a former leader started that write, the lock is held until the
 /// agent notices that the leader is gone.
-pub(crate) const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
+const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
 const VERSION_BYTES_MAX: usize = 2048;
 const SIDECAR_BYTES_MAX: u64 = 64 + VERSION_BYTES_MAX as u64;
 
@@ -78,7 +78,7 @@ fn stored_bytes(destination: &Path) -> u64 {
 }
 
 /// The offset and the source's version in `PATH.part.pos`.
-fn read_sidecar(destination: &Path) -> (u64, String) {
+pub(crate) fn read_sidecar(destination: &Path) -> (u64, String) {
     let read = || {
         let path = sidecar_path(destination);
         fs::refresh_name(&path);
@@ -130,6 +130,17 @@ fn open_part(target: &Target) -> Result<File> {
 
 fn names(path: &Path, file: &File) -> bool {
     matches!(Naming::of(path, file), Ok(Naming::SameFile))
+}
+
+/// Repeats `try_lock` while it finds its file in use, for as long as a previous writer may take to stop.
+pub(crate) fn wait_for_writer<T>(try_lock: impl Fn() -> Result<T>) -> Result<T> {
+    let until = Instant::now() + RESUME_WAIT_MAX;
+    loop {
+        match try_lock() {
+            Err(VolumeError::InUse { .. }) if Instant::now() < until => {}
+            outcome => return outcome,
+        }
+    }
 }
 
 /// The result of [`Part::resume`].
@@ -185,22 +196,20 @@ impl Part {
         report: &dyn Fn(u64) -> Result<()>,
     ) -> Result<Resumed> {
         let (destination, path) = (target.path(), part_path(target.path()));
-        let until = Instant::now() + RESUME_WAIT_MAX;
-        let mut part = loop {
+        let found = wait_for_writer(|| {
             if let Some(bytes) = complete_bytes(destination)? {
                 return Ok(Resumed::Complete(bytes));
             }
             report(stored_bytes(destination))?;
             let file = open_part(target)?;
             match lock(&file, &path, false) {
-                Ok(lock) => break Self::new(target, file, lock),
-                Err(error) if Instant::now() >= until => return Err(error),
-                Err(VolumeError::InUse { .. }) => {}
+                Ok(lock) => Ok(Resumed::Part(Self::new(target, file, lock))),
                 // The previous writer has committed or removed the `.part` file since we opened it, so try again.
-                Err(_) if !names(&path, &file) => {}
-                Err(error) => return Err(error),
+                Err(_) if !names(&path, &file) => Err(VolumeError::InUse { path: path.clone() }),
+                Err(error) => Err(error),
             }
-        };
+        })?;
+        let Resumed::Part(mut part) = found else { return Ok(found) };
         // Check again whether the file is complete. Another writer may have renamed its `.part` file into place just
         // before this one opened that path, which then created a new, empty file.
         if let Some(bytes) = complete_bytes(destination)? {

@@ -12,21 +12,24 @@ mod plan;
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::ErrorKind;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
 pub use self::journal::Attempt;
 use self::journal::{Journal, list, not_empty};
 use self::plan::{Entry, Kind, Plan, version_of};
 use crate::copy::copy;
-use crate::disk::set_owner;
+use crate::disk::{remove, set_owner};
 use crate::error::{Context, Result, VolumeError, if_found};
-use crate::part::{FILE_MODE, Part, part_path};
-use crate::source::Source;
+use crate::part::{Part, Resumed, part_path, read_sidecar};
+use crate::source::{Source, allocated_bytes};
 use crate::space::{require_space, writing_to};
 use crate::target::{DIRECTORY_MODE, Target, sync_parent};
-use crate::writer::Writer;
 use crate::{Progress, Report};
+
+/// Each file is written resumably under this name, and then renamed. Its own name would not do, because the storage may
+/// hold both `NAME` and `NAME.part`.
+const STAGED: &str = "storage-move.file";
 
 /// Copies the contents of `from` with their holes, modes and modification times, and returns their size.
 ///
@@ -50,8 +53,8 @@ pub fn begin_storage_copy(from: &Path, to: &Path, attempt: &Attempt, report: Rep
     writing_to(to, || Journal::create(to, attempt, report).map(drop))
 }
 
-/// Like [`copy_storage`], into a reserved directory. Keeps each complete file whose source has not changed since an
-/// earlier attempt copied it. A failure leaves the files for the next attempt.
+/// Like [`copy_storage`], into a reserved directory. Keeps what earlier attempts have copied of each file whose source
+/// has not changed since. A failure leaves the complete files for the next attempt.
 pub fn resume_storage_copy(
     from: &Path,
     to: &Path,
@@ -112,6 +115,9 @@ impl NewTree<'_> {
         let from = &fs::canonicalize(from).context("open", from)?;
         let plan = Plan::new(from, to, mark, report)?;
         let kept = self.prune(&plan.entries)?;
+        // A crash can leave a complete file under this name, with no record of its source.
+        let staged = to.join(STAGED);
+        if_found(fs::remove_file(&staged).context("remove", &staged))?;
         let total_bytes = plan.total_bytes;
         let reached = |bytes: u64| report(Progress { bytes: bytes.min(total_bytes), total_bytes });
         let old_mark = Source::open(&from.join(mark))?;
@@ -119,11 +125,15 @@ impl NewTree<'_> {
         let new_mark = Part::create(&Target::new(Some(to), &to.join(mark))?)?;
         // Copying the marker file also tests whether reflinks work. If they do, the copy needs no free space.
         if !new_mark.writer().reflink(&old_mark)? {
-            require_space(to, plan.needed_bytes(&kept))?;
+            // The partial file is either continued or emptied, so its space is available in both cases.
+            let held_bytes = fs::metadata(part_path(&staged)).map_or(0, |it| allocated_bytes(&it));
+            require_space(to, plan.needed_bytes(&kept).saturating_sub(held_bytes))?;
             copy(&old_mark, new_mark.writer(), to, &|_| Ok(()))?;
         }
         keep_attributes(new_mark.file(), &old_mark.metadata, &to.join(mark))?;
         self.fill(from, &plan.entries, &kept, &reached)?;
+        // A partial file remains if its source was deleted.
+        remove(&self.staged()?)?;
         sync_parent(&to.join(mark))?;
         self.begin(mark)?;
         new_mark.commit(|| reached(total_bytes))?;
@@ -132,7 +142,12 @@ impl NewTree<'_> {
 
     fn discard(self) -> Result<()> {
         self.prune(&[])?;
+        remove(&self.staged()?)?;
         self.journal.remove()
+    }
+
+    fn staged(&self) -> Result<Target> {
+        Target::new(Some(self.to), &self.to.join(STAGED))
     }
 
     /// Removes what earlier attempts have created, except the directories and the up-to-date files among `wanted`.
@@ -176,8 +191,15 @@ impl NewTree<'_> {
         kept: &HashSet<PathBuf>,
         reached: &dyn Fn(u64) -> Result<()>,
     ) -> Result<()> {
+        // Continue the interrupted file before copying any other, which would overwrite it.
+        let (_, interrupted) = read_sidecar(&self.to.join(STAGED));
+        let mut ordered: Vec<&Entry> = entries.iter().collect();
+        ordered.sort_by_key(|it| match &it.kind {
+            Kind::File { version, .. } => *version != interrupted && !kept.contains(&it.name),
+            _ => false,
+        });
         let mut copied_bytes = 0_u64;
-        for Entry { name, kind } in entries {
+        for Entry { name, kind } in ordered {
             reached(copied_bytes)?;
             if !kept.contains(name) {
                 self.begin(name)?;
@@ -215,14 +237,24 @@ impl NewTree<'_> {
         reached: &dyn Fn(u64) -> Result<()>,
     ) -> Result<()> {
         // The source storage is in use, so this file may have been deleted since the storage was listed.
-        let Some(source) = if_found(Source::open(&from.join(name)))? else { return Ok(()) };
-        let path = self.to.join(name);
-        let file = File::options().write(true).create_new(true).mode(FILE_MODE).open(&path);
-        let file = file.context("create", &path)?;
-        copy(&source, Writer::new(&file, &path), self.to, reached)?;
-        keep_attributes(&file, &source.metadata, &path)?;
-        // This version was read before the data. So if the source changed during the copy, it is copied again.
-        self.journal.record(name, &version_of(&source.metadata))
+        let Some(mut source) = if_found(Source::open(&from.join(name)))? else { return Ok(()) };
+        // The version is read before the data. So if the source changes during the copy, the next attempt starts again.
+        let version = version_of(&source.metadata);
+        let (staged, path) = (self.staged()?, self.to.join(name));
+        let Resumed::Part(mut part) = Part::resume(&staged, Ok, &|_| reached(0))? else {
+            return Err(not_empty(self.to, Path::new(STAGED)));
+        };
+        if part.version() != version {
+            part.restart(&version)?;
+        }
+        source.start = part.offset();
+        let advance = |offset| part.advance(offset).and_then(|()| reached(offset));
+        let copied = copy(&source, part.writer(), self.to, &advance);
+        part.interrupt_if_cancelled(copied)?;
+        part.commit(|| Ok(()))?;
+        fs::rename(staged.path(), &path).context("rename", staged.path())?;
+        keep_attributes(&File::open(&path).context("open", &path)?, &source.metadata, &path)?;
+        self.journal.record(name, &version)
     }
 
     /// Prepares the creation of an entry. An entry directly in `to` is recorded, because only recorded ones are ever

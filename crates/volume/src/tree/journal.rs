@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use bellwether_broker::fs::Open;
 use bellwether_claim::DiskLock;
@@ -18,7 +17,7 @@ use bellwether_claim::identity::refresh_name;
 use super::plan::LOST_AND_FOUND;
 use crate::disk::lock;
 use crate::error::{Context, Result, VolumeError, if_found};
-use crate::part::{FILE_MODE, RESUME_WAIT_MAX, open};
+use crate::part::{FILE_MODE, open, wait_for_writer};
 use crate::target::sync_parent;
 use crate::{Progress, Report};
 
@@ -88,17 +87,12 @@ impl Journal {
     }
 
     fn locked(to: &Path, how: Open, report: Report) -> Result<Self> {
-        let (path, until) = (to.join(JOURNAL), Instant::now() + RESUME_WAIT_MAX);
+        let path = to.join(JOURNAL);
         refresh_name(&path);
         let file = open(&path, how).context("open", &path)?;
-        let _lock = loop {
-            match lock(&file, &path, false) {
-                Err(VolumeError::InUse { .. }) if Instant::now() < until => {
-                    report(Progress::default())?;
-                }
-                outcome => break outcome?,
-            }
-        };
+        let _lock = wait_for_writer(|| {
+            lock(&file, &path, false).or_else(|error| report(Progress::default()).and(Err(error)))
+        })?;
         Ok(Self { file, path, bytes: 0, versions: HashMap::new(), _lock })
     }
 

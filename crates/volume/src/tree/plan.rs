@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use bellwether_broker::fs::parent;
 use rustix::io::Errno;
 
+use super::STAGED;
 use super::journal::JOURNAL;
 use crate::error::{Context, Result, VolumeError, if_found};
+use crate::part::{part_path, sidecar_path};
 use crate::source::Source;
 use crate::{Progress, Report};
 
@@ -39,17 +41,20 @@ pub(super) enum Kind {
 }
 
 impl Plan {
-    /// Lists everything below `from`, except the marker file `mark`, a journal and `lost+found`. `from` must be
-    /// canonical.
+    /// Lists everything below `from`, except the marker file `mark`, a copy's own files and `lost+found`. `from`
+    /// must be canonical.
     pub(super) fn new(from: &Path, to: &Path, mark: &Path, report: Report) -> Result<Self> {
         let mut plan = Self::default();
+        let mut skipped = vec![mark.to_owned(), JOURNAL.into(), LOST_AND_FOUND.into()];
+        let staged = Path::new(STAGED);
+        skipped.extend([staged.to_owned(), part_path(staged), sidecar_path(staged)]);
         let mut directories = vec![PathBuf::new()];
         while let Some(directory) = directories.pop() {
             let path = from.join(&directory);
             for entry in fs::read_dir(&path).context("list", &path)? {
                 report(Progress::default())?;
                 let name = directory.join(entry.context("list", &path)?.file_name());
-                if [mark, Path::new(JOURNAL), Path::new(LOST_AND_FOUND)].contains(&name.as_path()) {
+                if skipped.contains(&name) {
                     continue;
                 }
                 let Some(kind) = if_found(plan.inspect(&from.join(&name), from, to))? else {

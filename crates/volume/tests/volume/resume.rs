@@ -52,7 +52,7 @@ fn assert_holds(disk: &Target, mibs: [u8; 4]) {
 }
 
 /// Whether the file system copies in one step, which leaves nothing to resume.
-fn has_reflinks(source: &Path) -> bool {
+pub fn has_reflinks(source: &Path) -> bool {
     let clone = tempfile::tempfile_in(source.parent().unwrap()).unwrap();
     bellwether_broker::fs::clone_file(File::open(source).unwrap(), clone).is_ok()
 }

@@ -7,6 +7,7 @@ use bellwether_volume::{
 };
 use tempfile::{TempDir, tempdir};
 
+use super::resume::has_reflinks;
 use super::*;
 
 pub const MARK: &str = "cluster.id";
@@ -147,6 +148,69 @@ fn a_resumed_copy_keeps_only_the_files_whose_source_is_unchanged() {
     assert_eq!(kept.metadata().unwrap().ino(), fs::metadata(to.join("disks/a.raw")).unwrap().ino());
     assert_same(&from.join("disks/old/b.raw"), &to.join("disks/old/b.raw"));
     assert_eq!(names(&to.join("disks")), ["a.raw", "old"]);
+}
+
+/// Interrupts a copy after the first of the two extents of `disks/a.raw`, which is then the only disk. Overwrites the
+/// start of the partial file, so that a test can tell whether it is continued.
+fn interrupt_within_a_file(from: &Path, to: &Path) {
+    fs::remove_file(from.join("disks/old/b.raw")).unwrap();
+    begin_storage_copy(from, to, &attempt(0), &proceed).unwrap();
+    let cancel = |it: Progress| (it.bytes < 3 * MIB).then_some(()).ok_or(VolumeError::Cancelled);
+    assert_fails(resume_storage_copy(from, to, MARK, &attempt(1), &cancel), "cancelled");
+    let part = File::options().write(true).open(to.join("storage-move.file.part")).unwrap();
+    part.write_all_at(b"kept", 0).unwrap();
+}
+
+#[test]
+fn a_resumed_copy_continues_within_a_file() {
+    let (_dir, from, to) = storages();
+    if has_reflinks(&from.join("disks/a.raw")) {
+        return;
+    }
+    interrupt_within_a_file(&from, &to);
+    // These are listed before the interrupted file.
+    let others = ["new", "new.part", "new.part.pos"];
+    for name in others {
+        fs::write(from.join(name), name).unwrap();
+    }
+    resume_storage_copy(&from, &to, MARK, &attempt(2), &proceed).unwrap();
+    let mut expected = fs::read(from.join("disks/a.raw")).unwrap();
+    expected[..4].copy_from_slice(b"kept");
+    assert!(fs::read(to.join("disks/a.raw")).unwrap() == expected);
+    for name in others {
+        assert_same(&from.join(name), &to.join(name));
+    }
+}
+
+#[test]
+fn a_partial_file_is_dropped_if_its_source_changes_or_the_copy_is_discarded() {
+    for case in ["changed", "deleted", "discarded"] {
+        let (_dir, from, to) = storages();
+        let disk = from.join("disks/a.raw");
+        if has_reflinks(&disk) {
+            return;
+        }
+        interrupt_within_a_file(&from, &to);
+        if case == "discarded" {
+            discard_storage_copy(&to, MARK, &attempt(1), &proceed).unwrap();
+            assert_eq!(names(&to), ["lost+found"]);
+            continue;
+        }
+        if case == "changed" {
+            let changed = File::options().write(true).open(&disk).unwrap();
+            changed.write_all_at(b"new", 2 * MIB).unwrap();
+            // The clock may not have ticked since the file was created.
+            changed.set_modified(std::time::UNIX_EPOCH).unwrap();
+        } else {
+            fs::remove_file(&disk).unwrap();
+        }
+        resume_storage_copy(&from, &to, MARK, &attempt(2), &proceed).unwrap();
+        finish_storage_copy(&to, &attempt(2), &proceed).unwrap();
+        assert_eq!(names(&to), ["claims", MARK, "disks", "lost+found"]);
+        if case == "changed" {
+            assert_same(&disk, &to.join("disks/a.raw"));
+        }
+    }
 }
 
 #[test]
