@@ -11,10 +11,11 @@ use std::time::Duration;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, DEFAULT_STORAGE};
 use bellwether_core::{State, version};
+use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use prost::Message;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::new_volumes::follow_copy;
 use super::storages::normalised;
@@ -71,11 +72,13 @@ impl AdminApi {
                 return Err(status);
             }
         };
+        failpoint::hold("storage.copied").await;
         let moved =
             Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
         if let Err(status) = task.commit(Step::result(v1::WorkProgress::default()), moved).await {
-            // After any other error, the commit may still take effect, so the copy must stay.
-            if task.has_given_up() {
+            // This code means that the commit was rejected, or was never proposed. After any other error it may still
+            // take effect, so the copy must stay.
+            if status.code() == Code::FailedPrecondition {
                 self.discard_copy(&to, copy).await;
             }
             return Err(status);

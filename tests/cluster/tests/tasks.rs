@@ -138,6 +138,16 @@ async fn a_move_of_the_default_storage_keeps_its_complete_files(
     let disk = disks_of(site, "web").await?.remove(0);
     let disk = to.join(disk.strip_prefix(site.cluster.storage())?);
     let line = format!("storage move default --to {} --detach", to.display());
+    // A change of the cluster after the copy makes the last commit fail.
+    let hold = site.cluster.failpoints()?.hold("storage.copied")?;
+    let task = site.bell(&line).await?["task_id"].clone();
+    hold.wait_reached(SOON).await?;
+    let spare = site.cluster.root().join("spare");
+    fs::create_dir(&spare)?;
+    site.bell(&format!("storage add spare --path {}", spare.display())).await?;
+    hold.release();
+    site.refused(&format!("task wait {task}"), "the cluster changed").await?;
+    ensure!(files_below(&to).is_empty(), "the rejected move left its files");
     for is_cancelled in [true, false] {
         let hold = site.cluster.failpoints()?.hold("copy.begun")?;
         let task = site.bell(&line).await?["task_id"].clone();
