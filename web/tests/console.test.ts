@@ -297,7 +297,9 @@ step('a VM is exported, imported from the download, and deleted with its disks',
   await submit(admin, 'Export');
   await admin.locator('.toast').getByRole('link', { name: 'Download' }).waitFor();
   await visit(admin, '/storages');
-  const link = admin.getByRole('table', { name: 'Exports' }).getByRole('link', { name: 'Download' });
+  const table = admin.getByRole('table', { name: 'Exports' });
+  await table.locator('time', { hasText: /^in (23 h|1 d)$/ }).waitFor();
+  const link = table.getByRole('link', { name: 'Download' });
   const buffer = await (await admin.request.get((await link.getAttribute('href')) ?? '')).body();
   await button(admin.locator('.toast', { hasText: 'The OVA of original' }), 'Dismiss').click();
 

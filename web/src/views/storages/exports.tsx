@@ -35,6 +35,7 @@ export function Exports() {
           { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
           { title: 'Storage', cell: storageLink },
           { title: 'Created', cell: (it) => <Time ms={it.created_at_ms} /> },
+          { title: 'Expires', cell: (it) => <Time ms={it.expires_ms} never="Unknown" /> },
           rowMenu(
             (it: Volume) => it.name,
             (it) => [it.state === 'ready' && deletion(it, 'The OVA is deleted. Its VM is not affected.')],
