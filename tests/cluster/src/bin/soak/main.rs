@@ -60,6 +60,9 @@ struct Cli {
     /// Leave out the operations whose names contain one of these texts
     #[arg(long, value_name = "TEXT,..", value_delimiter = ',')]
     skip: Vec<String>,
+    /// Run only the operations of these names, in this order, again and again
+    #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
+    only: Vec<String>,
     /// How long to retry a failing command, or to wait for the clusters to match the model
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     timeout: u64,
@@ -88,13 +91,21 @@ async fn main() -> Result<()> {
     let end = Instant::now() + Duration::from_secs(cli.minutes * 60);
     let release = Release::under_test().await?;
     eprintln!("soak: testing {release:?}");
-    let operations = operations::available(&cli.skip, release, has_bridge);
+    let mut operations = operations::available(&cli.skip, release, has_bridge);
+    if !cli.only.is_empty() {
+        operations = operations::named(&operations, &cli.only)?;
+    }
     let mut total = Successes::from_iter(operations.iter().map(|it| (it.name, 0)));
     let mut failed_seeds = Vec::new();
     for seed in first_seed..=u64::MAX {
         eprintln!("soak: seed {seed}");
         let mut soak = Soak::start(&cli, release, has_bridge).await?;
-        let mut run = Run { operations: &operations, rng: Rng::new(seed), done: Successes::new() };
+        let mut run = Run {
+            operations: &operations,
+            next: (!cli.only.is_empty()).then_some(0),
+            rng: Rng::new(seed),
+            done: Successes::new(),
+        };
         let result = run.rounds(&mut soak, cli.round, end).await;
         run.done.iter().for_each(|(name, count)| *total.entry(name).or_default() += count);
         let Err(error) = result else {
@@ -123,6 +134,8 @@ async fn main() -> Result<()> {
 /// One soak run: the sequence of operations that one RNG seed generates.
 struct Run<'a> {
     operations: &'a [&'static Operation],
+    /// The index of the next operation, if they run in order instead of at random.
+    next: Option<usize>,
     rng: Rng,
     done: Successes,
 }
@@ -156,7 +169,11 @@ impl Run<'_> {
         let factor = if soak.performed < OVERDUE_AFTER { UNTRIED_FACTOR } else { OVERDUE_FACTOR };
         let weight =
             |it: &&&Operation| it.weight * if self.done.contains_key(it.name) { 1 } else { factor };
-        let operation = *soak.rng.weighted(self.operations, weight)?;
+        let operation = match self.next {
+            Some(index) => self.operations[index],
+            None => *soak.rng.weighted(self.operations, weight)?,
+        };
+        self.next = self.next.map(|index| (index + 1) % self.operations.len());
         match soak.perform(operation).await {
             Ok(()) => *self.done.entry(operation.name).or_default() += 1,
             Err(error) if error.is::<NothingDone>() => return Ok(false),

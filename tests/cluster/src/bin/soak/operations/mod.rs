@@ -29,7 +29,7 @@ mod restores;
 mod sites;
 mod vms;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bellwether_cluster_tests::tool;
 use futures::future::LocalBoxFuture;
 
@@ -88,4 +88,18 @@ pub fn available(skip: &[String], release: Release, has_bridge: bool) -> Vec<&'s
         available.extend(is_available.then_some(operation));
     }
     available
+}
+
+/// Looks up each name among the available operations.
+pub fn named(
+    available: &[&'static Operation],
+    names: &[String],
+) -> Result<Vec<&'static Operation>> {
+    let find = |name: &String| {
+        available.iter().copied().find(|it| it.name == name.as_str()).with_context(|| {
+            let known = Vec::from_iter(available.iter().map(|it| it.name));
+            format!("no operation `{name}` is available; choose from {known:?}")
+        })
+    };
+    names.iter().map(find).collect()
 }

@@ -21,7 +21,7 @@ pub const PLAN: &str = "everything";
 pub const OPERATIONS: &[Operation] = &[
     operation!("replication enable", 6, enable),
     operation!("replication enable --group", 2, enable_group),
-    operation!("replication enable, into a group", 5, add_to_group),
+    operation!("replication enable into a group", 5, add_to_group),
     operation!("replication enable --seed", 2, enable_with_seed),
     operation!("replication disable --force", 1, disable_without_link),
     operation!("replication set", 1, set),
