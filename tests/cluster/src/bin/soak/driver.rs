@@ -63,6 +63,10 @@ pub struct Soak {
     /// Whether controllers and agents may be killed in this round.
     pub may_kill: bool,
     pub may_interrupt: bool,
+    /// Whether the programs under test stop at failpoints.
+    pub has_failpoints: bool,
+    /// One in this many commands that can get a fault at a failpoint gets it.
+    pub held_fault_one_in: u64,
     /// How many operations have succeeded.
     pub performed: u32,
     pub timeout: Duration,

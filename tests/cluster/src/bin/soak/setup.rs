@@ -17,7 +17,7 @@ use crate::Cli;
 use crate::compare::text;
 use crate::driver::{Scope, Soak};
 use crate::model::{BLOCK_BYTES, Contents, MIB, Model};
-use crate::release::Release;
+use crate::release::{Release, V0_3};
 
 pub const STORAGES: [&str; 2] = ["default", "fast"];
 /// The images that both sites always have.
@@ -74,6 +74,8 @@ impl Soak {
             has_bridge,
             may_kill: false,
             may_interrupt: !cli.no_interruptions,
+            has_failpoints: false,
+            held_fault_one_in: if cli.only.is_empty() { 2 } else { 1 },
             performed: 0,
             timeout: Duration::from_secs(cli.timeout),
             history: Vec::new(),
@@ -83,6 +85,10 @@ impl Soak {
         let base = soak.random_disk();
         for site in [EAST, WEST] {
             soak.furnish(site, &base).await?;
+        }
+        soak.has_failpoints = release >= V0_3 && soak.probe_failpoints(EAST).await?;
+        if !soak.has_failpoints {
+            eprintln!("SKIPPED the faults at failpoints: they need a debug build of 0.3 or later");
         }
         soak.history.clear();
         Ok(soak)

@@ -29,11 +29,19 @@ pub struct Step<'a> {
     line: String,
     may_be_refused: bool,
     is_interruptible: bool,
+    fault: Option<Fault>,
 }
 
 impl Soak {
     pub fn step(&mut self, site: usize, line: impl Into<String>) -> Step<'_> {
-        Step { soak: self, site, line: line.into(), may_be_refused: false, is_interruptible: true }
+        Step {
+            soak: self,
+            site,
+            line: line.into(),
+            may_be_refused: false,
+            is_interruptible: true,
+            fault: None,
+        }
     }
 
     /// Runs a command that must be refused, and must change nothing.
@@ -53,10 +61,15 @@ impl Step<'_> {
         Self { may_be_refused, ..self }
     }
 
-    /// Injects no fault into this command. Use this for a command that makes several requests and, if interrupted
+    /// Injects no random fault into this command. Use this for a command that makes several requests and, if interrupted
     /// between them, cannot be completed by running it again.
     pub fn uninterrupted(self) -> Self {
         Self { is_interruptible: false, ..self }
+    }
+
+    /// Injects this fault, if there is one, instead of a random one.
+    pub fn with_fault(self, fault: Option<Fault>) -> Self {
+        Self { fault, ..self }
     }
 
     pub async fn changes_nothing(self) -> Result<()> {
@@ -78,10 +91,11 @@ impl Step<'_> {
 
     /// Runs the command, perhaps with a fault, and checks that it has this effect and no other.
     pub async fn changes(self, effect: impl FnOnce(&mut Model)) -> Result<()> {
-        let Self { soak, site, line, may_be_refused, is_interruptible } = self;
+        let Self { soak, site, line, may_be_refused, is_interruptible, fault } = self;
         let mut after = soak.model.clone();
         effect(&mut after);
-        let mut fault = Fault::choose(soak).filter(|_| is_interruptible && !may_be_refused);
+        let random = Fault::choose(soak).filter(|_| is_interruptible && !may_be_refused);
+        let mut fault = fault.or(random);
         let (deadline, mut is_interrupted) = (Instant::now() + soak.timeout, false);
         loop {
             let (answer, had_fault) = soak.run_with_fault(site, &line, fault.take()).await?;

@@ -1,11 +1,13 @@
 //! Managed disks, images and storages.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::{Need, Operation};
 use crate::choice::{Choose, require};
+use crate::compare::items;
 use crate::driver::{Scope, Soak};
+use crate::faults::Fault;
 use crate::model::{Contents, Disk, Limits, MIB, Model, Power, Vm};
 use crate::release::V0_3;
 use crate::settings::{QUARANTINE_ALLOW, QUARANTINED};
@@ -68,7 +70,23 @@ async fn import(soak: &mut Soak) -> Result<()> {
     let ((site, name), data) = (new_detached(soak)?, soak.random_disk());
     let file = soak.write_file(site, "import.raw", &data)?;
     let line = format!("disk import {file} --format raw --name {name}");
-    soak.step(site, line).changes(|it| add_detached(it, site, &name, Contents::of(&data))).await
+    let fault = Fault::UPLOAD_LOSES_CLIENT.sometimes(soak);
+    let failed_before = last_failed_upload(soak, site).await?;
+    let step = soak.step(site, line).with_fault(fault);
+    step.changes(|it| add_detached(it, site, &name, Contents::of(&data))).await?;
+    if fault.is_some() {
+        let failed = last_failed_upload(soak, site).await?;
+        ensure!(failed <= failed_before, "the upload was not resumed: task {failed} has failed");
+    }
+    Ok(())
+}
+
+/// The ID of the newest upload task that has failed, or 0.
+async fn last_failed_upload(soak: &Soak, site: usize) -> Result<u64> {
+    let tasks = soak.query(site, "task list --all").await?;
+    let failed =
+        items(&tasks).iter().filter(|it| it["operation"] == "upload" && it["outcome"] == "failed");
+    Ok(failed.filter_map(|it| it["id"].as_u64()).max().unwrap_or_default())
 }
 
 async fn resize(soak: &mut Soak) -> Result<()> {

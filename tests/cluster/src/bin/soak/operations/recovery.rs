@@ -7,6 +7,7 @@ use super::{Operation, checkpoints};
 use crate::choice::{Choose, NothingDone, require};
 use crate::compare::{items, text};
 use crate::driver::{SITE_NAMES, Scope, Soak};
+use crate::faults::Fault;
 use crate::model::{Model, Power, Vm};
 use crate::settings::{self, PRODUCTION_ONLY};
 
@@ -64,7 +65,13 @@ fn change_sites(model: &mut Model, vms: &[Vm], arrive: impl Fn(&mut Vm)) {
     }
 }
 
-async fn switch(soak: &mut Soak, vms: &[Vm], site: usize, line: &str) -> Result<()> {
+async fn switch(
+    soak: &mut Soak,
+    vms: &[Vm],
+    site: usize,
+    line: &str,
+    fault: Option<Fault>,
+) -> Result<()> {
     let is_cold = soak.rng.one_in(3) && vms.iter().all(Vm::is_running_or_stopped);
     let line = format!("{line} {}", if is_cold { "--cold" } else { "" });
     let arrive = |vm: &mut Vm| {
@@ -72,24 +79,26 @@ async fn switch(soak: &mut Soak, vms: &[Vm], site: usize, line: &str) -> Result<
             vm.reboot();
         }
     };
-    soak.step(site, line).changes(|model| change_sites(model, vms, arrive)).await
+    soak.step(site, line).with_fault(fault).changes(|model| change_sites(model, vms, arrive)).await
 }
 
 async fn switch_over(soak: &mut Soak) -> Result<()> {
     let (vms, site) = (group(soak, |_| true)?, soak.site());
     let (name, to) = (vms[0].replication_name(), SITE_NAMES[vms[0].other_site()]);
-    switch(soak, &vms, site, &format!("dr switchover {name} --to {to}")).await
+    switch(soak, &vms, site, &format!("dr switchover {name} --to {to}"), None).await
 }
 
 async fn fail_back(soak: &mut Soak) -> Result<()> {
     let is_away = |vm: &Vm| vm.replication.as_ref().is_some_and(|it| it.home != vm.site);
     let (vms, site) = (group(soak, is_away)?, soak.site());
-    switch(soak, &vms, site, &format!("dr failback {}", vms[0].replication_name())).await
+    switch(soak, &vms, site, &format!("dr failback {}", vms[0].replication_name()), None).await
 }
 
 async fn switch_plan_over(soak: &mut Soak) -> Result<()> {
     let vms = planned(soak)?;
-    switch(soak, &vms, vms[0].other_site(), &format!("dr plan run {PLAN} --switchover")).await
+    let line = format!("dr plan run {PLAN} --switchover");
+    let fault = Fault::PLAN_IS_CANCELLED.sometimes(soak);
+    switch(soak, &vms, vms[0].other_site(), &line, fault).await
 }
 
 async fn fail_over(soak: &mut Soak) -> Result<()> {

@@ -8,6 +8,7 @@ use super::backups::{backup, local_vm, selection};
 use super::power::power_off;
 use crate::choice::{Choose, require};
 use crate::driver::{Scope, Soak};
+use crate::faults::Fault;
 use crate::model::{Backup, Disk, Model, Vm};
 use crate::settings::{CDROM, QUARANTINE_ALLOW, QUARANTINED};
 
@@ -56,7 +57,9 @@ async fn restore(
     let start = soak.rng.one_of(["", "--start", "--start --copy-first"])?;
     let start = if vm.can_run() && vm.settings.contains_key(QUARANTINED) { start } else { "" };
     let line = format!("backup restore {} {options} {start}", selection(soak, backup));
-    let mut step = soak.step(vm.site, line);
+    // An instant restore fetches its disks on demand, and so may never reach the failpoint.
+    let fault = Fault::RESTORE_LOSES_LEADER.sometimes(soak).filter(|_| start != "--start");
+    let mut step = soak.step(vm.site, line).with_fault(fault);
     if !start.is_empty() {
         vm.boot();
         step = step.uninterrupted();
@@ -138,5 +141,6 @@ async fn replace_disks(soak: &mut Soak, backup: &Backup, vm: &Vm, option: &str) 
         }
         model.set_disks(vm.key, disks);
     };
-    soak.step(vm.site, line).changes(effect).await
+    let fault = Fault::RESTORE_LOSES_LEADER.sometimes(soak);
+    soak.step(vm.site, line).with_fault(fault).changes(effect).await
 }

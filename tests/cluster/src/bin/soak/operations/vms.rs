@@ -10,6 +10,7 @@ use crate::OVERDUE_AFTER;
 use crate::choice::{Choose, require};
 use crate::compare::{items, same, text};
 use crate::driver::{Scope, Soak};
+use crate::faults::Fault;
 use crate::guest::CMDLINE;
 use crate::model::{Disk, Limits, Model, Nic, Vm};
 use crate::release::V0_3;
@@ -223,8 +224,8 @@ async fn export_detached(soak: &mut Soak) -> Result<()> {
 /// Exports a VM as an OVA and imports it. Only the hardware and the disk contents are guaranteed to be kept.
 async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     let (name, vm, site) = (soak.new_vm_name()?, soak.vm(Vm::is_stopped)?, soak.site());
-    let file = soak.file(site, "export.ova");
-    let mut export = format!("vm export {}", vm.name);
+    let file = soak.new_directory(site, "ova")?.join("export.ova");
+    let (mut export, mut fault) = (format!("vm export {}", vm.name), None);
     if is_detached {
         let waited = soak.detach_and_wait(vm.site, &export).await?;
         let ova = text(&waited["result"]["volume"]["name"]);
@@ -236,11 +237,12 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
             check_export_listed(soak, vm.site, ova, false).await?;
         } else {
             export = format!("{export} --from {ova}");
+            fault = Fault::DOWNLOAD_LOSES_CLIENT.sometimes(soak);
         }
     }
-    // Do not interrupt the download, because that would leave its OVA on the storage for a day.
+    // A random fault could leave an OVA on the storage for a day. Repeating a download with `--from` leaves none.
     let export = format!("{export} --to {}", file.display());
-    soak.step(vm.site, export).uninterrupted().changes_nothing().await?;
+    soak.step(vm.site, export).uninterrupted().with_fault(fault).changes_nothing().await?;
 
     let mut copy = Vm { site, is_pc: false, ..vm.copy(&name) };
     for settings in [&mut copy.settings, &mut copy.next] {
