@@ -7,6 +7,7 @@
 pub mod backup;
 pub mod cases;
 pub mod dr;
+pub mod file_server;
 pub mod measure;
 pub mod migration;
 pub mod report;

@@ -2,13 +2,12 @@
 //! that work.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{SOON, Site, files_below, reach};
+use bellwether_cluster_tests::file_server::serve;
 use bellwether_cluster_tests::rest::{Reply, Rest};
 use bellwether_cluster_tests::{Options, wait_for};
 use serde_json::{Value, json};
@@ -81,30 +80,6 @@ impl Bench {
 
 fn contents(volume: &Value) -> Result<Vec<u8>> {
     Ok(fs::read(volume["path"].as_str().with_context(|| format!("no volume: {volume}"))?)?)
-}
-
-/// Serves the files of a directory on loopback. `/moved` redirects to another loopback address, where nothing listens.
-fn serve(directory: &Path) -> Result<String> {
-    let (listener, directory) = (TcpListener::bind("127.0.0.1:0")?, directory.to_owned());
-    let address = listener.local_addr()?;
-    std::thread::spawn(move || {
-        for mut connection in listener.incoming().flatten() {
-            let lines = BufReader::new(&connection).lines().map_while(Result::ok);
-            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
-            let name = head.first().and_then(|it| it.split([' ', '?']).nth(1)).unwrap_or("/");
-            let (status, body) = match fs::read(directory.join(&name[1..])) {
-                Ok(body) => ("200 OK".to_owned(), body),
-                Err(_) if name == "/moved" => (
-                    format!("302 Found\r\nLocation: http://127.0.0.2:{}/", address.port()),
-                    Vec::new(),
-                ),
-                Err(_) => ("404 Not Found".to_owned(), Vec::new()),
-            };
-            let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n", body.len());
-            let _the_client_reports_it = connection.write_all(&[head.as_bytes(), &body].concat());
-        }
-    });
-    Ok(format!("http://{address}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,6 +60,8 @@ pub struct Soak {
     pub release: Release,
     /// Whether the sites have the network `lan`.
     pub has_bridge: bool,
+    /// The URL of east's directory `SERVED`, on loopback.
+    pub served_url: String,
     /// Whether controllers and agents may be killed in this round.
     pub may_kill: bool,
     pub may_interrupt: bool,

@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use bellwether_cluster_tests::Options;
 use bellwether_cluster_tests::binaries::BIN_DIR_ENV;
 use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
+use bellwether_cluster_tests::file_server::serve;
 use bellwether_cluster_tests::torture::Rng;
 use bellwether_cluster_tests::wan::Shape;
 
@@ -25,6 +26,8 @@ pub const BASE_IMAGE: &str = "base";
 pub const CD_IMAGE: &str = "cd";
 /// The file with a site's recovery key.
 pub const RECOVERY_KEY: &str = "recovery.key";
+/// The directory whose files the nodes can import by URL.
+pub const SERVED: &str = "served";
 
 /// The environment variable that is set when this program re-executes itself. Its value says whether the new process
 /// has its own network namespace with the bridge `br0`.
@@ -72,6 +75,7 @@ impl Soak {
             scope: Scope::BothSites,
             release,
             has_bridge,
+            served_url: String::new(),
             may_kill: false,
             may_interrupt: !cli.no_interruptions,
             has_failpoints: false,
@@ -82,6 +86,7 @@ impl Soak {
             is_verbose: cli.verbose,
             started: Instant::now(),
         };
+        soak.served_url = serve(&soak.new_directory(EAST, SERVED)?)?;
         let base = soak.random_disk();
         for site in [EAST, WEST] {
             soak.furnish(site, &base).await?;

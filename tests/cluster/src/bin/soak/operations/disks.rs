@@ -1,4 +1,4 @@
-//! Managed disks, images and storages.
+//! Managed disks and storages.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -17,7 +17,6 @@ const SCOPE: Scope = Scope::Vms;
 const DISKS_MAX: usize = 3;
 const DETACHED_MAX: usize = 3;
 const DISK_BYTES_MAX: u64 = 4 * MIB;
-const EXTRA_IMAGE: &str = "extra";
 
 pub const OPERATIONS: &[Operation] = &[
     operation!("disk create", 1, create),
@@ -32,7 +31,6 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm disk move", 4, move_to_other_storage),
     operation!("vm disk move --all", 2, move_all),
     operation!("vm disk accept", 2, accept),
-    operation!("image import and delete", 1, import_or_delete_image),
     operation!("storage add and remove", 1, add_and_remove_storage),
 ];
 
@@ -189,19 +187,6 @@ async fn accept(soak: &mut Soak) -> Result<()> {
     let (vm, disk) = attached(soak, |vm| vm.power == Power::Saved)?;
     let line = format!("vm disk accept {} {} --yes", vm.name, disk.name());
     soak.step(vm.site, line).changes_nothing().await
-}
-
-async fn import_or_delete_image(soak: &mut Soak) -> Result<()> {
-    let (site, data) = (soak.site(), soak.random_disk());
-    let mut images = soak.model.sites[site].images.clone();
-    let line = if images.remove(EXTRA_IMAGE).is_some() {
-        format!("image delete {EXTRA_IMAGE} --yes")
-    } else {
-        images.insert(EXTRA_IMAGE.into(), Contents::of(&data));
-        format!("image import {} --name {EXTRA_IMAGE}", soak.write_file(site, "import.raw", &data)?)
-    };
-    soak.scope = Scope::Site;
-    soak.step(site, line).uninterrupted().changes(|model| model.sites[site].images = images).await
 }
 
 async fn add_and_remove_storage(soak: &mut Soak) -> Result<()> {

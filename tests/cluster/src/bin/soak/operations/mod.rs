@@ -20,6 +20,7 @@ mod cluster;
 mod crashes;
 mod disks;
 mod hosts;
+mod images;
 mod nics;
 pub mod power;
 mod recovery;
@@ -36,10 +37,11 @@ use futures::future::LocalBoxFuture;
 use crate::driver::{Scope, Soak};
 use crate::release::Release;
 
-const SUBJECTS: [&[Operation]; 14] = [
+const SUBJECTS: [&[Operation]; 15] = [
     vms::OPERATIONS,
     power::OPERATIONS,
     disks::OPERATIONS,
+    images::OPERATIONS,
     nics::OPERATIONS,
     checkpoints::OPERATIONS,
     backups::OPERATIONS,
