@@ -194,6 +194,9 @@ pub struct Soak {
     /// Leave out the operations whose names contain one of these texts
     #[arg(long, value_name = "TEXT,..")]
     pub skip: Option<String>,
+    /// Run only the operations with these names, in this order, again and again
+    #[arg(long, value_name = "NAME,..")]
+    pub only: Option<String>,
     /// How long to retry a failing command, and how long to wait for the clusters to match the model [default: 120]
     #[arg(long, value_name = "SECONDS")]
     pub timeout: Option<String>,
@@ -253,6 +256,7 @@ pub fn soak(args: &Soak) -> Result<()> {
         ("minutes", &args.minutes),
         ("programs", &args.programs),
         ("skip", &args.skip),
+        ("only", &args.only),
         ("timeout", &args.timeout),
         ("round", &args.round),
     ];
