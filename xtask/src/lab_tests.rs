@@ -108,8 +108,9 @@ fn modules_of(programs: &[Value], all_ignored: bool) -> Result<Vec<Value>> {
             output(Command::new(text(program, "path")?).args(["--list"]).args(more))
         };
         let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
-        let is_run =
-            |test: &&str| all_ignored || has_prerequisite(test) || !listed(&ignored).any(|it| it == *test);
+        let is_run = |test: &&str| {
+            all_ignored || has_prerequisite(test) || !listed(&ignored).any(|it| it == *test)
+        };
         modules.extend(by_module(program, listed(&all).filter(is_run))?);
     }
     for (name, reason) in SKIPPED {
