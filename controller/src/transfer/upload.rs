@@ -8,6 +8,7 @@ use std::time::Duration;
 use bellwether_core::storage::catalog::{VOLUME_BYTES_MAX, Volume, VolumeKind};
 use bellwether_core::tasks::work::{Operation, Work};
 use bellwether_core::version;
+use bellwether_failpoint as failpoint;
 use bellwether_member::not_started;
 use bellwether_proto::v1;
 use bellwether_types::size::SECTOR_BYTES;
@@ -358,6 +359,9 @@ async fn relay(
                     .map_or(offset, |it| it.offset.saturating_add(it.data.len() as u64)),
                 bytes,
             );
+            if frame.data.is_some() {
+                failpoint::hold("upload.receiving").await;
+            }
             // Sending fails if the node has ended the call. Return `Ok` then, because `write` below reports the node's
             // error.
             if to_node.send(frame).await.is_err() || is_last {

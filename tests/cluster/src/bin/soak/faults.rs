@@ -51,7 +51,9 @@ pub struct Fault {
 
 impl Fault {
     pub const RESTORE_LOSES_LEADER: Self = Self::held(Kind::KillLeader, "restore-backup", COPYING);
-    pub const UPLOAD_LOSES_CLIENT: Self = Self::held(Kind::KillClient, "upload", BEGUN);
+    /// An upload waits for its client only once it has some data.
+    pub const UPLOAD_LOSES_CLIENT: Self =
+        Self::held(Kind::KillClient, "upload", "upload.receiving");
     pub const DOWNLOAD_LOSES_CLIENT: Self = Self::held(Kind::KillClient, "download", BEGUN);
     pub const PLAN_IS_CANCELLED: Self = Self::held(Kind::CancelWork, "recovery-plan", BEGUN);
 
