@@ -134,7 +134,7 @@ fn check_out(commit: &str, source: &Path) -> Result<()> {
 }
 
 /// Builds the release's programs in our own target directory. They do not collide with our crates there, because the
-/// versions differ. With the settings of our `lab` profile, they share the dependencies that we have compiled.
+/// versions differ. With the settings of our `lab` profile, they reuse our compiled dependencies whose features match.
 fn build(source: &Path) -> Result<()> {
     let mut build = cargo(&["build", "--locked", "--workspace", "--profile", Profile::Lab.name()]);
     for setting in ["lto='off'", "codegen-units=1", "panic='unwind'", "incremental=false"] {
