@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, ensure};
 use bellwether_cluster_tests::backup::{
-    Backup, DISK_BYTES, SOON, Site, Subject, reach, same_bytes,
+    Backup, DISK_BYTES, JOURNAL_BYTES, SOON, Site, Subject, reach, same_bytes,
 };
 use bellwether_cluster_tests::journal::Journal;
 use bellwether_cluster_tests::{Cases, Options};
@@ -13,10 +13,8 @@ use bellwether_cluster_tests::{Cases, Options};
 /// The most that an incremental backup should read or store: the test guest's kernel, a few changed blocks, and the
 /// blocks of the journal that the guest writes to its disk.
 const FEW_BYTES: u64 = 3 << 20;
-/// The most that an incremental backup should read after a crash. Besides [`FEW_BYTES`], it then reads every 4 MiB
-/// region that is marked as changed: one for the guest's journal, and at most two for the guest's last `change`
-/// command. With so few regions marked, changed-block tracking never switches to larger regions.
-const AFTER_A_CRASH_BYTES: u64 = FEW_BYTES + 3 * (4 << 20);
+/// After a crash, changed-block tracking knows only which regions of this size may have changed.
+const REGION_BYTES: usize = 4 << 20;
 
 #[tokio::test]
 async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
@@ -36,12 +34,7 @@ async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
         start(&site, &web).await
     };
     cases.run("stop and start", tracks(&site, &web, FEW_BYTES, restart)).await;
-    let crash = async || {
-        let (home, mark) = (site.cluster.home_of("web").await?, web.watch.mark());
-        ensure!(site.cluster.kill_vmm(home, web.watch.vm_id()) == 1, "no VMM runs");
-        web.boots(mark).await
-    };
-    cases.run("a VMM crash", tracks(&site, &web, AFTER_A_CRASH_BYTES, crash)).await;
+    cases.run("a VMM crash", tracks_across_a_crash(&site, &web)).await;
     let resize = format!("vm disk resize web {} 36M", web.disk.display());
     let grow = async || site.bell(&resize).await.map(drop);
     cases.run("growth", tracks(&site, &web, FEW_BYTES + (4 << 20), grow)).await;
@@ -110,6 +103,20 @@ async fn tracks(
     web.change(site, 1).await?;
     event().await?;
     is_incremental(site, web, read_bytes_max).await
+}
+
+/// Besides [`FEW_BYTES`], the backup after a crash may read the journal and each region that the guest has changed. The
+/// guest chooses where it writes, and a write can span two regions, so the test counts them.
+async fn tracks_across_a_crash(site: &Site, web: &Subject) -> Result<()> {
+    let before = web.read()?.split_off(JOURNAL_BYTES);
+    web.change(site, 1).await?;
+    let after = web.read()?.split_off(JOURNAL_BYTES);
+    let regions = before.chunks(REGION_BYTES).zip(after.chunks(REGION_BYTES));
+    let changed = regions.filter(|(before, after)| before != after).count();
+    let (home, mark) = (site.cluster.home_of("web").await?, web.watch.mark());
+    ensure!(site.cluster.kill_vmm(home, web.watch.vm_id()) == 1, "no VMM runs");
+    web.boots(mark).await?;
+    is_incremental(site, web, FEW_BYTES + (JOURNAL_BYTES + changed * REGION_BYTES) as u64).await
 }
 
 async fn is_incremental(site: &Site, web: &Subject, read_bytes_max: u64) -> Result<()> {
