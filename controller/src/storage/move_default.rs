@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_controller_steps::work::StepError;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, DEFAULT_STORAGE};
 use bellwether_core::{State, version};
@@ -15,7 +16,7 @@ use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use prost::Message;
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::new_volumes::follow_copy;
 use super::storages::normalised;
@@ -75,13 +76,14 @@ impl AdminApi {
         failpoint::hold("storage.copied").await;
         let moved =
             Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
-        if let Err(status) = task.commit(Step::result(v1::WorkProgress::default()), moved).await {
-            // This code means that the commit was rejected, or was never proposed. After any other error it may still
-            // take effect, so the copy must stay.
-            if status.code() == Code::FailedPrecondition {
+        match task.try_commit(Step::result(v1::WorkProgress::default()), moved).await {
+            Ok(_) => {}
+            Err(StepError::Rejected(status)) => {
                 self.discard_copy(&to, copy).await;
+                return Err(status);
             }
-            return Err(status);
+            // The copy may become the storage, so it must stay.
+            Err(StepError::OutcomeUnknown(status)) => return Err(status),
         }
         if !copy.key.is_empty()
             && let Ok(mut worker) = self.first_worker()

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_controller_steps::work::{RESULT, Run};
+use bellwether_controller_steps::work::{RESULT, Run, StepError};
 use bellwether_core::Outcome;
 use bellwether_core::command::Change;
 use bellwether_core::tasks::cluster_task::ClusterTask;
@@ -174,6 +174,15 @@ impl Task {
     /// Atomically commits a change and records the step as done.
     pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Status> {
         self.take(step.0, Some(change)).await
+    }
+
+    /// Like [`Self::commit`], with an error that says whether the change may still take effect.
+    pub async fn try_commit(
+        &self,
+        step: Step,
+        change: Change,
+    ) -> Result<Outcome, StepError<Status>> {
+        self.try_take(step.0, Some(change)).await
     }
 
     /// Records the step as done, without committing any other change.

@@ -11,6 +11,6 @@ mod running;
 mod supervisor;
 
 pub use bellwether_core::tasks::work::RESULT;
-pub use run::Run;
+pub use run::{Run, StepError};
 pub use running::{Begin, Reservation, Running};
 pub use supervisor::{INTERRUPTED, abandoned_volumes, supervise};

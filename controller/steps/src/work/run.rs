@@ -44,6 +44,14 @@ pub(super) struct Record {
     pub work: Work,
 }
 
+/// Why a step is not known to be committed.
+pub enum StepError<E> {
+    /// The state machine rejected the step, or the task was cancelled before it. It can never take effect.
+    Rejected(E),
+    /// The proposal failed. The step may have taken effect, or may still do so.
+    OutcomeUnknown(E),
+}
+
 impl<L: Log> Run<L> {
     pub fn new(log: L, by: String, work: Work, keeps_running: bool) -> Self {
         Self {
@@ -90,12 +98,22 @@ impl<L: Log> Run<L> {
 
     /// Atomically commits a change and records the step as done.
     pub async fn take(&self, step: WorkStep, change: Option<Change>) -> Result<Outcome, L::Error> {
+        let taken = self.try_take(step, change).await;
+        taken.map_err(|(StepError::Rejected(error) | StepError::OutcomeUnknown(error))| error)
+    }
+
+    /// Like [`Self::take`], for a caller that undoes its work if the step is rejected.
+    pub async fn try_take(
+        &self,
+        step: WorkStep,
+        change: Option<Change>,
+    ) -> Result<Outcome, StepError<L::Error>> {
         let cancelled = || {
             let who = self.canceller(&self.log.state()).filter(|_| step.is_final);
             who.map(|who| self.give_up(&who))
         };
         if let Some(error) = cancelled() {
-            return Err(error);
+            return Err(StepError::Rejected(error));
         }
         // A task that does not survive a leader change needs no record of its steps. Its final step is still recorded,
         // so that the order in the Raft log decides whether that step or a cancellation came first.
@@ -108,12 +126,13 @@ impl<L: Log> Run<L> {
         // If the outcome of the commit is unknown, return that error even if the task was cancelled. The commit may
         // have taken effect before the cancellation.
         let outcome = match change {
-            Some(change) => self.log.propose(change).await?,
+            Some(change) => self.log.propose(change).await.map_err(StepError::OutcomeUnknown)?,
             None => Outcome::Done,
         };
         if let Outcome::Rejected(rejection) = outcome {
             let is_conflict = rejection.kind == RejectionKind::Conflict;
-            return Err(is_conflict.then(cancelled).flatten().unwrap_or(L::rejected(rejection)));
+            let error = is_conflict.then(cancelled).flatten().unwrap_or(L::rejected(rejection));
+            return Err(StepError::Rejected(error));
         }
         let point = if step.is_final { "task.committed" } else { "task.step" };
         lock(&self.record).work.record(step);
