@@ -271,10 +271,16 @@ impl HostFiles for FilesService {
             this.threads
                 .run(lane, move |_| {
                     if attempt.key.is_empty() {
-                        volume::copy_storage(&from, &to, STORAGE_MARK, &progress)
-                    } else {
-                        volume::resume_storage_copy(&from, &to, STORAGE_MARK, &attempt, &progress)
+                        return volume::copy_storage(&from, &to, STORAGE_MARK, &progress);
                     }
+                    let copied =
+                        volume::resume_storage_copy(&from, &to, STORAGE_MARK, &attempt, &progress);
+                    // No leader resumes attempt 0, and its own leader may be gone.
+                    if copied.is_err() && attempt.number == 0 {
+                        let _the_first_error_is_reported =
+                            volume::discard_storage_copy(&to, STORAGE_MARK, &attempt, &|_| Ok(()));
+                    }
+                    copied
                 })
                 .await
         };

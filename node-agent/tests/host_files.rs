@@ -159,6 +159,15 @@ async fn the_copy_of_the_default_storage_passes_the_check() {
         to: host.text("empty"),
         ..Default::default()
     };
+    // A failure of attempt 0 leaves nothing, not even the reservation.
+    let once = v1::CopyStorageRequest { key: "move".into(), ..request.clone() };
+    client.begin_storage_copy(once.clone()).await.unwrap();
+    std::os::unix::fs::symlink("loop", host.path("default/loop")).unwrap();
+    let replies = client.copy_storage(once).await.unwrap().into_inner();
+    assert!(replies.try_collect::<Vec<_>>().await.unwrap_err().message().contains("forms a loop"));
+    assert_eq!(fs::read_dir(host.path("empty")).unwrap().count(), 0);
+    fs::remove_file(host.path("default/loop")).unwrap();
+
     let replies = client.copy_storage(request).await.unwrap().into_inner();
     assert!(replies.try_collect::<Vec<_>>().await.unwrap().pop().unwrap().done);
     client.check_storage(host.storage("empty")).await.unwrap();

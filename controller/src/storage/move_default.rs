@@ -3,6 +3,8 @@
 //! If the task outlives its leader, the node keeps a journal in the destination, and the next leader's attempt copies
 //! only what is missing or has changed. Each attempt is a step of the task. Committing that step settles
 //! whether an earlier attempt has switched, and its number makes the node refuse that attempt's delayed calls.
+//!
+//! A task that ends with its leader has only attempt 0. The node removes that copy itself if it is interrupted.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -50,7 +52,7 @@ impl AdminApi {
     ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
         let to = normalised(&request.path);
-        let mut copy = self.copy_request(&request, &to, task);
+        let mut copy = self.copy_request(&to, task);
         if !task.is_resumed {
             copy.from = self.check_movable(&to)?.0;
             let mut worker = self.first_worker()?;
@@ -63,9 +65,11 @@ impl AdminApi {
         }
         let subject = format!("move of the default storage to {}", to.display());
         task.begin(Begin { subject, request: request.encode_to_vec(), ..Begin::default() }).await?;
-        // Each attempt adds a step, so this number is higher than that of any earlier attempt.
-        copy.attempt = task.read(|work| work.steps.len() as u32) + 1;
-        task.note(Step::new(format!("attempt {}", copy.attempt), &())).await?;
+        if task.keeps_running() {
+            // Each attempt adds a step, so this number is higher than that of any earlier attempt.
+            copy.attempt = task.read(|work| work.steps.len() as u32) + 1;
+            task.note(Step::new(format!("attempt {}", copy.attempt), &())).await?;
+        }
         let since_event = match self.copy_files(task, &to, &copy).await {
             Ok(since_event) => since_event,
             Err(status) => {
@@ -94,18 +98,11 @@ impl AdminApi {
         Ok(v1::WorkProgress::default())
     }
 
-    /// The request to the node, without its source. It has a key only if a later leader can resume the copy.
-    fn copy_request(
-        &self,
-        request: &v1::MoveStorageRequest,
-        to: &Path,
-        task: &Task,
-    ) -> v1::CopyStorageRequest {
+    /// The request to the node, without its source. It has a key only if the node can resume and discard the copy.
+    fn copy_request(&self, to: &Path, task: &Task) -> v1::CopyStorageRequest {
         let key = task.read(|work| work.key.clone());
         let state = self.controller.state();
-        let is_resumable = (request.keep_running || request.detach)
-            && state.version >= version::TASKS
-            && files::can_resume(&state);
+        let is_resumable = state.version >= version::TASKS && files::can_resume(&state);
         v1::CopyStorageRequest {
             to: to.display().to_string(),
             key: if is_resumable { key } else { String::new() },
@@ -147,8 +144,8 @@ impl AdminApi {
         }
     }
 
-    /// Removes a copy that has a key, unless its directory has become a storage. The node removes any other copy
-    /// itself.
+    /// Removes a copy that has a key, unless its directory has become a storage. The node removes a copy without
+    /// a key itself, but only if it is incomplete.
     async fn discard_copy(&self, to: &Path, copy: v1::CopyStorageRequest) {
         let storages = self.controller.state().storages();
         let is_used =

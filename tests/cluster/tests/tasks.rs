@@ -13,6 +13,7 @@ use bellwether_cluster_tests::wan::Shape;
 use bellwether_cluster_tests::{Options, wait_for};
 use bellwether_proto::v1;
 use bellwether_proto::v1::machines_client::MachinesClient;
+use bellwether_proto::v1::storages_client::StoragesClient;
 use serde_json::Value;
 
 /// A leader reaches one of these failpoints after each commit of a task.
@@ -148,6 +149,23 @@ async fn a_move_of_the_default_storage_keeps_its_complete_files(
     hold.release();
     site.refused(&format!("task wait {task}"), "the cluster changed").await?;
     ensure!(files_below(&to).is_empty(), "the rejected move left its files");
+    // The same holds for a client of release 0.2, which does not set `keep_running`.
+    let hold = site.cluster.failpoints()?.hold("storage.copied")?;
+    let request = v1::MoveStorageRequest { path: to.display().to_string(), ..Default::default() };
+    let start = |channel| {
+        let request = request.clone();
+        async move { StoragesClient::new(channel).move_default_storage(request).await }
+    };
+    let mut stream = site.cluster.admin().ask_over(start).await?;
+    let task = stream.message().await?.context("no progress")?.task;
+    hold.wait_reached(SOON).await?;
+    let other = site.cluster.root().join("other-spare");
+    fs::create_dir(&other)?;
+    site.bell(&format!("storage add other-spare --path {}", other.display())).await?;
+    hold.release();
+    site.refused(&format!("task wait {task}"), "the cluster changed").await?;
+    ensure!(files_below(&to).is_empty(), "the rejected move of an older client left its files");
+    drop(stream);
     for is_cancelled in [true, false] {
         let hold = site.cluster.failpoints()?.hold("copy.begun")?;
         let task = site.bell(&line).await?["task_id"].clone();
