@@ -154,6 +154,11 @@ impl Node {
         self.dir.join("agent.toml")
     }
 
+    fn read_agent_toml(&self) -> Result<String> {
+        let path = self.agent_toml();
+        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    }
+
     fn write_agent_toml(&self) -> Result<()> {
         let path = self.agent_toml();
         let mut text = format!(
@@ -215,6 +220,19 @@ impl Node {
         };
         self.start_agent()?;
         Ok(ended)
+    }
+
+    pub fn has_agent_settings(&self, lines: &str) -> Result<bool> {
+        Ok(self.read_agent_toml()?.contains(lines))
+    }
+
+    /// Adds settings or tables to `agent.toml`, and restarts the agent.
+    pub fn add_agent_settings(&mut self, lines: &str) -> Result<()> {
+        let (path, mut text) = (self.agent_toml(), self.read_agent_toml()?);
+        // Insert them before the first table, because a setting after it would belong to that table.
+        text.insert_str(text.find("\n[").unwrap_or(text.len()), &format!("\n{lines}"));
+        std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))?;
+        self.restart_agent_gracefully().map(drop)
     }
 
     /// Switches to the controller program of another release, and restarts the controller.

@@ -70,14 +70,11 @@ fn configure(cluster: &mut Cluster, number: usize) -> Result<()> {
         "cd {dir}; echo >>runs; test -e {root}/mirror || {{ echo no mirror; exit 3; }}; touch upgrading; \
          until test -e upgraded; do sleep 0.05; done"
     );
-    let path = node.dir().join("agent.toml");
-    let config = std::fs::read_to_string(&path)?;
     let commands = format!(
         "reboot_command = ['touch', '{dir}/rebooting']\n\
          [commands.upgrade]\nargv = ['sh', '-c', '{script}']\ntimeout_s = 90\n"
     );
-    std::fs::write(path, config + &commands)?;
-    node.restart_agent_gracefully().map(drop)
+    node.add_agent_settings(&commands)
 }
 
 /// Acts as the host during its maintenance: kills the agent while the upgrade command runs, and restarts the node when

@@ -91,10 +91,7 @@ async fn a_node_converts_uploads_and_downloads() -> Result<()> {
     let url = serve(&bench.directory)?;
     let import = |file: &str| format!("image import {url}/{file} --name fetched --on-cluster");
     bench.expect(&import("a.qcow2"), 1, "download_allow").await?;
-    let node = bench.site.cluster.node(1);
-    let settings = node.dir().join("agent.toml");
-    fs::write(&settings, fs::read_to_string(&settings)? + "download_allow = ['127.0.0.1/32']\n")?;
-    node.restart_agent_gracefully()?;
+    bench.site.cluster.node(1).add_agent_settings("download_allow = ['127.0.0.1/32']\n")?;
     wait_for("the agent to return", SOON, async || {
         let answer = bench.site.spawn(&import("missing")).answer().await?;
         Ok(answer.err.contains("404 Not Found").then_some(()))

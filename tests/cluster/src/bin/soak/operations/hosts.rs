@@ -32,11 +32,8 @@ async fn maintain(soak: &mut Soak) -> Result<()> {
     require(soak.may_kill)?;
     let number = soak.rng.one_of(1..=3)?;
     let node = soak.cluster(EAST).node(number);
-    let path = node.dir().join("agent.toml");
-    let config = fs::read_to_string(&path)?;
-    if !config.contains(NO_OP_COMMAND) {
-        fs::write(&path, config + NO_OP_COMMAND)?;
-        node.restart_agent_gracefully()?;
+    if !node.has_agent_settings(NO_OP_COMMAND)? {
+        node.add_agent_settings(NO_OP_COMMAND)?;
     }
     let line = format!("cluster maintain --run nothing --nodes node{number} --yes");
     soak.step(EAST, line).uninterrupted().changes_nothing().await?;

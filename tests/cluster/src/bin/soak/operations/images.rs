@@ -77,7 +77,7 @@ async fn import(soak: &mut Soak, site: usize) -> Result<()> {
 fn nodes_that_refuse_loopback(soak: &Soak, site: usize) -> Result<Vec<usize>> {
     let mut numbers = Vec::new();
     for (number, node) in (1..).zip(soak.pair.cluster(site).nodes()) {
-        if !fs::read_to_string(node.dir().join("agent.toml"))?.contains(ALLOW_LOOPBACK) {
+        if !node.has_agent_settings(ALLOW_LOOPBACK)? {
             numbers.push(number);
         }
     }
@@ -86,11 +86,7 @@ fn nodes_that_refuse_loopback(soak: &Soak, site: usize) -> Result<Vec<usize>> {
 
 fn allow_loopback(soak: &mut Soak, site: usize, number: usize) -> Result<()> {
     soak.log(site, &format!("# the agent of node{number} restarts with {ALLOW_LOOPBACK}"));
-    let node = soak.cluster(site).node(number);
-    let path = node.dir().join("agent.toml");
-    // The file may end with a table, so put the setting first.
-    fs::write(&path, format!("{ALLOW_LOOPBACK}{}", fs::read_to_string(&path)?))?;
-    node.restart_agent_gracefully().map(drop)
+    soak.cluster(site).node(number).add_agent_settings(ALLOW_LOOPBACK)
 }
 
 /// Uploads a file by REST, because `bell` would convert it before the upload.
