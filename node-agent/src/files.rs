@@ -158,6 +158,7 @@ type Replies<T> = BoxStream<'static, Result<T, Status>>;
 impl HostFiles for FilesService {
     type CreateFileStream = Replies<v1::FileProgress>;
     type ReadFileStream = Replies<v1::DataFrame>;
+    type ReadFileFromStream = Replies<v1::DataFrame>;
     type CopyStorageStream = Replies<v1::FileProgress>;
 
     async fn check_storage(&self, request: Request<v1::StorageRef>) -> Answered<v1::StorageSpace> {
@@ -216,10 +217,26 @@ impl HostFiles for FilesService {
     }
 
     async fn read_file(&self, request: Request<v1::FileRef>) -> Answered<Self::ReadFileStream> {
-        let file = FileRef::parse(Some(request.into_inner()))?;
+        let request =
+            v1::ReadFileRequest { file: Some(request.into_inner()), ..Default::default() };
+        self.read_file_from(Request::new(request)).await
+    }
+
+    async fn read_file_from(
+        &self,
+        request: Request<v1::ReadFileRequest>,
+    ) -> Answered<Self::ReadFileFromStream> {
+        let v1::ReadFileRequest { file, offset, version } = request.into_inner();
+        let file = FileRef::parse(file)?;
         let (this, (sender, frames)) = (self.clone(), mpsc::channel(QUEUED_FRAMES_MAX));
-        let send = move |frame| sender.blocking_send(frame).map_err(|_| VolumeError::Cancelled);
-        let read = |target: &Target, report: Report| volume::download(target.path(), send, report);
+        let send = move |frame: volume::Frame, version: &str| {
+            let volume::Frame { offset, data, total_bytes, last } = frame;
+            let frame = v1::DataFrame { offset, data, total_bytes, last, version: version.into() };
+            sender.blocking_send(frame).map_err(|_| VolumeError::Cancelled)
+        };
+        let read = move |target: &Target, report: Report| {
+            volume::download_from(target.path(), offset, &version, send, report)
+        };
         let source = Some(file.target.path().to_owned());
         let work = async move { this.on_file_from(file, source, read).await };
         Ok(Response::new(streams::with_frames(work, frames)))

@@ -75,7 +75,8 @@ impl Host {
 }
 
 fn frame(offset: u64, data: &[u8]) -> v1::WriteFileFrame {
-    let data = v1::DataFrame { offset, data: data.into(), total_bytes: 0, last: data.is_empty() };
+    let data =
+        v1::DataFrame { offset, data: data.into(), last: data.is_empty(), ..Default::default() };
     v1::WriteFileFrame { data: Some(data), ..Default::default() }
 }
 
@@ -109,12 +110,19 @@ async fn a_disk_is_uploaded_copied_grown_replaced_downloaded_and_removed() {
     client.replace_file(v1::ReplaceFileRequest { from, to }).await.unwrap();
 
     let frames = client.read_file(host.file("disks/b")).await.unwrap().into_inner();
-    let total_bytes = 4 * MIB;
+    let frames = frames.try_collect::<Vec<_>>().await.unwrap();
+    let (total_bytes, version) = (4 * MIB, frames[0].version.clone());
     let expected = [
-        v1::DataFrame { offset: MIB, data: vec![7; 4096], total_bytes, last: false },
-        v1::DataFrame { offset: total_bytes, data: vec![], total_bytes, last: true },
+        v1::DataFrame {
+            offset: MIB,
+            data: vec![7; 4096],
+            total_bytes,
+            last: false,
+            version: version.clone(),
+        },
+        v1::DataFrame { offset: total_bytes, data: vec![], total_bytes, last: true, version },
     ];
-    assert_eq!(frames.try_collect::<Vec<_>>().await.unwrap(), expected);
+    assert_eq!(frames, expected);
     client.remove_file(host.file("disks/b")).await.unwrap();
     let mut frames = client.read_file(host.file("disks/b")).await.unwrap().into_inner();
     assert_fails(frames.message().await, Code::NotFound, "disks/b");
@@ -226,6 +234,31 @@ async fn resumable_upload_continues_and_is_unchanged_once_complete() {
     let replies = host.client.clone().create_file(request).await.unwrap().into_inner();
     assert_eq!(replies.try_collect::<Vec<_>>().await.unwrap().pop().unwrap().total_bytes, 8);
     assert_eq!(fs::read(host.path("default/a")).unwrap(), b"abcdefgh");
+}
+
+async fn first_frame(host: &Host, offset: u64, version: &str) -> v1::DataFrame {
+    let request =
+        v1::ReadFileRequest { file: Some(host.file("a")), offset, version: version.into() };
+    let frames = host.client.clone().read_file_from(request).await.unwrap().into_inner();
+    frames.try_collect::<Vec<_>>().await.unwrap().remove(0)
+}
+
+#[tokio::test]
+async fn a_download_continues_only_while_the_file_is_unchanged() {
+    let host = Host::new().await;
+    let (disk, other) = (host.path("default/a"), host.path("default/b"));
+    fs::write(&disk, "abcd").unwrap();
+    let whole = first_frame(&host, 2, "").await;
+    assert_eq!((whole.offset, &whole.data[..]), (0, &b"abcd"[..]));
+    let rest = first_frame(&host, 2, &whole.version).await;
+    assert_eq!((rest.offset, &rest.data[..], &rest.version), (2, &b"cd"[..], &whole.version));
+    assert!(first_frame(&host, u64::MAX, &whole.version).await.last);
+
+    fs::write(&other, "wxyz").unwrap();
+    fs::rename(&other, &disk).unwrap();
+    let replaced = first_frame(&host, 2, &whole.version).await;
+    assert_eq!((replaced.offset, &replaced.data[..]), (0, &b"wxyz"[..]));
+    assert_ne!(replaced.version, whole.version);
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use bellwether_types::DiskFormat;
 use bellwether_types::vm::VmSpec;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use crate::base::commit::refusal;
 use crate::base::files::Worker;
@@ -30,7 +30,7 @@ type Frames = mpsc::Sender<Result<v1::DataFrame, Status>>;
 impl AdminApi {
     pub async fn download(
         &self,
-        v1::DownloadRequest { vm, path }: v1::DownloadRequest,
+        v1::DownloadRequest { vm, path, offset, version }: v1::DownloadRequest,
     ) -> Result<BoxStream<v1::DataFrame>, Status> {
         let vm = self.find_vm(&vm)?;
         let copied = at_rest(&vm)?;
@@ -42,12 +42,12 @@ impl AdminApi {
         let subject = format!("download of a disk of VM {}", vm.spec.name);
         let (pool, targets) = (vm.profile.pool, vec![Target::Vm(vm.id)]);
         let begin = Begin { subject, pool, targets, ..Begin::default() };
-        self.send_file(&path, begin, Some((&vm.spec, copied))).await
+        self.send_file(&path, (offset, version), begin, Some((&vm.spec, copied))).await
     }
 
     pub async fn download_export(
         &self,
-        v1::DownloadExportRequest { name, vm_id }: v1::DownloadExportRequest,
+        v1::DownloadExportRequest { name, vm_id, offset, version }: v1::DownloadExportRequest,
     ) -> Result<BoxStream<v1::DataFrame>, Status> {
         let v1::Volume { path, pool, .. } = self.find_volume(VolumeKind::Export, &name)?;
         self.scope.require(Permission::VmExport, &pool, "this request")?;
@@ -66,7 +66,8 @@ impl AdminApi {
             )?;
         }
         let subject = format!("download of export {name}");
-        self.send_file(&path, Begin { subject, pool, ..Begin::default() }, None).await
+        self.send_file(&path, (offset, version), Begin { subject, pool, ..Begin::default() }, None)
+            .await
     }
 
     pub(super) fn check_may_read(&self, state: &State, path: &str) -> Result<(), Status> {
@@ -84,18 +85,20 @@ impl AdminApi {
     async fn send_file(
         &self,
         path: &str,
+        (offset, version): (u64, String),
         begin: Begin,
         of_vm: Option<(&VmSpec, CopiedAt)>,
     ) -> Result<BoxStream<v1::DataFrame>, Status> {
         let (spec, copied) = of_vm.unzip();
         let (worker, file) = self.worker_for(path, spec).await?;
-        let source = worker
-            .client
-            .clone()
-            .read_file(file)
-            .await
-            .map_err(|it| worker.failed(&it))?
-            .into_inner();
+        let request = v1::ReadFileRequest { file: Some(file.clone()), offset, version };
+        let mut node = worker.client.clone();
+        let mut reply = node.read_file_from(request).await;
+        if reply.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
+            // An older agent sends the whole file. Its frames have no version, which tells the client so.
+            reply = node.read_file(file).await;
+        }
+        let source = reply.map_err(|it| worker.failed(&it))?.into_inner();
         let (api, (client, frames)) = (self.clone(), mpsc::channel(4));
         // The spawned task ends when the client disconnects or the leadership ends, at the latest.
         tokio::spawn(async move {

@@ -34,7 +34,7 @@ pub use seed::{SeedFiles, create_seed};
 pub use source::{Source, next_extent};
 pub use space::{Space, require_space, space};
 pub use target::{Target, checked_path, sync_parent};
-pub use transfer::{FRAME_BYTES_MAX, Frame, download, upload, upload_from};
+pub use transfer::{FRAME_BYTES_MAX, Frame, download, download_from, upload, upload_from};
 pub use tree::{
     Attempt, begin_storage_copy, copy_storage, discard_storage_copy, finish_storage_copy,
     resume_storage_copy,

@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use crate::disk::{lock, require_complete};
-use crate::error::{Result, VolumeError};
+use crate::error::{Context, Result, VolumeError};
 use crate::part::{Part, Resumed};
 use crate::source::Source;
 use crate::space::writing_to;
 use crate::target::Target;
+use crate::tree::version_of;
 use crate::writer::nonzero_runs;
 use crate::{Progress, Report};
 
@@ -139,19 +140,37 @@ pub fn download(
     mut send: impl FnMut(Frame) -> Result<()>,
     report: Report,
 ) -> Result<()> {
+    download_from(path, 0, "", |frame, _| send(frame), report)
+}
+
+/// Like [`download`], but skips the first `offset` bytes if the file still has `earlier_version`. `send` gets the
+/// file's version with each frame. That of a block device is empty, because its metadata does not show a change.
+pub fn download_from(
+    path: &Path,
+    offset: u64,
+    earlier_version: &str,
+    mut send: impl FnMut(Frame, &str) -> Result<()>,
+    report: Report,
+) -> Result<()> {
     require_complete(path)?;
-    let source = Source::open(path)?;
+    let mut source = Source::open(path)?;
     let total_bytes = source.bytes;
     let lock = lock(&source.file, path, true)?;
+    // Read the metadata again, because a VM could write to the file until it was locked.
+    let metadata = source.file.metadata().context("read the metadata of", path)?;
+    let version = if metadata.is_file() { version_of(&metadata) } else { String::new() };
+    if !version.is_empty() && version == earlier_version {
+        source.start = offset.min(total_bytes);
+    }
     source.for_each_chunk(FRAME_BYTES_MAX, |chunk| {
         let data = source.read(chunk.clone())?;
         for run in nonzero_runs(&data) {
             let offset = chunk.start + run.start as u64;
-            send(Frame { offset, data: data[run].to_vec(), total_bytes, last: false })?;
+            send(Frame { offset, data: data[run].to_vec(), total_bytes, last: false }, &version)?;
         }
         report(Progress { bytes: chunk.end, total_bytes })
     })?;
     // Release the lock first, because the receiver may start the VM as soon as it has the last frame.
     drop(lock);
-    send(Frame { offset: total_bytes, data: Vec::new(), total_bytes, last: true })
+    send(Frame { offset: total_bytes, data: Vec::new(), total_bytes, last: true }, &version)
 }

@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 
 pub use self::journal::Attempt;
 use self::journal::{Journal, list, not_empty};
-use self::plan::{Entry, Kind, Plan, version_of};
+pub(crate) use self::plan::version_of;
+use self::plan::{Entry, Kind, Plan};
 use crate::copy::copy;
 use crate::disk::{remove, set_owner};
 use crate::error::{Context, Result, VolumeError, if_found};

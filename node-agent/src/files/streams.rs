@@ -56,11 +56,9 @@ pub(super) fn finished(bytes: u64) -> v1::FileProgress {
 /// Sends the frames that the work produces, and its error if it fails.
 pub(super) fn with_frames(
     work: impl Future<Output = Result<(), Status>> + Send + 'static,
-    frames: mpsc::Receiver<Frame>,
+    frames: mpsc::Receiver<v1::DataFrame>,
 ) -> Replies<v1::DataFrame> {
-    let frames = ReceiverStream::new(frames).map(|Frame { offset, data, total_bytes, last }| {
-        Ok(v1::DataFrame { offset, data, total_bytes, last })
-    });
+    let frames = ReceiverStream::new(frames).map(Ok::<_, Status>);
     let failure = stream::once(work).filter_map(|result| future::ready(result.err().map(Err)));
     stream::select(frames, failure).boxed()
 }
@@ -95,7 +93,7 @@ pub(super) async fn receive(
                 "after the first message of an upload, each must have data and no file",
             ));
         };
-        let v1::DataFrame { offset, data, total_bytes, last } = data;
+        let v1::DataFrame { offset, data, total_bytes, last, .. } = data;
         if last && timeout(END_WAIT, messages.message()).await.unwrap_or(Ok(None))?.is_some() {
             return Err(Status::invalid_argument("the upload continues after its last frame"));
         }

@@ -59,6 +59,12 @@ pub async fn answer(
     if !as_events && input::is_true(&request, "follow") {
         return Err(ApiError::invalid("`follow` never ends; send `Accept: text/event-stream`"));
     }
+    // In a plain body, the skipped bytes would look like zeros.
+    if !as_events && op.is_download() && request.has_field_by_name("offset") {
+        return Err(ApiError::invalid(
+            "a plain body is always the whole file; omit `offset`, or send `Accept: text/event-stream`",
+        ));
+    }
 
     let mut replies = call.send(request.encode_to_vec()).await?;
     if !as_events && op.is_download() {

@@ -134,8 +134,8 @@ async fn send_body(
         if data.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()]) {
             data.clear();
         }
-        let _sent =
-            frames.send(encode(None, Some(DataFrame { offset, data, total_bytes, last }))).await;
+        let frame = DataFrame { offset, data, total_bytes, last, version: String::new() };
+        let _sent = frames.send(encode(None, Some(frame))).await;
         if last {
             return Ok(());
         }

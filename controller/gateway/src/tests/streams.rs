@@ -124,12 +124,15 @@ async fn a_raw_download_fills_holes_and_aborts_if_incomplete() {
         data: data.into(),
         total_bytes: 6,
         last,
+        version: "v".into(),
     };
     let it = fixture(move |_| {
         replies([frame(1, b"ab", false), frame(4, b"c", false), frame(0, b"", true)])
     });
     let answer = it.send("GET /api/v1/vms/a/disk-data?path=/d", &[]).await;
     assert_eq!((&*answer.body, answer.header("content-length")), (&b"\0ab\0c\0"[..], "6"));
+    let rest = it.send("GET /api/v1/vms/a/disk-data?path=/d&offset=4&version=v", &[]).await;
+    assert_eq!(rest.status, 400);
 
     let it = fixture(move |_| replies([frame(1, b"ab", false)]));
     let response = it.gateway.handle(request("GET /api/v1/vms/a/disk-data", &[], ""), CLIENT).await;

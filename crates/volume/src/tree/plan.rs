@@ -101,7 +101,7 @@ impl Plan {
 
 /// A text that changes whenever the file is written or replaced. It includes the change time, which, unlike the
 /// modification time, no program can set back.
-pub(super) fn version_of(file: &Metadata) -> String {
+pub(crate) fn version_of(file: &Metadata) -> String {
     let (inode, bytes) = (file.ino(), file.size());
     let modified = format!("{}.{:09}", file.mtime(), file.mtime_nsec());
     format!("{inode} {bytes} {modified} {}.{:09}", file.ctime(), file.ctime_nsec())
