@@ -2,6 +2,7 @@
 
 pub(super) mod appliance;
 mod export;
+mod retry;
 pub(super) mod upload;
 
 use bellwether_import::{Location, fetch};

@@ -11,7 +11,9 @@ use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
 use serde_json::json;
 use tempfile::NamedTempFile;
+use tonic::{Status, Streaming};
 
+use super::retry::{Retries, is_interruption, until_answered};
 use crate::args::{DeleteVolumeArgs, ExportArgs};
 use crate::client::{Cluster, Transfers};
 use crate::commands::disk::volume::{self, Kind};
@@ -60,7 +62,11 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         }
     };
     let Some((to, partial)) = to.zip(partial) else { return Ok(()) };
-    let request = v1::DownloadExportRequest { name: name.clone(), vm_id: vm.id.clone() };
+    let request = v1::DownloadExportRequest {
+        name: name.clone(),
+        vm_id: vm.id.clone(),
+        ..Default::default()
+    };
     let mut interrupt = Interrupt::new(session)?;
     let downloaded = tokio::select! {
         biased;
@@ -86,38 +92,88 @@ pub fn download_command(export: &str) -> String {
     format!("bell vm export --from {} --to FILE", shell_word(export))
 }
 
-/// Downloads the file, gives it its final name, and returns its size.
+/// Downloads the file, gives it its final name, and returns its size. After an interruption, it continues where it was.
 async fn download(
     session: &Session<'_>,
     cluster: &Cluster,
-    (what, request): (&str, v1::DownloadExportRequest),
+    (what, mut request): (&str, v1::DownloadExportRequest),
     partial: NamedTempFile,
     to: &Path,
 ) -> Result<u64, Failure> {
-    let call = async |mut client: Transfers| client.download_export(request.clone()).await;
-    let mut frames = cluster.query(what, &Subject::Cluster, call).await?;
-    let broken = Failure::new(Exit::Refused, format!("cannot {what}: the download broke off"));
-    let failed =
-        |status: tonic::Status| match Failure::from_status(what, &Subject::Cluster, &status) {
-            // A download changes nothing in the cluster, so do not report an unknown outcome.
-            failure if failure.exit == Exit::Unknown => {
-                broken.clone().details([reason_of(&status)])
-            }
-            failure => failure,
-        };
     let (mut meter, unwritable) = (Meter::new(session.output), |error| unwritable(to, &error));
-    while let Some(v1::DataFrame { offset, data, total_bytes, last }) =
-        frames.message().await.map_err(failed)?
-    {
-        meter.show("downloading the OVA", offset, total_bytes);
-        let file = partial.as_file();
-        if last {
-            file.set_len(total_bytes).and_then(|()| file.sync_all()).map_err(unwritable)?;
+    let (mut retries, mut furthest_bytes) = (Retries::default(), 0);
+    let mut frames = request_frames(cluster, what, &request).await?;
+    loop {
+        let received = receive(&mut frames, &mut request, partial.as_file(), &mut meter).await;
+        let Some(status) = received.map_err(unwritable)? else {
             return publish(partial, to).map_err(unwritable);
+        };
+        // Data that is received again is not progress. Otherwise a download that keeps starting again would never end.
+        if request.offset > furthest_bytes {
+            furthest_bytes = request.offset;
+            retries.note_progress();
         }
-        file.write_all_at(&data, offset).map_err(unwritable)?;
+        if !is_interruption(&status) || retries.are_exhausted() {
+            return Err(download_failure(what, &status));
+        }
+        retries.note_failure(session.output, "download", &status);
+        let answer = until_answered(|| request_frames(cluster, what, &request)).await;
+        frames = answer.unwrap_or_else(|| Err(download_failure(what, &status)))?;
     }
-    Err(broken)
+}
+
+async fn request_frames(
+    cluster: &Cluster,
+    what: &str,
+    request: &v1::DownloadExportRequest,
+) -> Result<Streaming<v1::DataFrame>, Failure> {
+    let call = async |mut client: Transfers| client.download_export(request.clone()).await;
+    cluster.query(what, &Subject::Cluster, call).await
+}
+
+/// Writes the reply to `request` into the file, and updates `request` so that it asks for the rest. Returns why the
+/// reply broke off, or `None` if the file is complete.
+async fn receive(
+    frames: &mut Streaming<v1::DataFrame>,
+    request: &mut v1::DownloadExportRequest,
+    file: &File,
+    meter: &mut Meter,
+) -> io::Result<Option<Status>> {
+    let mut is_first = true;
+    loop {
+        let v1::DataFrame { offset, data, total_bytes, last, version } =
+            match frames.message().await {
+                Ok(Some(frame)) => frame,
+                Ok(None) => return Ok(Some(Status::unknown("the reply ended early"))),
+                Err(status) => return Ok(Some(status)),
+            };
+        if is_first && (version.is_empty() || version != request.version) {
+            // The whole file follows, and it may have changed. Frames omit zeros, so they would not overwrite all of
+            // the earlier data.
+            file.set_len(0)?;
+            request.version = version;
+        }
+        is_first = false;
+        meter.show("downloading the OVA", offset, total_bytes);
+        if last {
+            file.set_len(total_bytes)?;
+            file.sync_all()?;
+            return Ok(None);
+        }
+        file.write_all_at(&data, offset)?;
+        request.offset = offset.saturating_add(data.len() as u64);
+    }
+}
+
+fn download_failure(what: &str, status: &Status) -> Failure {
+    match Failure::from_status(what, &Subject::Cluster, status) {
+        // A download changes nothing in the cluster, so do not report an unknown outcome.
+        failure if failure.exit == Exit::Unknown => {
+            Failure::new(Exit::Refused, format!("cannot {what}: the download broke off"))
+                .details([reason_of(status)])
+        }
+        failure => failure,
+    }
 }
 
 /// Creates a temporary file in the target's directory. It is removed on drop, unless [`publish`] renames it.

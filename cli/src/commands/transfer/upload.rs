@@ -13,21 +13,20 @@ use std::time::Duration;
 
 use bellwether_import::{Error, Format, Job, Location, Source, for_each_extent};
 use bellwether_input::has_extension;
-use bellwether_member::CallFailure;
 use bellwether_proto::v1;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status};
 
-use crate::client::{Cluster, RETRY_INTERVAL, Storages};
+use super::retry::{Retries, is_interruption, until_answered};
+use crate::client::{Cluster, Storages};
 use crate::commands::disk::volume::{self, Kind};
 use crate::commands::storage;
 use crate::commands::work::{Local, cancel_task, outcome_unknown, result_of, stream_failure};
-use crate::exit::{Exit, Failure, Subject, exit_of, reason_of};
-use crate::output::escape;
-use crate::watch::{RECONNECT_TIMEOUT, Rpc, Watcher};
+use crate::exit::{Exit, Failure, Subject};
+use crate::watch::{Rpc, Watcher};
 
 /// How many frames, of at most 1 MiB, are read ahead of the network.
 const FRAMES_AHEAD: usize = 4;
@@ -208,8 +207,7 @@ impl<'a> Destination<'a> {
         let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
         let (can_resume, raw) = (!matches!(found, Found::Unsupported), Arc::new(raw));
         let mut upload = found.own(&header).unwrap_or_default();
-        // The deadline for retries. It is cleared whenever a retry has stored new data.
-        let mut give_up_at = None;
+        let mut retries = Retries::default();
         loop {
             header.offset = upload.offset;
             let status = match attempt(local, &self.what(name), client, header.clone(), &raw).await
@@ -222,15 +220,12 @@ impl<'a> Destination<'a> {
             if !can_resume || !is_transient(&status, upload.offset) {
                 return Err(failure);
             }
-            if give_up_at.is_none() {
-                local.output.note(&escape(&format!("retrying the upload: {}", reason_of(&status))));
-            }
-            let until = *give_up_at.get_or_insert(Instant::now() + RECONNECT_TIMEOUT);
+            retries.note_failure(local.output, "upload", &status);
             match local.or_cancelled(self.reconnect(&header, upload.task, failure.clone())).await {
                 Ok(Ok(Next::Resume(other, next))) => {
                     if next.offset > upload.offset {
-                        give_up_at = None;
-                    } else if Instant::now() > until {
+                        retries.note_progress();
+                    } else if retries.are_exhausted() {
                         return Err(failure.remedy(REPEAT));
                     }
                     (client, upload) = (*other, next);
@@ -249,17 +244,10 @@ impl<'a> Destination<'a> {
         task: u64,
         failure: Failure,
     ) -> Result<Next, Failure> {
-        let until = Instant::now() + RECONNECT_TIMEOUT;
-        let (client, found) = loop {
-            if Instant::now() > until {
-                return Err(failure.remedy(REPEAT));
-            }
-            sleep(RETRY_INTERVAL).await;
-            match self.find(self.cluster, &header.name).await {
-                Ok(answer) => break answer,
-                Err(other) if matches!(other.exit, Exit::Unreachable | Exit::Unknown) => {}
-                Err(_) => return Err(failure),
-            }
+        let (client, found) = match until_answered(|| self.find(self.cluster, &header.name)).await {
+            Some(Ok(answer)) => answer,
+            Some(Err(_)) => return Err(failure),
+            None => return Err(failure.remedy(REPEAT)),
         };
         if let Some(upload) = found.own(header) {
             return Ok(Next::Resume(Box::new(client), upload));
@@ -348,7 +336,13 @@ fn send(
 ) -> Result<(), Error> {
     let (step, total_bytes) = (format!("uploading {}", header.name), header.bytes);
     let put = |offset, data: &[u8], last| {
-        let data = Some(v1::DataFrame { offset, data: data.to_vec(), total_bytes, last });
+        let data = Some(v1::DataFrame {
+            offset,
+            data: data.to_vec(),
+            total_bytes,
+            last,
+            version: String::new(),
+        });
         match frames.blocking_send(v1::UploadFrame { header: None, data }) {
             Ok(()) => ControlFlow::Continue(()),
             Err(_) => ControlFlow::Break(()),
@@ -374,15 +368,10 @@ fn trim(at: u64, data: &[u8], offset: u64) -> Option<(u64, &[u8])> {
 /// Whether a retry may succeed after a request that began at `offset` has failed with this status.
 fn is_transient(status: &Status, offset: u64) -> bool {
     match status.code() {
-        // The leader has changed.
-        Code::Aborted => true,
         // If this request resumed an upload, that upload has ended or lost some of its data after `GetUpload` reported
         // the offset.
         Code::NotFound | Code::OutOfRange => offset > 0,
-        code => {
-            matches!(exit_of(code), Exit::Unknown | Exit::Unreachable)
-                || matches!(CallFailure::of(status), CallFailure::Lost(_))
-        }
+        _ => is_interruption(status),
     }
 }
 

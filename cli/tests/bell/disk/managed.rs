@@ -152,6 +152,32 @@ fn an_export_is_listed_with_its_vm_and_deleted() {
 }
 
 #[test]
+fn an_interrupted_download_continues_and_never_mixes_two_versions() {
+    let site = Site::new();
+    // The download of `abcd` is interrupted after two bytes. Each row has the file's contents from then on, whether the
+    // agent is older, and the total number of bytes that are sent.
+    for (name, contents, has_older_agent, downloaded_bytes) in [
+        ("unchanged", b"abcd", false, 4),
+        ("changed", b"\0xyz", false, 5),
+        ("older", b"\0xyz", true, 5),
+    ] {
+        let mut state = site.state.lock().unwrap();
+        let export = Volume { kind: "export".into(), name: name.into(), ..Default::default() };
+        state.add(export, b"abcd".to_vec());
+        state.interrupt_at = Some(2);
+        state.replacement = Some(contents.to_vec());
+        state.has_older_agent = has_older_agent;
+        state.downloaded_bytes = 0;
+        drop(state);
+        let to = site.lab.base.path().join(format!("{name}.ova"));
+        let line = format!("vm export --from {name} --to {}", to.display());
+        site.expect(&line, 0, "retrying the download");
+        assert_eq!(std::fs::read(&to).unwrap(), contents, "{name}");
+        assert_eq!(site.state.lock().unwrap().downloaded_bytes, downloaded_bytes, "{name}");
+    }
+}
+
+#[test]
 fn storage_list_shows_problems_and_only_the_default_storage_can_be_moved() {
     let site = Site::new();
     let listed = site.expect("storage list", 0, "1/2 ok");

@@ -23,8 +23,14 @@ pub struct State {
     pub uploaded_bytes: usize,
     /// An upload of the volume with this name fails because the storage is full.
     pub full_at: String,
-    /// The leader changes once, when an upload has stored this much.
+    /// The leader changes once, when an upload or a download has reached this offset.
     pub interrupt_at: Option<usize>,
+    /// The total number of bytes downloaded.
+    pub downloaded_bytes: usize,
+    /// The contents that an export gets when its download is interrupted.
+    pub replacement: Option<Vec<u8>>,
+    /// Downloads have no version and ignore their offset, as with an agent of release 0.2.
+    pub has_older_agent: bool,
     /// The interrupted upload, and its contents so far.
     interrupted: Option<(UploadStatus, Vec<u8>)>,
 }
@@ -60,6 +66,7 @@ async fn route(
         "CreateDisk" => answer!(server_streaming, create_disk),
         "MoveDefaultStorage" => answer!(server_streaming, move_storage),
         "GetUpload" => answer!(unary, get_upload),
+        "DownloadExport" => answer!(server_streaming, download_export),
         "Upload" => {
             let handler = service_fn(move |request| upload(Arc::clone(&state), request));
             Grpc::new(ProstCodec::default()).client_streaming(handler, call).await
@@ -143,6 +150,35 @@ impl State {
 
     fn get_upload(&self, _: UploadRequest) -> Result<UploadStatus, Status> {
         self.interrupted.as_ref().map(|it| it.0.clone()).ok_or(Status::not_found("no such upload"))
+    }
+
+    /// Sends a frame for each byte that is not zero.
+    fn download_export(
+        &mut self,
+        request: DownloadExportRequest,
+    ) -> Result<Stream<DataFrame>, Status> {
+        let contents = self.volumes[&request.name].1.clone();
+        let version = if self.has_older_agent { String::new() } else { format!("{contents:?}") };
+        let is_unchanged = !version.is_empty() && version == request.version;
+        let start = if is_unchanged { request.offset as usize } else { 0 };
+        let interruption = self.interrupt_at.take();
+        let empty = DataFrame { total_bytes: contents.len() as u64, version, ..Default::default() };
+        let data = contents.iter().enumerate().take(interruption.unwrap_or(usize::MAX)).skip(start);
+        let mut frames: Vec<Result<DataFrame, Status>> = data
+            .filter(|(_, byte)| **byte != 0)
+            .map(|(at, byte)| {
+                Ok(DataFrame { offset: at as u64, data: vec![*byte], ..empty.clone() })
+            })
+            .collect();
+        self.downloaded_bytes += frames.len();
+        frames.push(match interruption {
+            Some(_) => Err(Status::aborted("the leader changed")),
+            None => Ok(DataFrame { last: true, ..empty }),
+        });
+        if let Some(replacement) = self.replacement.take() {
+            self.volumes.get_mut(&request.name).unwrap().1 = replacement;
+        }
+        Ok(tokio_stream::iter(frames))
     }
 
     fn list_volumes(&self, request: ListVolumesRequest) -> Result<ListVolumesReply, Status> {
