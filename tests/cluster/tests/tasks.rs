@@ -224,7 +224,19 @@ async fn a_revert_continues_its_own_copy_and_no_other(
 async fn an_import_survives_the_loss_of_its_leader_at_every_step() -> Result<()> {
     let (mut site, contents) = site_with_vm(1).await?;
     let ova = site.cluster.root().join("web.ova");
-    site.bell(&format!("vm export web --to {}", ova.display())).await?;
+    let task = site.bell("vm export web --detach").await?["task_id"].clone();
+    let exported = site.bell(&format!("task wait {task}")).await?;
+    let name = exported["result"]["volume"]["name"].as_str().context("no export")?;
+    // The download also continues with the next leader.
+    let hold = site.cluster.failpoints()?.hold("task.begun")?;
+    let line = format!("vm export --from {name} --to {}", ova.display());
+    let download = reach(&hold, site.spawn_json(&line)).await?;
+    let leader = site.cluster.leader().await?;
+    site.cluster.node(leader).kill_controller();
+    drop(hold);
+    site.cluster.ensure_running()?;
+    download.json().await?;
+
     let import = format!("vm import {} --name twin", ova.display());
     let (_, kills) = through_kills(&mut site, &import, false).await?;
     ensure!(kills > 4, "the beginning, the file, two disks and the commit are {kills} steps");

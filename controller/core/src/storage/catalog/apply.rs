@@ -168,7 +168,7 @@ impl State {
         self.check_default_movable(&to)?;
         if self.next_event != since_event {
             return Err(Rejection::conflict(format!(
-                "the cluster changed while its storage was copied; empty {} and try again",
+                "the cluster changed while its storage was copied; try again, once {} is empty",
                 to.display()
             )));
         }

@@ -55,6 +55,7 @@ impl Fault {
     pub const UPLOAD_LOSES_CLIENT: Self =
         Self::held(Kind::KillClient, "upload", "upload.receiving");
     pub const DOWNLOAD_LOSES_CLIENT: Self = Self::held(Kind::KillClient, "download", BEGUN);
+    pub const DOWNLOAD_LOSES_LEADER: Self = Self::held(Kind::KillLeader, "download", BEGUN);
     pub const PLAN_IS_CANCELLED: Self = Self::held(Kind::CancelWork, "recovery-plan", BEGUN);
 
     const fn held(kind: Kind, operation: &'static str, point: &'static str) -> Self {

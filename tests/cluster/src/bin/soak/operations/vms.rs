@@ -237,7 +237,8 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
             check_export_listed(soak, vm.site, ova, false).await?;
         } else {
             export = format!("{export} --from {ova}");
-            fault = Fault::DOWNLOAD_LOSES_CLIENT.sometimes(soak);
+            let faults = [Fault::DOWNLOAD_LOSES_CLIENT, Fault::DOWNLOAD_LOSES_LEADER];
+            fault = soak.rng.one_of(faults)?.sometimes(soak);
         }
     }
     // A random fault could leave an OVA on the storage for a day. Repeating a download with `--from` leaves none.
