@@ -53,6 +53,7 @@ pub mod own_files;
 pub mod owner;
 pub mod owner_fencing;
 pub mod process;
+pub mod program;
 mod recovery;
 pub mod registry;
 pub mod renewal;

@@ -39,7 +39,7 @@ const LAYERS: [&str; 27] = [
     "api",
 ];
 /// The modules that wire the others together. No other module uses them.
-const TOP: [&str; 4] = ["lead", "serve", "lib", "main"];
+const TOP: [&str; 5] = ["lead", "serve", "program", "lib", "main"];
 
 /// The code of one file, without comments, strings and its tests.
 struct File {
