@@ -34,7 +34,7 @@ async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
         start(&site, &web).await
     };
     cases.run("stop and start", tracks(&site, &web, FEW_BYTES, restart)).await;
-    cases.run("a VMM crash", tracks_across_a_crash(&site, &web)).await;
+    cases.run("a VMM crash", loses_its_vmm(&site, &web)).await;
     let resize = format!("vm disk resize web {} 36M", web.disk.display());
     let grow = async || site.bell(&resize).await.map(drop);
     cases.run("growth", tracks(&site, &web, FEW_BYTES + (4 << 20), grow)).await;
@@ -105,18 +105,23 @@ async fn tracks(
     is_incremental(site, web, read_bytes_max).await
 }
 
-/// Besides [`FEW_BYTES`], the backup after a crash may read the journal and each region that the guest has changed. The
-/// guest chooses where it writes, and a write can span two regions, so the test counts them.
-async fn tracks_across_a_crash(site: &Site, web: &Subject) -> Result<()> {
+/// Lets the guest change its disk, and returns the most that a backup should read after a crash: [`FEW_BYTES`], the
+/// journal, and each changed region. The guest chooses where it writes, and a write can span two regions.
+async fn change_before_a_crash(site: &Site, web: &Subject) -> Result<u64> {
     let before = web.read()?.split_off(JOURNAL_BYTES);
     web.change(site, 1).await?;
     let after = web.read()?.split_off(JOURNAL_BYTES);
     let regions = before.chunks(REGION_BYTES).zip(after.chunks(REGION_BYTES));
     let changed = regions.filter(|(before, after)| before != after).count();
+    Ok(FEW_BYTES + (JOURNAL_BYTES + changed * REGION_BYTES) as u64)
+}
+
+async fn loses_its_vmm(site: &Site, web: &Subject) -> Result<()> {
+    let read_bytes_max = change_before_a_crash(site, web).await?;
     let (home, mark) = (site.cluster.home_of("web").await?, web.watch.mark());
     ensure!(site.cluster.kill_vmm(home, web.watch.vm_id()) == 1, "no VMM runs");
     web.boots(mark).await?;
-    is_incremental(site, web, FEW_BYTES + (JOURNAL_BYTES + changed * REGION_BYTES) as u64).await
+    is_incremental(site, web, read_bytes_max).await
 }
 
 async fn is_incremental(site: &Site, web: &Subject, read_bytes_max: u64) -> Result<()> {
@@ -145,11 +150,11 @@ async fn moves_disk(site: &Site, web: &mut Subject) -> Result<()> {
 }
 
 async fn fails_over(site: &mut Site, web: &Subject) -> Result<()> {
-    web.change(site, 1).await?;
+    let read_bytes_max = change_before_a_crash(site, web).await?;
     let (home, mark) = (site.cluster.home_of("web").await?, web.watch.mark());
     site.cluster.node(home).power_off();
     web.boots(mark).await?;
-    is_incremental(site, web, AFTER_A_CRASH_BYTES).await
+    is_incremental(site, web, read_bytes_max).await
 }
 
 /// Change tracking also works for a stopped VM, unless something else has written its disk.
