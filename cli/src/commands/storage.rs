@@ -58,7 +58,7 @@ async fn move_default(
     to: &Path,
 ) -> Result<(), Failure> {
     let (old, path) = (get(cluster, name).await?.path, to.display().to_string());
-    let (what, detach) = (format!("move storage {name}"), session.global.detach);
+    let (what, detach) = (format!("move the {name} storage"), session.global.detach);
     let request = v1::MoveStorageRequest { path: path.clone(), keep_running: true, detach };
     let call = async |mut client: Storages| client.move_default_storage(request.clone()).await;
     let stream = cluster.change(&what, &Subject::Cluster, call).await?;

@@ -40,6 +40,7 @@ enumeration!(Operation {
 });
 oneof!(Target => WorkTarget in work_target {
     Vm(id), NewVm(name), Volume(path), Checkpoint(name), Repository(id), Backup(id), Replication(id), Plan(name), Test(name),
+    Storage(name),
 });
 message!(Work => Copying {
     key, permission, cancelled_by, operation, targets, is_automatic, request, steps, is_committed, result,

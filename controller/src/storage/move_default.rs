@@ -13,10 +13,12 @@ use std::time::Duration;
 use bellwether_controller_steps::work::StepError;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, DEFAULT_STORAGE};
+use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::{State, version};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use prost::Message;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -27,7 +29,7 @@ use crate::base::commit::{refusal, until};
 use crate::base::files::{self, CALL_TIMEOUT};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
-use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
 pub const MOVE_STORAGE: Job = job!(MoveStorage, AdminApi::copy_default_storage);
 
@@ -36,6 +38,10 @@ const NODE_WAIT_MAX: Duration = Duration::from_secs(120);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often one attempt brings the copy up to date if the cluster changes while it is made.
 const PASSES_MAX: usize = 3;
+
+/// A lock that is held from the check for another move until the new move is a task.
+#[derive(Default)]
+struct Beginning(Mutex<()>);
 
 impl AdminApi {
     pub async fn move_default_storage(
@@ -53,7 +59,11 @@ impl AdminApi {
         self.require_catalog()?;
         let to = normalised(&request.path);
         let mut copy = self.copy_request(&to, task);
+        let target = Target::Storage(DEFAULT_STORAGE.into());
+        let turn = self.controller.part::<Beginning>().0.lock().await;
         if !task.is_resumed {
+            // Refuse a second move now, or it could take over the directory that the first one has reserved.
+            drop(Running::reserve(&self.controller, Operation::MoveStorage, target.clone()).await?);
             copy.from = self.check_movable(&to)?.0;
             let mut worker = self.first_worker()?;
             // Reserve the directory before the task exists. A later attempt can then tell it from an empty mount point.
@@ -64,7 +74,9 @@ impl AdminApi {
             }
         }
         let subject = format!("move of the default storage to {}", to.display());
-        task.begin(Begin { subject, request: request.encode_to_vec(), ..Begin::default() }).await?;
+        let (targets, request) = (vec![target], request.encode_to_vec());
+        task.begin(Begin { subject, targets, request, ..Begin::default() }).await?;
+        drop(turn);
         if task.keeps_running() {
             // Each attempt adds a step, so this number is higher than that of any earlier attempt.
             copy.attempt = task.read(|work| work.steps.len() as u32) + 1;

@@ -66,8 +66,7 @@ pub fn resume_storage_copy(
     writing_to(to, || {
         let journal = Journal::resume(to, attempt, report)?.ok_or_else(|| {
             VolumeError::Refused(format!(
-                "`{}` no longer holds the copy that this move began; check that it is mounted, empty it, and \
-                 repeat the move",
+                "`{}` no longer holds the copy that this move began; check that it is mounted, and repeat the move",
                 to.display()
             ))
         })?;

@@ -15,6 +15,7 @@ pub enum Uses {
     Vm,
     Repository,
     Plan,
+    Storage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,7 +42,7 @@ pub type Kind = (Uses, &'static [Part]);
 /// Every operation that can be a task.
 pub fn kinds() -> Vec<(Operation, Kind)> {
     use Part::{Copy, Done, Final, Finish, Note, Provision, Volume, Wait};
-    use Uses::{Nothing, Plan, ReadsDisks, ReplacesDisks, Repository, Vm};
+    use Uses::{Nothing, Plan, ReadsDisks, ReplacesDisks, Repository, Storage, Vm};
     let job = |uses, parts: &'static [Part]| Some((uses, parts));
     let all = each_kind!(Operation {
         // `Copy` has no job of its own. At cluster version 2, every kind of copy is recorded as this operation.
@@ -52,7 +53,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         DiskCheckpoint => job(ReadsDisks, &[Volume, Copy, Finish]),
         Revert => job(ReplacesDisks, &[Copy, Note, Final, Copy, Note, Done]),
         MoveDisk => job(ReplacesDisks, &[Volume, Copy, Finish]),
-        MoveStorage => job(Nothing, &[Note, Copy, Done]),
+        MoveStorage => job(Storage, &[Note, Copy, Done]),
         RestoreBackup => job(ReplacesDisks, &[Volume, Copy, Note, Final, Finish]),
         Upload => job(Nothing, &[Volume, Copy, Finish]),
         Download => job(ReadsDisks, &[Copy]),

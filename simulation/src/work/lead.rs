@@ -121,6 +121,7 @@ impl Lead {
             Uses::Nothing => None,
             Uses::ReadsDisks | Uses::ReplacesDisks | Uses::Vm => Some(Target::Vm(vm)),
             Uses::Repository => Some(Target::Repository("near".into())),
+            Uses::Storage => Some(Target::Storage("default".into())),
             Uses::Plan => Some(Target::Plan("all".into())),
         };
         let new_vm = parts.contains(&Part::Provision).then(|| Target::NewVm(name.into()));

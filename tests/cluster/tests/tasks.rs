@@ -174,6 +174,7 @@ async fn a_move_of_the_default_storage_keeps_its_complete_files(
         let is_complete = async || Ok(to.join("cluster.id").exists().then_some(()));
         wait_for("the copy", SOON, is_complete).await?;
         if is_cancelled {
+            site.refused(&line, &format!("storage default is busy with task {task}")).await?;
             site.bell(&format!("task cancel {task}")).await?;
             hold.release();
             ensure!(files_below(&to).is_empty(), "the cancelled move left its files");

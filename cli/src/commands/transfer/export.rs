@@ -45,7 +45,10 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         None => v1::Vm::default(),
     };
     let vm_name = vm.spec.as_ref().map(|spec| spec.name.clone());
-    let title = vm_name.as_ref().map_or("the VM".to_owned(), |name| format!("VM {name}"));
+    let title = match (&vm_name, &from) {
+        (Some(name), _) => format!("VM {name}"),
+        (None, export) => export.clone().unwrap_or_default(),
+    };
     let what = format!("export {title}");
     let name = match from {
         Some(name) => name,
@@ -79,7 +82,10 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         _ => failure
             .details([format!("the cluster keeps the OVA for a day; `{again}` downloads it")]),
     })?;
-    let _else_it_expires = volume::remove(&cluster, Kind::Export, &name, "").await;
+    if let Err(failure) = volume::remove(&cluster, Kind::Export, &name, "").await {
+        let kept = format!("the cluster keeps its copy for a day: {}", failure.message);
+        session.output.warning(&kept);
+    }
     let disks = vm.spec.is_some().then(|| vm.hard_disks().count());
     let json = json!({ "vm": vm_name, "path": to, "bytes": bytes, "disks": disks });
     session.output.result(&json, || {

@@ -50,6 +50,7 @@ const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (&[Operation::Reboot], &[Operation::Switchover], Rule::Refused),
     (&[Operation::Switchover], &[Operation::Reboot], Rule::Waits),
     (USES_PLAN, USES_PLAN, Rule::Refused),
+    (&[Operation::MoveStorage], &[Operation::MoveStorage], Rule::Refused),
     (DELETES_BACKUPS, DELETES_BACKUPS, Rule::Waits),
 ];
 /// The operations that wait while one of their VMs has a task, such as a migration. Other operations do not wait: they
@@ -214,6 +215,7 @@ impl State {
                 self.dr.replications.get(id).map_or_else(|| id.clone(), |it| it.name.clone())
             }
             Target::Plan(name) => format!("recovery plan {name}"),
+            Target::Storage(name) => format!("storage {name}"),
             _ => "the repository".into(),
         }
     }
@@ -223,7 +225,7 @@ impl State {
 /// backup.
 fn is_exclusive(work: &Work, target: &Target) -> bool {
     match target {
-        Target::Vm(_) | Target::Replication(_) | Target::Plan(_) => true,
+        Target::Vm(_) | Target::Replication(_) | Target::Plan(_) | Target::Storage(_) => true,
         Target::Repository(_) => DELETES_BACKUPS.contains(&work.operation),
         _ => false,
     }

@@ -127,6 +127,8 @@ pub enum Target {
     Replication(String),
     Plan(String),
     Test(String),
+    /// The name of a storage that is being moved.
+    Storage(String),
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

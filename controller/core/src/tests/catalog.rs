@@ -153,7 +153,10 @@ fn a_copy_of_a_vm_that_has_run_since_is_refused() {
         model.begin(vm, kind);
         model.settle(4);
     }
-    assert_refused(provision(&mut model, "copy", &[], Some(copied)).1, "was started or changed");
+    assert_refused(
+        provision(&mut model, "copy", &[], Some(copied)).1,
+        "was started, changed or deleted",
+    );
 }
 
 #[test]

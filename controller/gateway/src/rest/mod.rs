@@ -62,7 +62,7 @@ pub async fn answer(
     // In a plain body, the skipped bytes would look like zeros.
     if !as_events && op.is_download() && request.has_field_by_name("offset") {
         return Err(ApiError::invalid(
-            "a plain body is always the whole file; omit `offset`, or send `Accept: text/event-stream`",
+            "a plain body is always the whole file; omit `offset`, or give `version` too and send `Accept: text/event-stream`",
         ));
     }
 

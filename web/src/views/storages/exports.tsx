@@ -34,6 +34,7 @@ export function Exports() {
           { title: 'OVA', cell: downloadLink },
           { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
           { title: 'Storage', cell: storageLink },
+          { title: 'Source', cell: (it) => it.source },
           { title: 'Created', cell: (it) => <Time ms={it.created_at_ms} /> },
           { title: 'Expires', cell: (it) => <Time ms={it.expires_ms} never="Unknown" /> },
           rowMenu(

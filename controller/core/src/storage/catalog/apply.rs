@@ -167,10 +167,9 @@ impl State {
     fn move_default(&mut self, at: u64, to: PathBuf, since_event: u64) -> Applied {
         self.check_default_movable(&to)?;
         if self.next_event != since_event {
-            return Err(Rejection::conflict(format!(
-                "the cluster changed while its storage was copied; try again, once {} is empty",
-                to.display()
-            )));
+            return Err(Rejection::conflict(
+                "the cluster changed while its storage was copied; try again with an empty directory",
+            ));
         }
         let from = self.storage(DEFAULT_STORAGE)?.path;
         let moved =

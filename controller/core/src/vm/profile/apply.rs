@@ -59,7 +59,7 @@ impl State {
             Ok(())
         } else {
             Err(Rejection::conflict(format!(
-                "VM {} was started or changed while its disks were being copied; try again",
+                "VM {} was started, changed or deleted while its disks were being copied; try again",
                 self.vm_name(vm)
             )))
         }
