@@ -170,7 +170,7 @@ fn the_copy_of_a_stopped_vm_counts_only_if_the_vm_has_not_run_since() {
         }))
     };
     assert_eq!(copied(&disks[0]), Outcome::Done);
-    assert_refused(copied(&disks[1]), "started or changed");
+    assert_refused(copied(&disks[1]), "started, changed or deleted");
     assert_eq!(paths(&model, vm), [&disks[0].to, &disks[1].from]);
     assert_eq!(model.state.find_volume(VolumeKind::Disk, "a-new").unwrap().0, &disks[0].from);
 }
