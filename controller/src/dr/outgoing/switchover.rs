@@ -110,7 +110,7 @@ async fn await_running(
     progress: &Progress,
 ) -> Result<(), Status> {
     let site = controller.state().site_name(replication.peer);
-    progress.step(format!("starting at site {site}"));
+    progress.step(format!("waiting for site {site}"));
     await_arrival(controller, replication, generation).await.map_err(|status| {
         Status::failed_precondition(format!(
             "site {site} owns {} now, but has not reported it running: {}; see `bell vm list` there",

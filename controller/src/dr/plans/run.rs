@@ -390,7 +390,8 @@ impl<'a> Run<'a> {
             "" => String::new(),
             name => format!(" of tier {name}"),
         };
-        self.progress.step(format!("starting the VMs{place}"));
+        let action = if self.mode == Mode::Switchover { "waiting for" } else { "starting" };
+        self.progress.step(format!("{action} the VMs{place}"));
         let (mut started, mut starts, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
         for (index, member) in self.resolved.members.iter().enumerate() {
             let error = &self.report.vms[index].error;

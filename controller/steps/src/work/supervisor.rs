@@ -19,8 +19,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// and that can happen without a commit.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The error of an orphaned task that cannot be resumed.
-pub const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; check \
-                               whether its result exists, and otherwise run the command again";
+pub const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; unless \
+                               its client has repeated it, check whether its result exists, and otherwise run the \
+                               command again";
 
 /// Looks after orphaned tasks, which are active in the replicated state but have no job in `running`. Resumes them, or
 /// ends those that cannot be resumed, for as long as this controller leads. `resume` adds a task to `running` and
