@@ -45,8 +45,29 @@ async fn a_switchover_loses_nothing_although_the_clocks_differ_by_hours() -> Res
     }
     pair.sites[EAST].refused("dr failback web", "").await?;
     a_cancellation_at_the_destination_reports_whether_the_vm_moved(&pair, &web).await?;
+    an_interrupted_point_does_not_abort_a_switchover(&pair, &web).await?;
     drop(web);
     pair.finish()
+}
+
+async fn an_interrupted_point_does_not_abort_a_switchover(
+    pair: &Pair,
+    web: &Subject,
+) -> Result<()> {
+    pair.is_replicated(WEST, VM).await?;
+    let failpoints = pair.cluster(WEST).failpoints()?;
+    let begun = failpoints.hold("dr.switchover.begun")?;
+    let task = pair.sites[WEST].bell("dr switchover web --to east --detach").await?;
+    begun.wait_reached(SOON).await?;
+    let interrupted = failpoints.hold("point-interrupted")?;
+    failpoints.fail("mover-cutting", "a disk request was outstanding for too long")?;
+    begun.release();
+    interrupted.wait_reached(SOON).await?;
+    failpoints.clear()?;
+    let id = task["task_id"].as_u64().context("no task")?;
+    let ended = pair.cluster(WEST).admin().task_ended(id, SOON).await?;
+    ensure!(ended.outcome == "done", "{ended:?}");
+    pair.runs_at(EAST, web).await
 }
 
 async fn a_cancellation_at_the_destination_reports_whether_the_vm_moved(

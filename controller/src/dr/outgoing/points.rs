@@ -16,7 +16,7 @@ use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_replica::wire::unpack_blocks;
 use futures::future::try_join_all;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::figures::{Demand, per_s};
 use super::lock;
@@ -28,6 +28,8 @@ use crate::dr::{Problems, jobs};
 
 /// During a switchover, points are taken back to back, but no more often than this.
 const SWITCHING_INTERVAL_MS: u64 = 50;
+/// How often an interrupted capture is repeated before the stream fails.
+const CUT_RETRIES_MAX: u32 = 3;
 /// How long a stream may stall, in seconds. The first limit applies to a normal point, which slows the running guests
 /// while it is being read. The second applies to a switchover's final point, for which the guests are stopped.
 const STALL_S_MAX: u64 = 120;
@@ -112,19 +114,13 @@ impl Points<'_> {
         ending: Option<&Switch>,
     ) -> Result<bool, Status> {
         let stream = self.stream;
-        self.ensure_senders(subjects).await?;
         let (comparisons, link_bytes) = {
             let figures = stream.flow.figures();
             (figures.comparisons_asked, figures.link.total)
         };
-        let mut vms = self.cut(subjects, ending.is_some()).await?;
-        if !subjects.iter().all(|subject| subject.is_current(&stream.controller.state())) {
-            // Abandon the captured point. The send jobs are waiting for the replica's block hashes, and ending the jobs
-            // is the only way to make them release the point.
-            self.senders.clear();
-            lock(&stream.routes).clear();
+        let Some(mut vms) = self.capture(subjects, ending.is_some()).await? else {
             return Ok(false);
-        }
+        };
         for (vm, subject) in vms.iter_mut().zip(subjects).filter(|_| ending.is_some()) {
             describe_memory(&subject.vm, vm);
         }
@@ -153,6 +149,39 @@ impl Points<'_> {
         self.note_demand(changed_bytes, link_bytes);
         self.note_commit(vms, comparisons);
         Ok(true)
+    }
+
+    /// Captures a point, and tries again if that is interrupted, as by one slow disk request. An error would end the
+    /// stream, and with it a switchover. Returns `None` if a VM no longer matches its description in `subjects`.
+    async fn capture(
+        &mut self,
+        subjects: &[Subject],
+        is_final: bool,
+    ) -> Result<Option<Vec<v1::ReplicaVm>>, Status> {
+        let stream = self.stream;
+        // The guests wait for the final point, so they are better served by a switchover that fails at once.
+        let mut retries = if is_final { 0 } else { CUT_RETRIES_MAX };
+        loop {
+            self.ensure_senders(subjects).await?;
+            let captured = self.cut(subjects, is_final).await;
+            let is_current = subjects.iter().all(|it| it.is_current(&stream.controller.state()));
+            match captured {
+                Ok(vms) if is_current => return Ok(Some(vms)),
+                Ok(_) => {}
+                Err(status) if status.code() == Code::Aborted && retries > 0 => {
+                    tracing::warn!(error = status.message(), "a recovery point was interrupted");
+                    bellwether_failpoint::hold("point-interrupted").await;
+                    retries -= 1;
+                }
+                Err(status) => return Err(status),
+            }
+            // Ending the send jobs is the only way to make them release what they have captured.
+            self.senders.clear();
+            lock(&stream.routes).clear();
+            if !is_current {
+                return Ok(None);
+            }
+        }
     }
 
     /// Starts a send job for each VM that has none, and for each VM whose VMM has changed since the last point.

@@ -158,6 +158,7 @@ impl<'a> Sender<'a> {
             point.freeze()?;
         }
         self.wait_at(request, BackupStage::Frozen)?;
+        bellwether_failpoint::hit_error("mover-cutting").map_err(Status::aborted)?;
         point.cut(cut)?;
         self.wait_at(request, BackupStage::Cut)?;
         let ready = point.resume()?;
