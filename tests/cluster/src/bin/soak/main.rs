@@ -88,7 +88,9 @@ async fn main() -> Result<()> {
     let cli = Cli::parse();
     let has_bridge = setup::enter_own_network(cli.programs.as_deref())?;
     let first_seed = cli.seed.unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
-    let end = Instant::now() + Duration::from_secs(cli.minutes * 60);
+    let length = Duration::from_secs(cli.minutes * 60);
+    let end = Instant::now() + length;
+    let is_long = cli.minutes >= LONG_RUN_MINUTES;
     let release = Release::under_test().await?;
     eprintln!("soak: testing {release:?}");
     let mut operations = operations::available(&cli.skip, release, has_bridge);
@@ -105,8 +107,10 @@ async fn main() -> Result<()> {
             next: (!cli.only.is_empty()).then_some(0),
             rng: Rng::new(seed),
             done: Successes::new(),
+            end,
+            overtime: if is_long { length / 2 } else { Duration::ZERO },
         };
-        let result = run.rounds(&mut soak, cli.round, end).await;
+        let result = run.rounds(&mut soak, cli.round).await;
         run.done.iter().for_each(|(name, count)| *total.entry(name).or_default() += count);
         let Err(error) = result else {
             soak.finish()?;
@@ -124,10 +128,7 @@ async fn main() -> Result<()> {
     let (count, kinds) = (total.values().sum::<u32>(), total.len() - never.len());
     eprintln!("soak: {count} operations of {kinds} kinds succeeded; not among them: {never:?}");
     ensure!(failed_seeds.is_empty(), "the soak failed with the seeds {failed_seeds:?}");
-    ensure!(
-        cli.minutes < LONG_RUN_MINUTES || never.is_empty(),
-        "these operations never succeeded: {never:?}"
-    );
+    ensure!(!is_long || never.is_empty(), "these operations never succeeded: {never:?}");
     Ok(())
 }
 
@@ -138,23 +139,31 @@ struct Run<'a> {
     next: Option<usize>,
     rng: Rng,
     done: Successes,
+    end: Instant,
+    /// How long the run may continue after `end` while some kind of operation has not succeeded.
+    overtime: Duration,
 }
 
 impl Run<'_> {
-    async fn rounds(&mut self, soak: &mut Soak, length: u32, end: Instant) -> Result<()> {
+    fn is_over(&self) -> bool {
+        let is_complete = self.operations.iter().all(|it| self.done.contains_key(it.name));
+        Instant::now() >= if is_complete { self.end } else { self.end + self.overtime }
+    }
+
+    async fn rounds(&mut self, soak: &mut Soak, length: u32) -> Result<()> {
         let baseline = Baseline::take(soak);
         for round in 1.. {
             // Kill processes only in every second round, because a leak of memory or descriptors shows only in a
             // process that lives long enough.
             soak.may_kill = round % 2 == 1;
             let mut count = 0;
-            while count < length && Instant::now() < end {
+            while count < length && !self.is_over() {
                 count += u32::from(self.operate(soak).await?);
             }
             leaks::delete_everything(soak).await.context("deleting everything")?;
             baseline.check(soak).await?;
             eprintln!("soak: round {round} is clean after {count} operations");
-            if Instant::now() >= end {
+            if self.is_over() {
                 break;
             }
             soak.history.clear();

@@ -75,8 +75,12 @@ async fn revert_with_memory(soak: &mut Soak) -> Result<()> {
 }
 
 async fn revert_disks(soak: &mut Soak) -> Result<()> {
-    let (vm, checkpoint) =
-        checkpoint(soak, |vm, then| then.is_stopped() && has_disks_of(vm, then))?;
+    let fits = |vm: &Vm, then: &Vm| then.is_stopped() && has_disks_of(vm, then);
+    if checkpoint(soak, fits).is_err() {
+        let vm = soak.vm(Vm::is_stopped)?;
+        take(soak, &vm).await?;
+    }
+    let (vm, checkpoint) = checkpoint(soak, fits)?;
     power_off(soak, &vm).await?;
     let effect = |model: &mut Model| {
         checkpoint.vm.disks.iter().for_each(|it| model.disk(it.key).contents = it.contents);

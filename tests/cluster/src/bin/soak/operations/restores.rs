@@ -6,7 +6,7 @@ use serde_json::json;
 use super::Operation;
 use super::backups::{backup, local_vm, selection};
 use super::power::power_off;
-use crate::choice::{Choose, require};
+use crate::choice::Choose;
 use crate::driver::{Scope, Soak};
 use crate::faults::Fault;
 use crate::model::{Backup, Disk, Model, Vm};
@@ -72,23 +72,26 @@ async fn restore_copy(soak: &mut Soak) -> Result<()> {
     restore(soak, (&backup, &format!("--as {name}")), backup.vm.copy(&name), Model::add).await
 }
 
+/// Whether a backup's VM is deleted, and its name and MAC addresses are still free.
+fn is_of_deleted_vm(model: &Model, backup: &Backup) -> bool {
+    let has_mac = |vm: &Vm| vm.nics.iter().any(|a| backup.vm.nics.iter().any(|b| a.mac == b.mac));
+    let with_checkpoints = |vm: &Vm| has_mac(vm) || vm.checkpoints.iter().any(|it| has_mac(&it.vm));
+    let is_deleted = model.find(backup.vm.key).is_none() && !model.vms.iter().any(with_checkpoints);
+    is_deleted && !backup.has_travelled && !model.has_name(&backup.last_name)
+}
+
 /// Restores a deleted VM. The VM gets back its name, its MAC addresses and its backup policy. Each disk gets back its
 /// name too, unless another VM has taken that name.
 async fn restore_deleted(soak: &mut Soak) -> Result<()> {
-    let mut all = soak.model.sites.iter().flat_map(|site| &site.backups);
-    if all.all(|it| soak.model.find(it.vm.key).is_some()) {
-        let vm = soak.vm(super::vms::is_deletable)?;
-        require(soak.model.sites[vm.site].backups.iter().any(|it| it.vm.key == vm.key))?;
+    if backup(soak, is_of_deleted_vm).is_err() {
+        let can_go = |vm: &Vm| !vm.is_replicated() && vm.checkpoints.is_empty();
+        let own = backup(soak, |model, it| local_vm(model, it).is_some_and(can_go))?;
+        let vm = soak.vm(|vm| vm.key == own.vm.key)?;
+        power_off(soak, &vm).await?;
         super::vms::delete_vm(soak, &vm).await?;
     }
     soak.new_vm_name()?;
-    let backup = backup(soak, |model, it| {
-        let has_mac = |vm: &Vm| vm.nics.iter().any(|a| it.vm.nics.iter().any(|b| a.mac == b.mac));
-        let with_checkpoints =
-            |vm: &Vm| has_mac(vm) || vm.checkpoints.iter().any(|it| has_mac(&it.vm));
-        let is_deleted = model.find(it.vm.key).is_none() && !model.vms.iter().any(with_checkpoints);
-        is_deleted && !it.has_travelled && !model.has_name(&it.last_name)
-    })?;
+    let backup = backup(soak, is_of_deleted_vm)?;
     let then = &backup.vm;
     let vm = Vm { nics: then.nics.clone(), ..then.copy(&backup.last_name) };
     let effect = |model: &mut Model, mut vm: Vm| {

@@ -296,7 +296,7 @@ async fn apply(soak: &mut Soak) -> Result<()> {
     soak.step(vm.site, line).changes_vm(&vm, effect).await
 }
 
-pub fn is_deletable(vm: &Vm) -> bool {
+fn is_deletable(vm: &Vm) -> bool {
     vm.is_stopped() && !vm.is_replicated() && vm.checkpoints.is_empty()
 }
 
