@@ -158,6 +158,8 @@ impl Run<'_> {
             soak.may_kill = round % 2 == 1;
             let mut count = 0;
             while count < length && !self.is_over() {
+                // The operations for which the run continues may need to kill.
+                soak.may_kill |= Instant::now() >= self.end;
                 count += u32::from(self.operate(soak).await?);
             }
             leaks::delete_everything(soak).await.context("deleting everything")?;
