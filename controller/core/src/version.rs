@@ -58,6 +58,8 @@ pub const TASKS: u32 = 3;
 pub const FACTS: u32 = 3;
 /// From this version on, the request that creates a network can carry its firewall rules.
 pub const INITIAL_FIREWALL: u32 = 3;
+/// From this version on, a recovery that corrects a VM's devices keeps its other pending changes.
+pub const KEPT_CHANGES: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

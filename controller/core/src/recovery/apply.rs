@@ -168,7 +168,10 @@ impl State {
         }
         if let Some(spec) = &verdict.spec {
             vm.spec = vm.spec_of(spec);
-            vm.changes.clear();
+            // A change that waits for the VM to stop cannot have been made while the VM stayed in its place.
+            let has_stayed =
+                self.version >= crate::version::KEPT_CHANGES && vm.place == verdict.place;
+            vm.changes.retain(|change| has_stayed && !change.is_of_device());
         }
         if verdict.has_run || !matches!(verdict.place, Place::Sealed { .. }) {
             vm.untouched = None;

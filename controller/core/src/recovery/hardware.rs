@@ -7,6 +7,7 @@ use bellwether_types::vm::VmSpec;
 use super::survey::{Incarnation, Moved};
 use crate::state::{Runner, Vm};
 use crate::storage::disk_move::{DiskMove, MoveVerb};
+use crate::vm::hardware::has_devices_of;
 
 /// The VM's unfinished disk move, if any. The runner may be waiting to be told whether to switch to the copy. The
 /// returned move has `keep_source` set, so the original disk file is not deleted.
@@ -39,10 +40,12 @@ pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option
 /// this runner, only disks and NICs can differ, because nothing else changes within one epoch.
 pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
     let built = it.spec.as_ref()?;
-    let mut spec = if vm.place.runner() == Some(runner) {
-        VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() }
-    } else {
+    let mut spec = if vm.place.runner() != Some(runner) {
         vm.spec_of(built)
+    } else if has_devices_of(vm, built) {
+        vm.spec.clone()
+    } else {
+        VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() }
     };
     let switched = open_move(vm, Some((runner, it))).filter(|it| it.is_switched);
     for moved in switched.iter().flat_map(|it| &it.disks) {

@@ -1,6 +1,6 @@
 //! Recovery from a lost quorum: an old state is reconciled with the nodes' reports and the claims.
 
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
 use bellwether_types::{BootId, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmState};
 
 use super::model::Model;
@@ -11,6 +11,7 @@ use crate::recovery::{
     self, ClaimSeen, Claimed, EPOCH_MARGIN, Incarnation, Moved, NodeSurvey, Survey, term_after,
 };
 use crate::storage::disk_move::{DiskMove, MoveVerb, Relocation};
+use crate::vm::hardware::HardwareChange;
 use crate::vm::state_file;
 use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile};
 
@@ -208,6 +209,28 @@ fn a_node_that_returns_is_surveyed_before_its_runner_is_reinstated() {
         let found = &case.model.state.vms[&vm];
         assert_eq!((found.place.runner(), &found.spec), (Some(&recorded), &spec));
         assert_eq!(found.halted, None);
+    }
+}
+
+#[test]
+fn recovery_keeps_the_pending_changes_that_the_runner_cannot_have_made() {
+    let (known, other) = (DiskSpec::raw("/s/a.raw"), DiskSpec::raw("/s/b.raw"));
+    let changes = [HardwareChange::MemoryMib(512), HardwareChange::AddDisk(other.clone())];
+    let nic: NicSpec = "bridge=br0".parse().unwrap();
+    for (disks, kept) in [(vec![known.clone()], 2), (vec![known.clone(), other], 1)] {
+        let mut case = Case::new();
+        let (vm, recorded) = (case.vm, case.recorded.clone());
+        case.model.state.version = crate::version::LATEST;
+        let record = case.model.state.vms.get_mut(&vm).unwrap();
+        (record.spec.disks, record.changes) = (vec![known.clone()], changes.to_vec());
+        record.spec.nics = vec![nic.clone()];
+        case.model.state.index = crate::state::Index::of(&case.model.state);
+        // After a hotplug, the agent's record spells out each NIC's address and slot, which is no difference.
+        let nics = vec![nic.clone().named_at(vm, 0)];
+        case.runs(vm, &recorded, Some(VmSpec { disks: disks.clone(), nics, ..case.spec() }));
+        case.settle();
+        assert_eq!(case.spec().disks.len(), disks.len());
+        assert_eq!(case.model.state.vms[&vm].changes, changes[..kept]);
     }
 }
 

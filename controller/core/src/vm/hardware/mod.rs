@@ -100,6 +100,10 @@ enum Subject<'a> {
 }
 
 impl HardwareChange {
+    pub(crate) fn is_of_device(&self) -> bool {
+        matches!(self.subject(), Subject::Disk(_) | Subject::Nic(_))
+    }
+
     fn subject(&self) -> Subject<'_> {
         match self {
             Self::MemoryMib(_) => Subject::Memory,
@@ -449,6 +453,12 @@ fn with_address(nic: NicSpec, vm: &Vm) -> Result<NicSpec, Rejection> {
             Ok(NicSpec { mac: all.find(|mac| !taken.contains(mac)), ..nic })
         }
     }
+}
+
+/// Whether `spec` has the VM's disks and NICs, no matter which of their defaults it spells out.
+pub(crate) fn has_devices_of(vm: &Vm, spec: &VmSpec) -> bool {
+    let nics = (0..).zip(spec.nics.clone()).map(|(index, nic)| nic.named_at(vm.id, index));
+    named_disks(&spec.disks) == named_disks(&vm.spec.disks) && nics.eq(named_nics(vm))
 }
 
 /// The NICs, each with an explicit MAC address and slot.
