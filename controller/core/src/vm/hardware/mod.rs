@@ -457,13 +457,13 @@ fn with_address(nic: NicSpec, vm: &Vm) -> Result<NicSpec, Rejection> {
 
 /// Whether `spec` has the VM's disks and NICs, no matter which of their defaults it spells out.
 pub(crate) fn has_devices_of(vm: &Vm, spec: &VmSpec) -> bool {
-    let nics = (0..).zip(spec.nics.clone()).map(|(index, nic)| nic.named_at(vm.id, index));
-    named_disks(&spec.disks) == named_disks(&vm.spec.disks) && nics.eq(named_nics(vm))
+    let devices = |spec: &VmSpec| (named_disks(&spec.disks), named_nics(vm.id, &spec.nics));
+    devices(spec) == devices(&vm.spec)
 }
 
 /// The NICs, each with an explicit MAC address and slot.
-fn named_nics(vm: &Vm) -> Vec<NicSpec> {
-    (0..).zip(vm.spec.nics.clone()).map(|(index, nic)| nic.named_at(vm.id, index)).collect()
+fn named_nics(vm: VmId, nics: &[NicSpec]) -> Vec<NicSpec> {
+    (0..).zip(nics).map(|(index, nic)| nic.clone().named_at(vm, index)).collect()
 }
 
 /// Stores the NICs, leaving out MAC addresses and slots that are the defaults for their position.
@@ -477,7 +477,7 @@ fn set_nics(vm: &mut Vm, named: Vec<NicSpec>) {
 
 /// Adds or replaces a NIC. A replaced NIC keeps its slot.
 fn put_nic(vm: &mut Vm, mut nic: NicSpec) {
-    let mut all = named_nics(vm);
+    let mut all = named_nics(vm.id, &vm.spec.nics);
     match all.iter_mut().find(|known| known.mac == nic.mac) {
         // Keep the link state, which a separate command can change at any time.
         Some(known) => {
@@ -495,7 +495,7 @@ fn put_nic(vm: &mut Vm, mut nic: NicSpec) {
 
 /// Removes a NIC. The others keep their MAC addresses and slots.
 fn remove_nic(vm: &mut Vm, mac: Mac) {
-    let mut all = named_nics(vm);
+    let mut all = named_nics(vm.id, &vm.spec.nics);
     all.retain(|nic| nic.mac != Some(mac));
     set_nics(vm, all);
 }

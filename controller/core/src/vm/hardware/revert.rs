@@ -70,7 +70,7 @@ fn disks(now: &VmSpec, then: &VmSpec) -> Vec<String> {
 
 fn nics(now: &Vm, then: &Vm) -> Vec<String> {
     let named = |vm: &Vm| {
-        let nics = named_nics(vm).into_iter();
+        let nics = named_nics(vm.id, &vm.spec.nics).into_iter();
         nics.filter_map(|nic| Some((format!("NIC {}", nic.mac?), nic))).collect::<Vec<_>>()
     };
     let mut lines = devices(&named(now), &named(then), ["is removed", "is added again"]);

@@ -6,6 +6,7 @@ use serde_json::json;
 use super::Operation;
 use super::backups::{backup, local_vm, selection};
 use super::power::power_off;
+use super::vms::{delete_vm, is_deletable_once_stopped};
 use crate::choice::Choose;
 use crate::driver::{Scope, Soak};
 use crate::faults::Fault;
@@ -84,11 +85,11 @@ fn is_of_deleted_vm(model: &Model, backup: &Backup) -> bool {
 /// name too, unless another VM has taken that name.
 async fn restore_deleted(soak: &mut Soak) -> Result<()> {
     if backup(soak, is_of_deleted_vm).is_err() {
-        let can_go = |vm: &Vm| !vm.is_replicated() && vm.checkpoints.is_empty();
-        let own = backup(soak, |model, it| local_vm(model, it).is_some_and(can_go))?;
+        let own =
+            backup(soak, |model, it| local_vm(model, it).is_some_and(is_deletable_once_stopped))?;
         let vm = soak.vm(|vm| vm.key == own.vm.key)?;
         power_off(soak, &vm).await?;
-        super::vms::delete_vm(soak, &vm).await?;
+        delete_vm(soak, &vm).await?;
     }
     soak.new_vm_name()?;
     let backup = backup(soak, is_of_deleted_vm)?;

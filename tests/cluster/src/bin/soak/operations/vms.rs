@@ -296,12 +296,12 @@ async fn apply(soak: &mut Soak) -> Result<()> {
     soak.step(vm.site, line).changes_vm(&vm, effect).await
 }
 
-fn is_deletable(vm: &Vm) -> bool {
-    vm.is_stopped() && !vm.is_replicated() && vm.checkpoints.is_empty()
+pub fn is_deletable_once_stopped(vm: &Vm) -> bool {
+    !vm.is_replicated() && vm.checkpoints.is_empty()
 }
 
 async fn delete(soak: &mut Soak) -> Result<()> {
-    let vm = soak.vm(is_deletable)?;
+    let vm = soak.vm(|vm| vm.is_stopped() && is_deletable_once_stopped(vm))?;
     delete_vm(soak, &vm).await
 }
 
