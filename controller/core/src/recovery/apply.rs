@@ -16,6 +16,7 @@ use crate::placement::topology::positions;
 use crate::state::{Desired, Index, Level, Liveness, Member, Node, Place, Runner, State, Vm};
 use crate::storage::catalog::VolumeState;
 use crate::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
+use crate::vm::hardware::HardwareChange;
 
 const INTERRUPTED: &str = "ended by the recovery of the cluster";
 /// The longest part of a VM's name that leaves space for a suffix.
@@ -166,12 +167,13 @@ impl State {
             (task.outcome, task.ended_at) = (Some(Err(INTERRUPTED.into())), at);
             task.step_no += 1;
         }
+        let mut lost = Vec::new();
         if let Some(spec) = &verdict.spec {
             vm.spec = vm.spec_of(spec);
             // A change that waits for the VM to stop cannot have been made while the VM stayed in its place.
             let has_stayed =
                 self.version >= crate::version::KEPT_CHANGES && vm.place == verdict.place;
-            vm.changes.retain(|change| has_stayed && !change.is_of_device());
+            lost.extend(vm.changes.extract_if(.., |change| !has_stayed || change.is_of_device()));
         }
         if verdict.has_run || !matches!(verdict.place, Place::Sealed { .. }) {
             vm.untouched = None;
@@ -201,12 +203,8 @@ impl State {
         let (id, name) = (vm.id, vm.spec.name.clone());
         self.vms.insert(id, vm);
         if !note.is_empty() {
-            self.event(
-                at,
-                Level::Warn,
-                EventSubject::vm(id),
-                format!("recovery: VM {name} {note}"),
-            );
+            let text = format!("recovery: VM {name} {note}{}", describe_lost(&lost));
+            self.event(at, Level::Warn, EventSubject::vm(id), text);
         }
         if verdict.has_run {
             self.end_outdated_replication(at, id);
@@ -341,4 +339,15 @@ fn doubt(node: &mut Node, at: u64) {
 /// The name of a node that is known only from a claim.
 fn placeholder_name(id: NodeId) -> String {
     format!("unknown-{id}")
+}
+
+/// The end of an event's text that lists the pending changes which a recovery has dropped. Empty if there are none.
+fn describe_lost(changes: &[HardwareChange]) -> String {
+    if changes.is_empty() {
+        return String::new();
+    }
+    let list = Vec::from_iter(changes.iter().map(ToString::to_string)).join(", ");
+    format!(
+        ". Its pending changes may be out of date, and these were dropped: {list}; repeat those that it still lacks"
+    )
 }

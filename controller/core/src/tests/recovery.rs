@@ -231,6 +231,10 @@ fn recovery_keeps_the_pending_changes_that_the_runner_cannot_have_made() {
         case.settle();
         assert_eq!(case.spec().disks.len(), disks.len());
         assert_eq!(case.model.state.vms[&vm].changes, changes[..kept]);
+        for (index, change) in changes.iter().enumerate() {
+            let mut texts = case.model.state.events.iter().map(|it| &it.text);
+            assert_eq!(texts.any(|it| it.contains(&change.to_string())), index >= kept, "{change}");
+        }
     }
 }
 
