@@ -132,7 +132,15 @@ async fn a_group_is_seeded_from_backups_and_its_points_boot() -> Result<()> {
     west.add_repository("carried", &east.repository()).await?;
 
     let sent = change(&pair, &web).await?;
-    pair.enable("web db --group shop --seed carried --freeze-every 1h").await?;
+    // The only point for which a freeze is due is interrupted, so its repeat must freeze the guests again.
+    let failpoints = pair.cluster(EAST).failpoints()?;
+    let interrupted = failpoints.hold("point-interrupted")?;
+    failpoints.fail("mover-cutting", "a disk request was outstanding for too long")?;
+    let recover = async {
+        interrupted.wait_reached(SOON).await?;
+        failpoints.clear()
+    };
+    tokio::try_join!(pair.enable("web db --group shop --seed carried --freeze-every 1h"), recover)?;
     let old = [web.read()?, db.read()?];
     resumes(&pair, sent).await.context("after seeding")?;
     ensure!(sites::replication(pair.cluster(WEST), "db").await?.name == "shop");

@@ -161,6 +161,7 @@ impl Points<'_> {
         let stream = self.stream;
         // The guests wait for the final point, so they are better served by a switchover that fails at once.
         let mut retries = if is_final { 0 } else { CUT_RETRIES_MAX };
+        let frozen_ms = stream.flow.figures().frozen_ms;
         loop {
             self.ensure_senders(subjects).await?;
             let captured = self.cut(subjects, is_final).await;
@@ -172,6 +173,10 @@ impl Points<'_> {
                     tracing::warn!(error = status.message(), "a recovery point was interrupted");
                     bellwether_failpoint::hold("point-interrupted").await;
                     retries -= 1;
+                    // A freeze that was due is still due. The last attempt does without, in case it is the obstacle.
+                    if retries > 0 {
+                        stream.flow.figures().frozen_ms = frozen_ms;
+                    }
                 }
                 Err(status) => return Err(status),
             }
