@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_controller_steps::work::INTERRUPTED;
+use bellwether_controller_steps::work::interrupted;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeState;
 use bellwether_core::tasks::cluster_task::ClusterTask;
@@ -106,7 +106,7 @@ impl Oracle {
         Ok(Some(match &task.outcome {
             _ if is_done => "done",
             _ if task.is_cancelled => "cancelled",
-            Some(Err(why)) if why == INTERRUPTED => "interrupted",
+            Some(Err(why)) if *why == interrupted(task) => "interrupted",
             _ => "failed",
         }))
     }

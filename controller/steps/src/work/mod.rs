@@ -13,4 +13,4 @@ mod supervisor;
 pub use bellwether_core::tasks::work::RESULT;
 pub use run::{Run, StepError};
 pub use running::{Begin, Reservation, Running};
-pub use supervisor::{INTERRUPTED, abandoned_volumes, supervise};
+pub use supervisor::{abandoned_volumes, interrupted, supervise};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeState;
 use bellwether_core::tasks::cluster_task::ClusterTask;
-use bellwether_core::tasks::work::{Target, WorkChange};
+use bellwether_core::tasks::work::{Operation, Target, WorkChange};
 use futures::future::Either;
 
 use super::{Run, Running};
@@ -18,10 +18,17 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How often to check for orphaned tasks while nothing is committed. A task becomes orphaned when its job is dropped,
 /// and that can happen without a commit.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The error of an orphaned task that cannot be resumed.
-pub const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; unless \
-                               its client has repeated it, check whether its result exists, and otherwise run the \
-                               command again";
+pub fn interrupted(task: &ClusterTask) -> String {
+    let remedy = match task.work.as_ref().map(|work| work.operation) {
+        Some(Operation::Download) => "if its client has not reconnected, run the command again",
+        _ => "check whether its result exists, and otherwise run the command again",
+    };
+    format!(
+        "the request was interrupted, because its client disconnected or the leader changed; {remedy}"
+    )
+}
 
 /// Looks after orphaned tasks, which are active in the replicated state but have no job in `running`. Resumes them, or
 /// ends those that cannot be resumed, for as long as this controller leads. `resume` adds a task to `running` and
@@ -70,7 +77,7 @@ fn unattended<L: Log, T: Deref<Target = Run<L>>>(
 /// Ends a task that has no running job and cannot be resumed. The task fails as interrupted, unless it has already
 /// committed its result; in that case `apply` records it as successful.
 async fn end<L: Log>(log: &L, task: &ClusterTask) {
-    let (task, outcome, result) = (task.id, Err(INTERRUPTED.into()), Vec::new());
+    let (task, outcome, result) = (task.id, Err(interrupted(task)), Vec::new());
     let end = WorkChange::End { task, outcome, is_cancelled: false, is_reported: false, result };
     if let Err(error) = commit(log, Change::Work(end)).await {
         tracing::warn!(task = task.0, error = L::text(&error), "cannot end an interrupted task");
