@@ -20,3 +20,11 @@ fn two_sites_never_run_a_vm_twice_and_converge() {
 fn two_site_runs_are_deterministic() {
     assert_eq!(sites::run(16), sites::run(16));
 }
+
+/// In these seeds, a site gives up a VM while a fenced guest of it is still on a frozen host, which thaws later.
+#[test]
+fn a_fenced_guest_on_a_frozen_host_does_not_count_as_running_at_a_replica() {
+    for seed in [7056, 8656] {
+        assert_eq!(sites::run(seed).verdict, RunResult::Held, "seed {seed}");
+    }
+}

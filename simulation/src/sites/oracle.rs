@@ -35,8 +35,11 @@ fn replication(site: &Site) -> Result<Replication, String> {
     own.ok_or_else(|| "sites: a site has lost the replication".to_owned())
 }
 
+/// Whether a guest of the VM executes at the site. One on a frozen host does not, and counts again when the host thaws.
 fn has_guest(site: &Site, vm: VmId) -> bool {
-    site.world.runner(vm).is_some()
+    let (kernel, oracle) = (&site.world.kernel, site.world.oracle.borrow());
+    let mut open = oracle.vmms.iter().filter(|(_, fact)| fact.vm == vm && fact.open);
+    open.any(|(process, _)| kernel.lives(*process) && !kernel.is_standing(*process))
 }
 
 impl Oracle {
