@@ -292,10 +292,15 @@ impl World {
 
     /// The VMM that runs a VM now, as the oracle knows.
     pub fn runner(&self, vm: VmId) -> Option<ProcId> {
+        self.runners(vm).pop()
+    }
+
+    /// Every VMM of a VM whose vCPU gate is open, including any that is stopped or on a frozen host.
+    pub fn runners(&self, vm: VmId) -> Vec<ProcId> {
         let oracle = self.oracle.borrow();
         let lives = |(process, _): &(&ProcId, _)| self.kernel.lives(**process);
         let facts = oracle.vmms.iter().filter(|(_, fact)| fact.vm == vm && fact.open);
-        facts.filter(lives).map(|(process, _)| *process).next_back()
+        facts.filter(lives).map(|(process, _)| *process).collect()
     }
 
     pub fn find_vm(&self, name: &str) -> Option<VmId> {

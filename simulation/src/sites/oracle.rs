@@ -35,11 +35,9 @@ fn replication(site: &Site) -> Result<Replication, String> {
     own.ok_or_else(|| "sites: a site has lost the replication".to_owned())
 }
 
-/// Whether a guest of the VM executes at the site. One on a frozen host does not, and counts again when the host thaws.
+/// Whether a guest of the VM executes at the site. A stopped VMM, or one on a frozen host, counts once it continues.
 fn has_guest(site: &Site, vm: VmId) -> bool {
-    let (kernel, oracle) = (&site.world.kernel, site.world.oracle.borrow());
-    let mut open = oracle.vmms.iter().filter(|(_, fact)| fact.vm == vm && fact.open);
-    open.any(|(process, _)| kernel.lives(*process) && !kernel.is_standing(*process))
+    site.world.runners(vm).into_iter().any(|process| !site.world.kernel.is_standing(process))
 }
 
 impl Oracle {

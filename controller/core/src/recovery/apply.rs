@@ -16,7 +16,7 @@ use crate::placement::topology::positions;
 use crate::state::{Desired, Index, Level, Liveness, Member, Node, Place, Runner, State, Vm};
 use crate::storage::catalog::VolumeState;
 use crate::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
-use crate::vm::hardware::HardwareChange;
+use crate::vm::hardware::{self, HardwareChange};
 
 const INTERRUPTED: &str = "ended by the recovery of the cluster";
 /// The longest part of a VM's name that leaves space for a suffix.
@@ -346,7 +346,7 @@ fn describe_lost(changes: &[HardwareChange]) -> String {
     if changes.is_empty() {
         return String::new();
     }
-    let list = Vec::from_iter(changes.iter().map(ToString::to_string)).join(", ");
+    let list = hardware::in_words(changes);
     format!(
         ". Its pending changes may be out of date, and these were dropped: {list}; repeat those that it still lacks"
     )
