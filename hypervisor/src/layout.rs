@@ -109,7 +109,7 @@ pub const fn rng_slot(machine: MachineType) -> usize {
     }
 }
 
-/// The VM generation ID, which tells a guest that it was restored. No other device is near this address.
+/// The VM generation ID. No other device is near this address.
 pub const GENERATION_ID: u64 = 0xfed1_0000;
 pub const GENERATION_IRQ: u32 = 5;
 /// The vmclock page, from which the guest's user-space programs can learn of a restore.
@@ -171,4 +171,21 @@ pub fn ram_bytes(regions: &[MemoryRegion]) -> u64 {
 /// The address of the pages that KVM uses itself. They lie below the firmware, whose size depends on the machine type.
 pub fn kvm_pages(memory: &GuestMemory) -> u64 {
     if memory.address_in_range(GuestAddress(FLASH)) { KVM_PAGES_OF_PC } else { KVM_PAGES }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_memory::GuestRam;
+    use bellwether_types::vm::MachineType;
+
+    use super::*;
+
+    #[test]
+    fn firmware_and_video_ram_do_not_count_against_the_memory_limit() {
+        let pc = Hardware { machine: MachineType::Pc1, display: Display::Vga, ..<_>::default() };
+        for hardware in [Hardware::default(), pc] {
+            let ram = GuestRam::with_regions(&memory_regions(1 << 40, &hardware).unwrap()).unwrap();
+            assert_eq!(ram_bytes(&ram.regions()), 1 << 40);
+        }
+    }
 }

@@ -525,6 +525,7 @@ impl Loader {
             if status.failed.is_some() {
                 return;
             }
+            self.ram.allow_huge_pages();
             self.ram.set_content(Content::Whole);
             status.complete = true;
             self.changed.notify_all();

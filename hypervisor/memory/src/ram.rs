@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use bellwether_statefile::{MemoryRegion, PAGE_SIZE};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, SeekFrom};
@@ -32,6 +32,8 @@ pub const RAM_BELOW_4G_MAX: u64 = 3 << 30;
 pub const RAM_ABOVE_4G_START: u64 = 4 << 30;
 /// The maximum memory size of a VM.
 const RAM_MAX: u64 = 1 << 40;
+/// The maximum size of all regions. Firmware and video RAM lie in the hole below 4 GiB, and do not count as RAM.
+const REGIONS_BYTES_MAX: u64 = RAM_MAX + (RAM_ABOVE_4G_START - RAM_BELOW_4G_MAX);
 
 /// An error in creating or accessing guest memory.
 #[derive(Debug, thiserror::Error)]
@@ -64,6 +66,8 @@ enum Advice {
     Unmap = libc::MADV_DONTNEED,
     Populate = libc::MADV_POPULATE_READ,
     Collapse = libc::MADV_COLLAPSE,
+    AllowHuge = libc::MADV_HUGEPAGE,
+    ForbidHuge = libc::MADV_NOHUGEPAGE,
 }
 
 /// The memory of one VM. Share it in an `Arc`. It is unmapped when the last reference is dropped.
@@ -73,6 +77,7 @@ pub struct GuestRam {
     memory: GuestMemory,
     regions: Vec<MappedRegion>,
     content: AtomicU8,
+    is_huge_forbidden: AtomicBool,
 }
 
 /// The location of a region in the guest, in the memfd and in this process.
@@ -114,7 +119,8 @@ impl GuestRam {
         }
         let bad = |_| bad_region(&MemoryRegion { start: 0, length: size }, "regions overlap");
         let memory = GuestMemory::from_regions(mapped).map_err(bad)?;
-        Ok(Self { memfd, memory, regions: places, content: AtomicU8::new(Content::Whole as u8) })
+        let content = AtomicU8::new(Content::Whole as u8);
+        Ok(Self { memfd, memory, regions: places, content, is_huge_forbidden: false.into() })
     }
 
     /// The memory as devices access it. Its regions also give the addresses and sizes for KVM's memory slots.
@@ -248,6 +254,32 @@ impl GuestRam {
         self.advise(region, offset..offset + HUGE_PAGE, Advice::Collapse)
     }
 
+    /// Keeps the kernel from making huge pages of this memory. Call this before holes stand for pages that are not
+    /// loaded yet: before Linux 6.4, khugepaged fills such holes with zeros, and does not tell userfaultfd.
+    pub(crate) fn forbid_huge_pages(&self) -> Result<(), RamError> {
+        self.is_huge_forbidden.store(true, Ordering::Release);
+        self.advise_all(Advice::ForbidHuge).map_err(self.io_error("protection from khugepaged"))
+    }
+
+    /// Ends [`Self::forbid_huge_pages`]. The kernel has no advice that returns to its default, so this asks for huge
+    /// pages. That makes a difference only with `shmem_enabled=advise`.
+    pub(crate) fn allow_huge_pages(&self) {
+        if self.is_huge_forbidden.swap(false, Ordering::AcqRel)
+            && let Err(error) = self.advise_all(Advice::AllowHuge)
+        {
+            tracing::warn!(%error, "guest memory gets no more huge pages");
+        }
+    }
+
+    fn advise_all(&self, advice: Advice) -> io::Result<()> {
+        let mut regions = self.regions.iter().enumerate();
+        match regions.try_for_each(|(index, it)| self.advise(index, 0..it.guest.length, advice)) {
+            // The kernel was built without transparent huge pages.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
     /// Calls madvise(2) on a range of a region. Does nothing if the range is not within the region.
     fn advise(&self, region: usize, range: Range<u64>, advice: Advice) -> io::Result<()> {
         let place = self.regions.get(region).filter(|place| range.end <= place.guest.length);
@@ -346,7 +378,7 @@ fn check_regions(regions: &[MemoryRegion]) -> Result<u64, RamError> {
         end = region.start.saturating_add(region.length);
         size = size.saturating_add(region.length);
     }
-    if size == 0 || size > RAM_MAX { Err(RamError::BadSize { size }) } else { Ok(size) }
+    if (1..=REGIONS_BYTES_MAX).contains(&size) { Ok(size) } else { Err(RamError::BadSize { size }) }
 }
 
 /// Returns the offset of each region in the memfd. A huge page needs a file offset that is a multiple of 2 MiB. So the

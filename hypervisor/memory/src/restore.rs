@@ -25,7 +25,9 @@
 //! a [`LazyRestore`] closes nothing: the load continues, and its threads keep the descriptor and the memory.
 //!
 //! **Until the load is complete**, guest memory must not be saved ([`crate::save_memory`] refuses), and no page may
-//! be returned to the host (balloon, `MADV_REMOVE`), because the next access to it would block forever.
+//! be returned to the host (balloon, `MADV_REMOVE`), because the next access to it would block forever. The kernel
+//! may not make huge pages either, which would fill the missing pages with zeros. If a page is present before it is
+//! loaded, the load fails.
 //!
 //! Without userfaultfd, all memory is read and verified before [`LazyRestore::start`] returns.
 
@@ -211,6 +213,7 @@ impl LazyRestore {
         if !ram.begin_loading() {
             return Err(RestoreError::NotFresh { path: path() });
         }
+        ram.forbid_huge_pages().map_err(of_ram)?;
         let way = choose_sink(&ram, std::mem::take(&mut options.userfaultfd));
         let wanted = Wanted::all_of(&file);
         Self::begin(ram, file, way, options, wanted)
@@ -232,9 +235,9 @@ impl LazyRestore {
         let begun = Instant::now();
         let compared = ahead.compare(&file);
         let (missing_bytes, compare_us) = (compared.missing_bytes(), micros(begun));
-        let of_ram = |error| RestoreError::Ram(Arc::new(error));
         compared.clear_zero(&ram, &file).map_err(of_ram)?;
         if missing_bytes > options.at_once_bytes_max {
+            ram.forbid_huge_pages().map_err(of_ram)?;
             let source = std::mem::take(&mut options.userfaultfd);
             let source = match behind::hold_back(&ram, compared.places_missing(&file), source) {
                 Ok(userfaultfd) => {
@@ -364,6 +367,10 @@ impl LazyRestore {
 fn spawn(name: String, work: impl FnOnce() + Send + 'static) -> Result<(), RestoreError> {
     let outcome = thread::Builder::new().name(name).spawn(work);
     outcome.map(drop).map_err(|source| setup("starting a thread", source))
+}
+
+fn of_ram(error: RamError) -> RestoreError {
+    RestoreError::Ram(Arc::new(error))
 }
 
 fn setup(operation: &'static str, source: io::Error) -> RestoreError {

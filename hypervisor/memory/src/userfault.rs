@@ -132,8 +132,9 @@ impl Userfaultfd {
         unsafe { self.ioctl(ioctl::UFFDIO_WAKE, &mut range(start, length)) }
     }
 
-    /// Copies `bytes` into the missing pages at `start` and wakes the waiting threads. Pages that are already
-    /// present are left unchanged. `start` must be registered guest memory, and `bytes` whole pages.
+    /// Copies `bytes` into the missing pages at `start` and wakes the waiting threads. `start` must be registered
+    /// guest memory, and `bytes` whole pages. Fails if a page is already present, because the guest would use that
+    /// page's contents instead of `bytes`.
     pub(crate) fn copy(&self, start: usize, bytes: &[u8]) -> io::Result<()> {
         let (mut done, mut retries) = (0, 0);
         while done < bytes.len() {
@@ -148,6 +149,9 @@ impl Userfaultfd {
             // SAFETY: the ioctl reads and writes one uffdio_copy. The kernel reads `rest`, and fills only missing
             // pages of registered guest memory, which no thread can have observed. It rejects any other address.
             let outcome = unsafe { self.ioctl(ioctl::UFFDIO_COPY, &mut copy) };
+            if outcome.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EEXIST)) {
+                return Err(io::Error::other("the host filled a page before it was loaded"));
+            }
             done += step(outcome, copy.copy, rest.len(), &mut retries)?;
         }
         Ok(())

@@ -443,3 +443,42 @@ fn system_calls_on_guest_memory_are_served() {
         assert!(&bytes == expected);
     }
 }
+
+/// Whether the kernel may make huge pages of the first region, by its flags in `/proc/self/smaps`.
+fn may_get_huge_pages(ram: &GuestRam) -> bool {
+    let all = std::fs::read_to_string("/proc/self/smaps").unwrap();
+    let (_, rest) = all.split_once(&format!("\n{:x}-", ram.host_address(0).unwrap())).unwrap();
+    let flags = rest.lines().find_map(|line| line.strip_prefix("VmFlags:")).unwrap();
+    !flags.split_whitespace().any(|flag| flag == "nh")
+}
+
+#[test]
+fn huge_pages_are_forbidden_until_the_load_is_complete() {
+    let (directory, ram) = (tempfile::tempdir().unwrap(), GuestRam::new(32 * MIB).unwrap());
+    let pages = populate(&ram, 20);
+    let (sealed, _) = save(directory.path(), &ram, &SaveOptions::default());
+    let target = Arc::new(GuestRam::new(32 * MIB).unwrap());
+    let slow = LazyOptions { fill_bytes_per_s_max: Some(1), ..LazyOptions::default() };
+    let restore = LazyRestore::start(Arc::clone(&target), open(&sealed), slow).unwrap();
+    assert_eq!(may_get_huge_pages(&target), *restore.mode() != RestoreMode::OnDemand);
+    restore.hurry();
+    restore.wait_done().unwrap();
+    assert!(may_get_huge_pages(&target));
+    assert_same(&target, &pages);
+}
+
+#[test]
+fn a_page_that_the_host_has_filled_is_never_taken_for_loaded() {
+    let (directory, ram) = (tempfile::tempdir().unwrap(), GuestRam::new(2 * MIB).unwrap());
+    ram.memory().write_slice(&[7; 3 * PAGE as usize], GuestAddress(0)).unwrap();
+    let (sealed, _) = save(directory.path(), &ram, &SaveOptions::default());
+    let target = Arc::new(GuestRam::new(2 * MIB).unwrap());
+    // Reading a hole fills it with zeros, as khugepaged does.
+    page_at(&target, PAGE);
+    let options = LazyOptions::default();
+    let restore = LazyRestore::start(Arc::clone(&target), open(&sealed), options).unwrap();
+    match restore.wait_done() {
+        Ok(()) => assert_eq!(page_at(&target, PAGE), [7; PAGE as usize]),
+        Err(error) => assert!(error.to_string().contains("before it was loaded"), "{error}"),
+    }
+}

@@ -71,7 +71,7 @@ const PARTS: &[Part] = &[
     Part("lab-luns", Any, Xtask(&["lab run lun lun-multipath lun-power-loss"])),
     Part("lab-fencing", Any, Xtask(&["lab run fire-drill no-watchdog watchdog-hang watchdog-partition switch-lies switched-off"])),
     Part("lab-migrations", Any, Xtask(&[
-        "lab run migrate migrate-and-destination-loss migrate-and-power-loss migrate-and-faults migrate-direct",
+        "lab run migrate migrate-and-destination-loss migrate-and-power-loss migrate-and-faults migrate-direct huge-pages",
     ])),
     Part("lab-migration-cuts", Any, Xtask(&["lab run migrate-and-cuts migrate-and-outages"])),
     Part("lab-migration-stops", Any, Xtask(&["lab run migrate-and-stops migrate-and-takeovers"])),
