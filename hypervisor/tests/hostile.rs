@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::attack::{
     DATA, Descriptor, INDIRECT, NEXT, RAM, TABLE, USED, WRITE, at, queue, used, write_queue,
+    write_table,
 };
 use bellwether_memory::GuestRam;
 use bellwether_test_support::wait::retry_every;
@@ -244,6 +245,32 @@ fn a_write_reaches_the_disk_and_errors_have_a_status() {
         attack = valid(kind, sector, if kind == 1 { 0 } else { WRITE });
         assert!(device.face(&attack));
         assert_eq!(device.status(), status, "type {kind} sector {sector}");
+    }
+}
+
+#[test]
+fn an_indirect_table_may_have_1024_descriptors() {
+    const INDIRECT_TABLE: u64 = 0x10_0000;
+    let device = Device::new();
+    device.file.as_file().write_all_at(&[0x5a; SECTORS as usize * 512], 0).unwrap();
+    for (count, is_accepted) in [(515u16, true), (1024, true), (1025, false)] {
+        device.block.reset();
+        // A read of the whole disk. Each buffer has 16 bytes, and the last has the rest.
+        let (data, bytes) = (DATA + 0x1_0000, SECTORS as u32 * 512);
+        let mut table = vec![at(DATA, 16, NEXT, 1)];
+        for index in 0..count - 2 {
+            let offset = u32::from(index) * 16;
+            let len = if index == count - 3 { bytes - offset } else { 16 };
+            table.push(at(data + u64::from(offset), len, NEXT | WRITE, index + 2));
+        }
+        table.push(at(DATA + 0x3000, 1, WRITE, 0));
+        write_table(&device.ram, INDIRECT_TABLE, &table);
+        let (memory, mut read) = (device.ram.memory(), vec![0; bytes as usize]);
+        memory.write_slice(&read, GuestAddress(data)).unwrap();
+        let descriptors = vec![at(INDIRECT_TABLE, u32::from(count) * 16, INDIRECT, 0)];
+        assert_eq!(device.face(&Attack { descriptors, ..valid(0, 0, WRITE) }), is_accepted);
+        memory.read_slice(&mut read, GuestAddress(data)).unwrap();
+        assert_eq!(read.iter().all(|byte| *byte == 0x5a), is_accepted, "{count}");
     }
 }
 

@@ -56,9 +56,7 @@ use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::saved::SavedDevice;
-use super::virtio::{
-    FEATURE_INDIRECT, FEATURE_VERSION_1, Link, PIECES_MAX, QueueV1, VirtioDevice, read_image,
-};
+use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, QueueV1, VirtioDevice, read_image};
 use crate::GuestMemory;
 use inbox::Inbox;
 use limits::Limits;
@@ -373,7 +371,8 @@ fn config_of(disk: &Disk, queues: usize) -> [u8; 60] {
     let mut image = [0; 60];
     let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, &disk.sectors().to_le_bytes());
-    put(12, &(u32::from(PIECES_MAX) - 2).to_le_bytes());
+    // A request's header and status take two descriptors of the queue.
+    put(12, &(u32::from(QUEUE_SIZES[0]) - 2).to_le_bytes());
     put(20, &(SECTOR_BYTES as u32).to_le_bytes());
     put(34, &(queues as u16).to_le_bytes());
     let sectors_max = (RANGE_BYTES_MAX / SECTOR_BYTES) as u32;

@@ -33,11 +33,11 @@ pub struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Returns `None` if the buffer is shorter than `LONG_BYTES`, or if one of its descriptors does not lie within a
-    /// single region of guest memory.
+    /// Returns `None` if the buffer is shorter than `LONG_BYTES`, if it has too many descriptors for one system
+    /// call, or if one of them does not lie within a single region of guest memory.
     pub fn of(pieces: &'a [Piece], memory: &'a GuestMemory) -> Option<Self> {
         let len = pieces.iter().map(|piece| piece.len as usize).sum();
-        if len < LONG_BYTES {
+        if len < LONG_BYTES || pieces.len() + 2 > libc::UIO_MAXIOV as usize {
             return None;
         }
         let mut vectors = Vec::with_capacity(pieces.len() + 2);

@@ -10,9 +10,9 @@ use vm_memory::GuestAddress;
 
 use crate::GuestMemory;
 
-/// The maximum number of descriptors per request. It equals the largest queue size and covers the block device's
-/// `seg_max`, so no driver uses more.
-pub const PIECES_MAX: u16 = 256;
+/// The maximum number of descriptors per request. The specification limits a chain to the size of its queue, but the
+/// virtio-win drivers of August 2020 to March 2022 put up to 515 descriptors into an indirect table.
+const PIECES_MAX: u16 = 1024;
 
 /// The buffer of one descriptor. Its address is not validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

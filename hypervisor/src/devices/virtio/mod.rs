@@ -9,7 +9,7 @@ mod pci;
 mod saved;
 pub mod suppression;
 
-pub use chain::{Chain, ChainError, PIECES_MAX, Piece};
+pub use chain::{Chain, ChainError, Piece};
 pub use common::{COMMON_BYTES, Common};
 pub use msix::Msix;
 pub use pci::VirtioPci;
