@@ -95,7 +95,7 @@ pub struct RunArgs {
     /// Configuration file (TOML). All settings are optional: `vmm`, `runtime_dir` (/run/bellwether),
     /// `memory_reserve_mib` (512), `memory_mib`, `vcpu_overcommit` (4), `boot_id_path`, `renew_interval_ms` (a
     /// sixth of the lease), `status_interval_ms` (250), `patience` (timeout multiplier, 1), `handover_after_ms`
-    /// (30000), `jail` (true). Default: `agent.toml` in the data directory, if it exists.
+    /// (30000), `kill_hung_after_ms` (45000), `jail` (true). Default: `agent.toml` in the data directory, if it exists.
     #[arg(long)]
     pub config: Option<PathBuf>,
     /// The cgroup for VMM processes, as a directory under /sys/fs/cgroup, so that they survive when the agent's

@@ -53,6 +53,8 @@ pub struct AgentConfig {
     /// How long this node must be isolated from the controllers before it hands its VMs over: it seals them on the
     /// shared storage, so that other nodes resume them. 0 disables handover.
     pub handover_after_ms: u64,
+    /// How long a VMM may neither answer nor run before it is killed, so that its VM restarts. 0 never kills it.
+    pub kill_hung_after_ms: u64,
     /// The first and last TCP port for incoming migrations over the network. Each migration uses one.
     pub migration_ports: [u16; 2],
     /// The Ceph user that evicts the clients of failed nodes, without `client.`.
@@ -89,6 +91,7 @@ impl Default for AgentConfig {
             status_interval_ms: 250,
             patience: 1,
             handover_after_ms: 30_000,
+            kill_hung_after_ms: bellwether_agent_core::hang::HANG_MS_DEFAULT,
             migration_ports: [7420, 7483],
             ceph_user: "bellwether".into(),
             ceph_keyring: None,

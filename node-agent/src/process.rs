@@ -25,6 +25,8 @@ const SCAN_MAX: usize = 4_194_304;
 /// A field number of `/proc/<pid>/stat`.
 pub(crate) const START_TIME_FIELD: usize = 22;
 const PARENT_FIELD: usize = 4;
+const USER_TIME_FIELD: usize = 14;
+const SYSTEM_TIME_FIELD: usize = 15;
 /// How long a jailer has to release the claim and the LUN reservations after its child has exited. After that, the
 /// jailer is killed.
 const JAILER_EXIT_MAX: Duration = Duration::from_secs(5);
@@ -78,6 +80,20 @@ impl Process {
     /// The process's start time in clock ticks since boot. Together with the PID it identifies one process.
     pub fn start_ticks(&self) -> u64 {
         self.start_ticks
+    }
+
+    /// The CPU time that the process and its guest have used, in clock ticks.
+    pub fn cpu_ticks(&self) -> Option<u64> {
+        let stat = read_stat(self.pid).ok()?;
+        Some(stat_field(&stat, USER_TIME_FIELD)? + stat_field(&stat, SYSTEM_TIME_FIELD)?)
+    }
+
+    /// Whether one of its threads is in uninterruptible sleep, as when it waits for a storage or for swap.
+    pub fn is_blocked(&self) -> bool {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid())).into_iter().flatten();
+        threads.flatten().filter_map(|it| std::fs::read(it.path().join("stat")).ok()).any(|stat| {
+            stat.rsplit(|byte| *byte == b')').next().is_some_and(|rest| rest.starts_with(b" D"))
+        })
     }
 
     /// Sends SIGKILL, and succeeds if the process is already gone. The process's jailer is not killed, and holds the

@@ -317,6 +317,16 @@ impl Home {
         written.map_err(RuntimeError::io("write", &path))
     }
 
+    /// Writes the exit record for a VMM that has not written its own.
+    pub fn write_exit_reason(&self, reason: &str) -> io::Result<()> {
+        if self.exit_file().exists() {
+            return Ok(());
+        }
+        let record = serde_json::json!({ "reason": reason }).to_string();
+        let tmp = self.dir.join(".exit.json.agent");
+        bellwether_broker::fs::replace_with(&self.exit_file(), &tmp, 0o600, record.as_bytes())
+    }
+
     pub(crate) fn read_record(&self) -> Result<Option<IncarnationRecord>, RuntimeError> {
         let path = self.dir.join("incarnation.json");
         let bytes = match std::fs::read(&path) {

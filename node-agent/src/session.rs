@@ -131,6 +131,11 @@ impl NodeSession {
         self.lock().access = Some(access);
     }
 
+    /// Whether the last storage heartbeat was written.
+    pub fn reaches_storage(&self) -> bool {
+        self.lock().access.as_ref().is_some_and(|access| access.problem.is_empty())
+    }
+
     /// The result of the last storage heartbeat, in the form that a renewal reports.
     pub fn access(&self, fencing: Vec<v1::StorageFencing>) -> Option<v1::StorageAccess> {
         let Access { taken, problem, beats } = self.lock().access.clone()?;

@@ -180,6 +180,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "disarm",
             "clock",
             "guest-crash",
+            "guest-reboot",
             "guest-shutdown",
         ],
     ),

@@ -83,6 +83,7 @@ fn inject_further(world: &Shared, fault: Fault) {
     match fault {
         Fault::KillVmm { vm } => end_guest(world, &vm, None),
         Fault::GuestCrash { vm } => end_guest(world, &vm, Some("triple-fault")),
+        Fault::GuestReboot { vm } => end_guest(world, &vm, Some("guest-reset")),
         Fault::GuestShutdown { vm } => end_guest(world, &vm, Some("guest-shutdown")),
         Fault::StopVmm { vm, for_ms } => {
             let process = world.find_vm(&vm).and_then(|vm| world.runner(vm));

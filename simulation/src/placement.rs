@@ -25,6 +25,9 @@ pub fn needs_latest(cluster: &Cluster, events: &[Timed]) -> bool {
         Event::Request(Request::SetPolicy { .. } | Request::ResumeNode { .. }) => true,
         Event::Request(Request::Create { vm }) => vm.rules.affinity.is_some(),
         Event::Request(Request::SetVm { rules, .. }) => rules.affinity.is_some(),
+        // A cluster that fences by ownership or eviction runs the latest release anyway.
+        Event::Request(Request::Ha { .. }) => cluster.ownership_nodes == 0,
+        Event::Fault(Fault::GuestReboot { .. }) => true,
         _ => false,
     };
     cluster.policy != PolicyPatch::default()

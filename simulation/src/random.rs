@@ -379,6 +379,8 @@ pub(crate) fn fault(rng: &mut Rng, cluster: &Cluster) -> Fault {
         9 | 10 => Fault::KillVmm { vm },
         11 => Fault::StopAgent { node, for_ms },
         12 => Fault::StopController { id, for_ms },
+        // The longest hangs last until the agent kills the VMM, or all faults end.
+        13 if for_ms > 8_000 => Fault::StopVmm { vm, for_ms: 4 * for_ms },
         13 => Fault::StopVmm { vm, for_ms },
         14 | 15 => {
             let to = rng.within(1, cluster.nodes - 1);
@@ -402,6 +404,7 @@ pub(crate) fn fault(rng: &mut Rng, cluster: &Cluster) -> Fault {
             node,
             jump_ms: 3_600_000 - i64::try_from(rng.below(7_200_000)).unwrap_or(0),
         },
+        24 if for_ms.is_multiple_of(2) => Fault::GuestReboot { vm },
         24 => Fault::GuestCrash { vm },
         _ => Fault::GuestShutdown { vm },
     }

@@ -409,6 +409,9 @@ pub enum Fault {
     GuestCrash {
         vm: String,
     },
+    GuestReboot {
+        vm: String,
+    },
     GuestShutdown {
         vm: String,
     },
@@ -443,6 +446,7 @@ impl Fault {
             Self::Disarm { .. } => "disarm",
             Self::Clock { .. } => "clock",
             Self::GuestCrash { .. } => "guest-crash",
+            Self::GuestReboot { .. } => "guest-reboot",
             Self::GuestShutdown { .. } => "guest-shutdown",
         }
     }

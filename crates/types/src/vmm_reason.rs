@@ -45,6 +45,8 @@ reasons! {
     InternalError "internal-error",
     Stopped "stopped",
     Signal "signal",
+    /// The agent killed the VMM, because it had stopped running.
+    Hung "hung",
     /// A code that this release does not know, or text without one.
     Other "other",
 }

@@ -6,6 +6,7 @@
 //! - [`adoption`]: which of two incarnations a new agent keeps.
 //! - [`durability`]: what must be persisted before each step.
 //! - [`fencing`]: when the fencer pets the watchdog, and which VMMs it kills.
+//! - [`hang`]: whether a VMM hangs.
 //! - [`hold`]: for how long handovers are suspended.
 //! - [`machine`]: which commands for one VM are admitted, and what they do.
 //! - [`isolation`]: whether this node is isolated, or the cluster has no quorum.
@@ -19,6 +20,7 @@ pub mod adoption;
 pub mod command;
 pub mod durability;
 pub mod fencing;
+pub mod hang;
 pub mod hold;
 pub mod incarnation;
 pub mod isolation;

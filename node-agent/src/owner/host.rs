@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use super::body::{Body, exit_of};
 use super::{Command, Details, Devices, Reply, files, grants, process, receive, takeover};
 use crate::node::Node;
+use crate::process::Process;
 use crate::recovery::hardware;
 use crate::vmm::{CallError, Cancellation, LastRelease, Vmm, bounded};
 use crate::{launch, storage, wire};
@@ -162,6 +163,32 @@ impl Host for VmHost {
         match self.body.as_ref().and_then(Body::process) {
             Some(running) => process::reap(running, grace).await,
             None => Ok(()),
+        }
+    }
+
+    fn hang_limit(&self) -> Option<Duration> {
+        Some(self.node.allow(self.node.kill_hung_after)).filter(|limit| !limit.is_zero())
+    }
+
+    fn silent_cpu_ticks(&self) -> Option<u64> {
+        let (body, session) = (self.body.as_ref()?, &self.node.session);
+        let process = body.process()?;
+        // A VMM whose socket was deleted cannot be asked, so its silence means nothing.
+        let is_excused = !session.reaches_storage()
+            || session.is_handover_held(self.vm)
+            || process.is_blocked()
+            || process.jailer().is_some_and(Process::is_blocked)
+            || !body.home().socket().exists();
+        process.cpu_ticks().filter(|_| !is_excused)
+    }
+
+    fn kill(&self, reason: &str) {
+        let Some(body) = &self.body else { return };
+        if let Err(error) = body.home().write_exit_reason(reason) {
+            tracing::warn!(vm_id = %self.vm, %error, "cannot record why the VMM is killed");
+        }
+        if let Some(Err(error)) = body.process().map(Process::kill) {
+            tracing::error!(vm_id = %self.vm, %error, "cannot kill the VMM");
         }
     }
 

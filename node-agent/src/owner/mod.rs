@@ -65,7 +65,7 @@ pub async fn run(mut owner: Owner, mut inbox: mpsc::Receiver<Message>) {
             Event::Message(None) => return,
             Event::Message(Some(message)) => serve(&mut owner, message).await,
             Event::Exited => owner.exited().await,
-            Event::Tick => owner.poll_vmm().await,
+            Event::Tick => owner.supervise().await,
         }
     }
 }

@@ -98,6 +98,13 @@ pub trait Host {
     async fn ends_within(&self, at_most: Duration) -> bool;
     /// Waits up to `grace` for the process to exit, then kills it. Returns when it is gone.
     async fn reap(&self, grace: Duration) -> Result<(), Failure>;
+    /// How long a VMM may hang before it is killed; `None` if it is never killed.
+    fn hang_limit(&self) -> Option<Duration>;
+    /// The CPU time of a VMM that does not answer. `None` if it must not be killed for that now, for example because
+    /// its storage is stalled, or because failover is suspended.
+    fn silent_cpu_ticks(&self) -> Option<u64>;
+    /// Sends SIGKILL, and records `reason` as the exit reason.
+    fn kill(&self, reason: &str);
     /// Forgets a process that has exited, and returns its exit reason.
     fn forget_process(&mut self) -> String;
     /// Removes the VMM's directory and lease page.

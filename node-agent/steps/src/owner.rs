@@ -1,10 +1,11 @@
 //! [`Owner`] handles the commands for one VM on a node: it admits each command, executes it, and records the result.
 
+use bellwether_agent_core::hang::HangWatch;
 use bellwether_agent_core::{
-    Action, AgentCommand, Durable, Machine, Observation, Outcome, Phase, Saved, Stamped, VmmReport,
-    observe,
+    Action, AgentCommand, Durable, Incarnation, Machine, Observation, Outcome, Phase, Saved,
+    Stamped, VmmReport, observe,
 };
-use bellwether_types::{VmId, VmState};
+use bellwether_types::{VmId, VmState, VmmReason};
 
 use crate::{Code, Command, Done, Failure, Host, Status, Witnessed};
 
@@ -13,7 +14,7 @@ const SILENCE_MAX: u32 = 4;
 
 /// Holds the agent's state for one VM, and executes that VM's commands one at a time.
 ///
-/// The caller must also call [`Self::poll_vmm`] at intervals, and [`exited`](Self::exited) when the VMM has exited.
+/// The caller must also call [`Self::supervise`] at intervals, and [`exited`](Self::exited) when the VMM has exited.
 /// After each of those calls it must call [`publish`](Self::publish).
 pub struct Owner<H> {
     pub host: H,
@@ -24,6 +25,7 @@ pub struct Owner<H> {
     pub(crate) report: Option<VmmReport>,
     /// The number of consecutive unanswered status calls.
     pub(crate) silence: u32,
+    hang: HangWatch,
 }
 
 pub(crate) type Executed<H> = Result<Done<<H as Host>::Reply>, Failure>;
@@ -31,7 +33,8 @@ pub(crate) type Executed<H> = Result<Done<<H as Host>::Reply>, Failure>;
 impl<H: Host> Owner<H> {
     pub fn new(host: H, vm: VmId, durable: Durable) -> Self {
         let machine = Machine::new(vm, durable.clone());
-        Self { host, machine, vm, saved: Saved::new(durable), report: None, silence: 0 }
+        let (saved, hang) = (Saved::new(durable), HangWatch::default());
+        Self { host, machine, vm, saved, report: None, silence: 0, hang }
     }
 
     pub async fn execute_command(
@@ -128,8 +131,32 @@ impl<H: Host> Owner<H> {
         Ok(())
     }
 
+    /// Asks the VMM for its status, and kills it if it hangs. The controllers then restart the VM as after a crash.
+    pub async fn supervise(&mut self) {
+        self.poll_vmm().await;
+        // A sealed VMM is left to its task. Without a controller, nobody would restart the VM.
+        let runs_guest = |it: &Incarnation| {
+            it.sealed.is_none() && (it.phase == Phase::Active || it.is_unknown())
+        };
+        // If a disk's file was deleted or replaced, the VMM's descriptor holds the only copy of its data.
+        let has_only_copy = |it: &VmmReport| VmmReason::of(&it.reason) == VmmReason::DiskFile;
+        let is_suspect = self.silence > 0
+            && self.machine.current().is_some_and(runs_guest)
+            && !self.report.as_ref().is_some_and(has_only_copy)
+            && self.host.admission_state().contact_recent;
+        let cpu_ticks = if is_suspect { self.host.silent_cpu_ticks() } else { None };
+        let hung_for = self.hang.observe(self.host.now(), cpu_ticks);
+        if self.host.hang_limit().is_some_and(|limit| hung_for >= limit) {
+            let seconds = hung_for.as_secs();
+            tracing::warn!(vm_id = %self.vm, seconds, "killing a VMM that hangs");
+            let why = format!("the VMM neither answered nor ran for {seconds} s, and was killed");
+            self.host.kill(&VmmReason::Hung.with(why));
+            self.hang = HangWatch::default();
+        }
+    }
+
     /// Asks the VMM for its status.
-    pub async fn poll_vmm(&mut self) {
+    pub(crate) async fn poll_vmm(&mut self) {
         if !self.host.has_vmm() {
             return;
         }
@@ -137,7 +164,7 @@ impl<H: Host> Owner<H> {
             self.silence = self.silence.saturating_add(1);
             return;
         };
-        self.silence = 0;
+        (self.silence, self.hang) = (0, HangWatch::default());
         self.machine.see(&report);
         self.report = Some(report);
         self.note_record();

@@ -66,7 +66,8 @@ impl Watch {
         let seen = within(&agent.world.kernel, agent.host(), STORAGE_MAX, exchange).await;
         let pulse = seen.map_or(Err(()), |seen| seen.map_err(|_| ()));
         let (contact, lease_ms) = {
-            let session = agent.session.borrow();
+            let mut session = agent.session.borrow_mut();
+            session.reaches_storage = pulse.is_ok();
             (session.last_contact, session.lease_ms)
         };
         let verdict = self.isolation.look(agent.stamp(), contact, lease_ms * MS, pulse);

@@ -347,6 +347,24 @@ impl Host for VmHost {
         }
     }
 
+    fn hang_limit(&self) -> Option<Duration> {
+        Some(Duration::from_millis(bellwether_agent_core::hang::HANG_MS_DEFAULT))
+    }
+
+    fn silent_cpu_ticks(&self) -> Option<u64> {
+        let session = self.agent.session.borrow();
+        let is_excused =
+            !session.reaches_storage || session.handover_hold.covers(self.vm, self.agent.stamp());
+        (self.agent.world.kernel.is_standing(self.process()?) && !is_excused).then_some(0)
+    }
+
+    fn kill(&self, reason: &str) {
+        let Some(Body { record, process: Some(process), .. }) = &self.body else { return };
+        let (world, node) = (&self.agent.world, self.agent.node);
+        world.hit("agent", "hung VMM killed");
+        world.end_vmm(*process, Some((node, self.vm, record.home, reason.to_owned())));
+    }
+
     fn forget_process(&mut self) -> String {
         if let Some(body) = &mut self.body {
             body.process = None;

@@ -62,6 +62,8 @@ struct NodeSession {
     handover_hold: bellwether_agent_core::HandoverHold,
     /// Whether a registration has told the agent where the storage is.
     knows_storage: bool,
+    /// Whether the last storage heartbeat was written.
+    reaches_storage: bool,
     grants: BTreeMap<VmId, Epoch>,
     /// The number of the newest lease request that was sent, and (`answered`) of the newest one that was answered.
     asked: u64,
@@ -99,6 +101,7 @@ pub fn start(world: &Shared, node: NodeId) {
         pulse: None,
         handover_hold: Default::default(),
         knows_storage: false,
+        reaches_storage: false,
         grants: BTreeMap::new(),
         asked: 0,
         answered: 0,

@@ -34,7 +34,7 @@ pub async fn run(mut owner: Owner) {
         match first(first(inbox.pop(), exit), tick).await {
             Either::Left(Either::Left(message)) => serve(&mut owner, message).await,
             Either::Left(Either::Right(())) => owner.exited().await,
-            Either::Right(()) => owner.poll_vmm().await,
+            Either::Right(()) => owner.supervise().await,
         }
     }
 }

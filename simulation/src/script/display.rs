@@ -226,6 +226,7 @@ fn write_process_fault(fault: &Fault, f: &mut fmt::Formatter<'_>) -> fmt::Result
         Fault::StopLeader { for_ms } => ("hang leader".to_owned(), *for_ms),
         Fault::StopVmm { vm, for_ms } => (format!("hang vmm {vm}"), *for_ms),
         Fault::GuestCrash { vm } => (format!("crash guest {vm}"), FOREVER_MS),
+        Fault::GuestReboot { vm } => (format!("reboot guest {vm}"), FOREVER_MS),
         Fault::GuestShutdown { vm } => (format!("halt guest {vm}"), FOREVER_MS),
         _ => (String::new(), FOREVER_MS),
     };

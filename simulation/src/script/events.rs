@@ -14,7 +14,7 @@ use crate::scenario::{Event, Fault, Request, Resize, Rules, VmSetup};
 
 /// The words that may follow the time on an `at` line, for error messages.
 pub const EVENT_SYNTAX: &str = "bell …, power off, shut down, freeze, suspend, cut, kill, hang, crash guest, halt guest, \
-                         fill, break, jump clock, bad network, lose answers, disarm";
+                         reboot guest, fill, break, jump clock, bad network, lose answers, disarm";
 
 /// Parses an event, up to the end of the line.
 pub fn parse_event(words: &mut Words<'_>, known: &mut Known) -> Result<Event> {
@@ -46,6 +46,7 @@ fn fault(verb: &str, words: &mut Words<'_>, known: &Known) -> Result<Fault> {
         "kill" => kill(words, known),
         "hang" => hang(words, known),
         "crash" => Ok(Fault::GuestCrash { vm: guest(words, known)? }),
+        "reboot" => Ok(Fault::GuestReboot { vm: guest(words, known)? }),
         "halt" => Ok(Fault::GuestShutdown { vm: guest(words, known)? }),
         "fill" => match words.take("`storage`, `runtime` or `controller`")? {
             "storage" => Ok(Fault::StorageFull { for_ms: words.lasting()? }),

@@ -314,6 +314,7 @@ fn lasts(fault: &Fault) -> u64 {
         Fault::KillVmm { .. }
         | Fault::Clock { .. }
         | Fault::GuestCrash { .. }
+        | Fault::GuestReboot { .. }
         | Fault::GuestShutdown { .. } => 0,
     }
 }

@@ -67,6 +67,7 @@ fn why_stopped(state: &State, vm: &Vm) -> String {
             Some(VmmReason::GuestReset) => "was reset by its guest",
             Some(VmmReason::GuestPanic) => "has stopped with a guest panic",
             Some(VmmReason::GuestWatchdog) => "was stopped by its watchdog",
+            Some(VmmReason::Hung) => "was stopped, because its VMM hung",
             _ => "has crashed",
         },
         _ => "was stopped",
