@@ -95,6 +95,8 @@ pub struct Parts<'a> {
     pub caching: Caching,
     /// The guest's CPU model. By default it follows from the specification and the host.
     pub processor: Option<Processor>,
+    /// The VM generation ID. By default it is random.
+    pub generation_id: Option<[u8; 16]>,
     /// Accepts the host's connections to the guest's vsock device.
     pub vsock_listener: Option<Listener>,
 }
@@ -134,7 +136,7 @@ pub struct Machine {
 impl Machine {
     /// Builds the machine. `on_end` is called when the guest ends.
     pub fn build(spec: VmSpec, parts: Parts<'_>, on_end: &EndSink) -> Result<Self, MachineError> {
-        let Parts { serial, caching, processor, vsock_listener } = parts;
+        let Parts { serial, caching, processor, generation_id, vsock_listener } = parts;
         let gate = Arc::new(Gate::new());
         // Open the disks first, so that a bad one fails before the expensive steps.
         let open = |(index, disk): (_, &DiskSpec)| Disk::open(disk.slot_at(index), disk, caching);
@@ -169,9 +171,9 @@ impl Machine {
         let plugs = Plugs::new(host, Arc::clone(&pci), PlugPorts::new(Arc::clone(&acpi_pm)));
         plugs.fill(disks, &spec)?;
         let config_ports = Arc::new(ConfigPorts::new(Arc::clone(&pci)));
-        let generation = build_generation(&spec, &vm, &acpi_pm)?;
-        let chipset =
-            Chipset::new(&pci, ram.memory().clone(), generation, VmClock::new(clock_page));
+        let generation = build_generation(&spec, generation_id, &vm, &acpi_pm)?;
+        let clock = VmClock::new(clock_page, generation.counter());
+        let chipset = Chipset::new(&pci, ram.memory().clone(), generation, clock);
         let mut bus = Bus::new(Arc::clone(&pci), Arc::clone(&chipset.generation));
         bus.attach(Serial::PORTS, Arc::clone(&serial) as _);
         bus.attach(PlugPorts::PORTS, Arc::clone(&plugs.ports) as _);
@@ -322,17 +324,18 @@ fn build_serial(vm: &Vm, output: &SerialOutput) -> Result<Serial, MachineError> 
 
 fn build_generation(
     spec: &VmSpec,
+    id: Option<[u8; 16]>,
     vm: &Vm,
     acpi_pm: &Arc<AcpiPm>,
 ) -> Result<GenerationId, MachineError> {
     if spec.options.hardware.is_pc() {
         let acpi_pm = Arc::clone(acpi_pm);
-        return Ok(GenerationId::new(move || acpi_pm.raise(layout::RESTORE_EVENT)));
+        return Ok(GenerationId::new(id, move || acpi_pm.raise(layout::RESTORE_EVENT)));
     }
     let interrupt = line(vm, layout::GENERATION_IRQ)?;
-    Ok(GenerationId::new(move || {
+    Ok(GenerationId::new(id, move || {
         if let Err(error) = interrupt.write(1) {
-            tracing::error!(%error, "cannot notify the guest of its new generation ID");
+            tracing::error!(%error, "cannot notify the guest of its restore");
         }
     }))
 }
@@ -351,7 +354,7 @@ fn guest_cpu_model(
     given: Option<Processor>,
 ) -> Result<Processor, MachineError> {
     let refusal = match &given {
-        Some(given) => host.refusal(given),
+        Some(given) => host.refusal(&given.needed()),
         None => host.lacks(model),
     };
     match refusal {
@@ -383,6 +386,7 @@ fn build_vcpus(
             vcpu.enable_synic()?;
         }
         vcpu.reset(cpuid)?;
+        vcpu.set_arch_capabilities(&shown)?;
     }
     Ok((vcpus, host))
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use bellwether_statefile::{Expect, StateFile};
-use bellwether_types::feature::Word;
+use bellwether_types::feature::{ARCH_CAPABILITIES, Word};
 use bellwether_vmm::devices::saved::{decode, section_name};
-use bellwether_vmm::kvm::msr::MSR_IA32_MISC_ENABLE;
+use bellwether_vmm::kvm::msr::{MSR_ARCH_CAPABILITIES, MSR_IA32_MISC_ENABLE};
 use bellwether_vmm::kvm::vcpu_state::VcpuStateV1;
 
 use crate::common::{Config, Vmm, disk, host_cpu};
@@ -52,4 +52,30 @@ async fn a_host_reports_and_accepts_a_feature_that_new_guests_do_not_get() {
     config.request.processor = Some((&host).into());
     let [vcpu, _] = saved_vcpus(directory.path(), config).await;
     assert_eq!(vcpu.processor().features.word(Word::KvmEax) & HIDDEN, 0);
+}
+
+#[tokio::test]
+async fn a_guest_sees_its_hosts_brand_string() {
+    let directory = tempfile::tempdir().unwrap();
+    let [vcpu, _] = saved_vcpus(directory.path(), Config::new()).await;
+    let brand = vcpu.cpuid.iter().filter(|it| (0x8000_0002..=0x8000_0004).contains(&it.function));
+    let bytes = brand.flat_map(|it| [it.eax, it.ebx, it.ecx, it.edx]).flat_map(u32::to_le_bytes);
+    let brand = String::from_utf8(bytes.take_while(|byte| *byte != 0).collect()).unwrap();
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap();
+    assert!(!brand.trim().is_empty() && cpuinfo.contains(brand.trim()), "{brand:?}");
+}
+
+#[tokio::test]
+async fn a_guest_gets_the_chosen_arch_capabilities_unless_its_host_is_amd() {
+    const RSBA: u32 = 1 << 2;
+    let (directory, mut chosen) = (tempfile::tempdir().unwrap(), host_cpu());
+    chosen.features.0[Word::ArchCapabilitiesLow as usize] = RSBA;
+    chosen.features.0[Word::ArchCapabilitiesHigh as usize] = 0;
+    let has_register = chosen.features.word(Word::Leaf7Edx) & ARCH_CAPABILITIES != 0;
+    let expected = (has_register && chosen.vendor != "AuthenticAMD").then_some(RSBA.into());
+    let mut config = Config::new();
+    config.request.processor = Some((&chosen).into());
+    for vcpu in saved_vcpus(directory.path(), config).await {
+        assert_eq!(vcpu.msr(MSR_ARCH_CAPABILITIES), expected);
+    }
 }

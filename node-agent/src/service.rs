@@ -160,6 +160,7 @@ impl Agent for AgentService {
             storage,
             state_key,
             processor,
+            generation_id: request.generation_id,
             fill_bytes_per_s_max,
             cpu: request.cpu.unwrap_or_default(),
             after_hotplug: request.after_hotplug.unwrap_or_default().try_into()?,

@@ -336,6 +336,7 @@ async fn a_lease_vm_starts_only_under_a_grant_of_its_epoch() {
         state_key: vec![5; 32],
         processor: None,
         fill_bytes_per_s_max: 0,
+        generation_id: Vec::new(),
         pause_ms: 0,
         may_shut_out: false,
         cpu: None,

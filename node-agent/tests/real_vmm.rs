@@ -71,6 +71,7 @@ impl Real {
             state_key: vec![5; 32],
             processor: None,
             fill_bytes_per_s_max: 0,
+            generation_id: Vec::new(),
             pause_ms: 0,
             may_shut_out: false,
             cpu: None,

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
 //! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
-//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks |
+//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -60,6 +60,9 @@ pub const FACTS: u32 = 3;
 pub const INITIAL_FIREWALL: u32 = 3;
 /// From this version on, a recovery that corrects a VM's devices keeps its other pending changes.
 pub const KEPT_CHANGES: u32 = 3;
+/// From this version on, a VM has a lasting generation ID, its guest's own reboot is no failure, and it sees the
+/// IA32_ARCH_CAPABILITIES that its possible owners have in common.
+pub const GUESTS: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -186,7 +186,7 @@ oneof!(CatalogChange => CatalogChange in catalog_change {
 message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
-    cpu_weight, cpu_limit_percent, affinity, disk_move,
+    cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed,
 });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });
@@ -234,7 +234,7 @@ message!(Checkpoint => Checkpoint { name, task, by, taken, is_coming_back });
 message!(Vm => Vm {
     id, spec, desired, paused, epoch, place, task, last_proof, pending, failures, retry_at, changed_at,
     rules, restarts, halted, placed, arbiter, dirtying, changes, shown, to_show, checkpoints, untouched,
-    to_place, needs, profile, wait,
+    to_place, needs, profile, wait, quick_reboots,
 });
 message!(Attempt => Attempt { node, epoch });
 enumeration!(Then { Retry, Fail, Done });

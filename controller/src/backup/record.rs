@@ -66,7 +66,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     #[rustfmt::skip]
     let Definition {
         mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-        cpu_limit_percent, nics, forwards, quarantine,
+        cpu_limit_percent, nics, forwards, quarantine, generation_seed,
         // A VM that is created from a backup or replica does not inherit the pool.
         pool: _,
     } = Definition::of(state, vm);
@@ -108,6 +108,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         forwards: forwards.into_iter().map(forward).collect(),
         start_after_ids: rules.start_after.iter().map(ToString::to_string).collect(),
         peer_name: peer.map(|peer| state.site_name(peer)).unwrap_or_default(),
+        generation_seed,
     };
     if let Some(quarantine) = &quarantine {
         add_quarantine(&mut record, quarantine);

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bellwether_core::command::Change;
 use bellwether_core::vm::profile::ProfileChange;
-use bellwether_core::{Node, State, Vm};
+use bellwether_core::{Node, State, Vm, version};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_guests_client::HostGuestsClient;
 use bellwether_types::capability::GUEST_SERVICES;
 use bellwether_types::{Epoch, NodeId, VmId};
+use sha2::{Digest, Sha256};
 use tonic::Status;
 
 use crate::base::agents::within;
@@ -47,6 +48,14 @@ pub async fn sync_now(controller: &Controller, id: VmId) {
 
 pub fn cpu_share(vm: &Vm) -> v1::CpuShare {
     v1::CpuShare { weight: vm.profile.cpu_weight, limit_percent: vm.profile.cpu_limit_percent }
+}
+
+/// The VM generation ID that the guest sees. `None` while the cluster does not record rollbacks: each VMM then takes a
+/// random ID, so that the guest misses none. Every release must compute the same ID.
+pub fn generation_id(state: &State, vm: &Vm) -> Option<Vec<u8>> {
+    let seed = vm.profile.generation_seed.to_le_bytes();
+    let hash = Sha256::new().chain_update(vm.id.to_string()).chain_update(seed).finalize();
+    (state.version >= version::GUESTS).then(|| hash[..16].to_vec())
 }
 
 async fn try_sync(controller: &Controller, node: NodeId, only: Option<VmId>) {

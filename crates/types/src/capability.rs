@@ -26,12 +26,23 @@ pub const DISK_MOVE: &str = "disk-move";
 /// The VMM can resume a checkpoint even if one of the VM's disks was moved after the checkpoint was taken.
 pub const MOVED_CHECKPOINT: &str = "moved-checkpoint";
 
+/// The VMM gives a guest the IA32_ARCH_CAPABILITIES that the cluster has chosen, instead of its host's.
+pub const ARCH_CAPABILITIES: &str = "arch-capabilities";
+
 /// The VMM has the machine type `pc-1`, with all its devices.
 pub const MACHINE_PC_1: &str = "machine:pc-1";
 
 /// The capabilities of the VMM of this release.
-pub const OF_VMM: &[&str] =
-    &[STATE_DISK_FILES, CAPTURE, JAIL, DISK_MOVE, PAUSED_START, MACHINE_PC_1, MOVED_CHECKPOINT];
+pub const OF_VMM: &[&str] = &[
+    STATE_DISK_FILES,
+    CAPTURE,
+    JAIL,
+    DISK_MOVE,
+    PAUSED_START,
+    MACHINE_PC_1,
+    MOVED_CHECKPOINT,
+    ARCH_CAPABILITIES,
+];
 
 /// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
 pub const PC_HARDWARE: &str = "pc-hardware";

@@ -1,6 +1,8 @@
 //! CPU models and compatibility: what a host can expose, what a guest sees, and whether a host can run that guest.
 //! CPU features are fixed at boot, so a VM can migrate only to nodes that support all of them.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use crate::feature::{self, FEATURES, WORDS, Word};
@@ -67,10 +69,31 @@ impl CpuModel {
 
     /// The CPU to show to a guest that boots on `host` and must be able to migrate to `others`. Hosts of another
     /// vendor, and hosts that lack the model's required features, are ignored, because they could never run the guest.
+    ///
+    /// IA32_ARCH_CAPABILITIES lists the immunities that all the hosts have, and the weaknesses that any of them has.
+    pub fn intersected<'a>(
+        self,
+        host: &Processor,
+        others: impl Iterator<Item = &'a Processor>,
+    ) -> Processor {
+        self.combined(host, others, Features::intersection)
+    }
+
+    /// Like [`Self::intersected`], but hides IA32_ARCH_CAPABILITIES if the hosts differ in it. For VMMs that can show
+    /// only their host's value of that register.
     pub fn shown<'a>(
         self,
         host: &Processor,
         others: impl Iterator<Item = &'a Processor>,
+    ) -> Processor {
+        self.combined(host, others, Features::common)
+    }
+
+    fn combined<'a>(
+        self,
+        host: &Processor,
+        others: impl Iterator<Item = &'a Processor>,
+        combine: fn(&Features, &Features) -> Features,
     ) -> Processor {
         let mut shown = host.clone();
         if self == Self::Host {
@@ -84,7 +107,7 @@ impl CpuModel {
             shown.address_bits = shown.address_bits.min(other.address_bits);
             // Skip the intersection if the features are equal, as they are on most hosts of a cluster.
             if shown.features != other.features {
-                shown.features = shown.features.common(&other.features);
+                shown.features = combine(&shown.features, &other.features);
             }
         }
         shown.features = shown.features.without(&self.hidden());
@@ -112,10 +135,24 @@ impl Features {
         self.0.get(word as usize).copied().unwrap_or(0)
     }
 
+    fn and(&self, other: &Self) -> Self {
+        Self(self.0.iter().zip(&other.0).map(|(one, two)| one & two).collect())
+    }
+
+    fn weaknesses(&self) -> u32 {
+        self.word(Word::ArchCapabilitiesLow) & feature::WEAKNESSES
+    }
+
+    fn intersection(&self, other: &Self) -> Self {
+        let mut both = self.and(other);
+        if let Some(word) = both.0.get_mut(Word::ArchCapabilitiesLow as usize) {
+            *word |= self.weaknesses() | other.weaknesses();
+        }
+        both
+    }
+
     fn common(&self, other: &Self) -> Self {
-        let mut both = Self(self.0.iter().zip(&other.0).map(|(one, two)| one & two).collect());
-        // IA32_ARCH_CAPABILITIES says which vulnerabilities a CPU is immune to. If the two CPUs differ in it, hide the
-        // whole register instead of exposing an altered value.
+        let mut both = self.and(other);
         let promises = [Word::ArchCapabilitiesLow, Word::ArchCapabilitiesHigh];
         if promises.into_iter().any(|word| self.word(word) != other.word(word))
             && let Some(word) = both.0.get_mut(Word::Leaf7Edx as usize)
@@ -164,6 +201,15 @@ pub struct Processor {
 const TSC_PERMILLE_MAX: u32 = 50;
 
 impl Processor {
+    /// What a guest with this CPU needs of its host. The host need not have the weaknesses that the guest was told of.
+    pub fn needed(&self) -> Cow<'_, Self> {
+        let mut needed = Cow::Borrowed(self);
+        if self.features.weaknesses() != 0 {
+            needed.to_mut().features.0[Word::ArchCapabilitiesLow as usize] &= !feature::WEAKNESSES;
+        }
+        needed
+    }
+
     /// Why this host cannot run a guest whose CPU is `guest`; `None` if it can. The text continues a sentence that
     /// starts with the host's name.
     pub fn refusal(&self, guest: &Self) -> Option<String> {
@@ -295,13 +341,24 @@ mod tests {
         assert_eq!(at(0, false).refusal(&guest), None);
     }
 
+    fn arch(low: u32) -> Processor {
+        let mut host = host(CpuModel::V2, &["arch_capabilities"]);
+        host.features.0[Word::ArchCapabilitiesLow as usize] = low;
+        host
+    }
+
+    #[test]
+    fn a_guest_is_told_of_common_immunities_and_of_every_weakness() {
+        let (rsba, rrsba) = (1 << 2, 1 << 19);
+        let hosts = [arch(0b10_0011 | rsba), arch(0b1011 | rrsba), arch(0b11)];
+        let guest = CpuModel::Common.intersected(&hosts[0], hosts.iter());
+        assert_eq!(guest, arch(0b11 | rsba | rrsba));
+        assert!(hosts.iter().all(|host| host.refusal(&guest.needed()).is_none()));
+        assert!(arch(0b01).refusal(&guest.needed()).is_some());
+    }
+
     #[test]
     fn arch_capabilities_are_exposed_unchanged_or_hidden() {
-        let arch = |low: u32| {
-            let mut host = host(CpuModel::V2, &["arch_capabilities"]);
-            host.features.0[Word::ArchCapabilitiesLow as usize] = low;
-            host
-        };
         let (safe, safer) = (arch(0b01), arch(0b11));
         assert_eq!(safer.refusal(&safe), None);
         assert!(safe.refusal(&safer).is_some());

@@ -59,6 +59,16 @@ pub const WORDS: [(Word, Option<Source>); 18] = [
 /// The bit of [`Word::Leaf7Edx`] which indicates that IA32_ARCH_CAPABILITIES exists.
 pub const ARCH_CAPABILITIES: u32 = 1 << 29;
 
+/// The bits of [`Word::ArchCapabilitiesLow`] that report a weakness instead of an immunity: RSBA and RRSBA.
+pub(crate) const WEAKNESSES: u32 = 1 << 2 | 1 << 19;
+
+/// The feature words that follow [`WORDS`] in a set of features: the location of each, and its bits that count. Hosts
+/// with release 0.2 do not report them.
+pub const LATER_WORDS: &[(Source, u32)] = &[
+    // AMD's immunities to Transient Scheduler Attacks: TSA_SQ_NO and TSA_L1_NO.
+    ((0x8000_0021, 0, 2), 0b110),
+];
+
 /// Whether the word with this index is part of IA32_ARCH_CAPABILITIES.
 pub(crate) fn is_promise(index: usize) -> bool {
     index == ArchCapabilitiesLow as usize || index == ArchCapabilitiesHigh as usize
@@ -74,7 +84,8 @@ pub(crate) fn names(index: usize, bits: u32) -> impl Iterator<Item = String> {
 }
 
 fn place(index: usize, bit: u8) -> String {
-    match WORDS.get(index).and_then(|(_, place)| *place) {
+    let later = LATER_WORDS.iter().map(|(place, _)| Some(*place));
+    match WORDS.iter().map(|(_, place)| *place).chain(later).nth(index).flatten() {
         Some((leaf, subleaf, register)) => {
             let register = ["eax", "ebx", "ecx", "edx"][register];
             format!("bit {bit} of CPUID {leaf:#x}.{subleaf} {register}")

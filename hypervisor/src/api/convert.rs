@@ -59,7 +59,7 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
         CLAIM_LEASE_MS_MIN.. => Some(Duration::from_millis(request.claim_lease_ms)),
         short => return Err(invalid("claim_lease_ms", &short.to_string())),
     };
-    let state_key = match bytes_32("state_key", &request.state_key)? {
+    let state_key = match fixed_bytes("state_key", &request.state_key)? {
         Some(key) => Some(StateKey::new(key)),
         None => StateKey::brokered_if_any().map_err(|error| Status::internal(error.to_string()))?,
     };
@@ -78,19 +78,20 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
         console_log: path(request.console_log_directory),
         state_key,
         processor: request.processor.map(Processor::try_from).transpose()?,
+        generation_id: fixed_bytes("generation_id", &request.generation_id)?,
         fill_bytes_per_s_max: Some(request.fill_bytes_per_s_max).filter(|rate| *rate > 0),
     })
 }
 
-/// Parses an optional field of 32 bytes.
-pub fn bytes_32(field: &str, bytes: &[u8]) -> Result<Option<[u8; 32]>, Status> {
+/// Parses an optional field of `N` bytes.
+pub fn fixed_bytes<const N: usize>(field: &str, bytes: &[u8]) -> Result<Option<[u8; N]>, Status> {
     if bytes.is_empty() {
         return Ok(None);
     }
     bytes.try_into().map(Some).map_err(|_| {
         let length = bytes.len();
         Status::invalid_argument(format!(
-            "the field `{field}` has {length} bytes; give 32, or none"
+            "the field `{field}` has {length} bytes; give {N}, or none"
         ))
     })
 }

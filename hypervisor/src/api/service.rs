@@ -346,7 +346,7 @@ impl Vmm for Service {
     ) -> Result<Response<CopyProgress>, Status> {
         let BringBackRequest { from, to, hash } = request.into_inner();
         let (from, to) = (PathBuf::from(from), PathBuf::from(to));
-        let hash = convert::bytes_32("hash", &hash)?;
+        let hash = convert::fixed_bytes("hash", &hash)?;
         let copied = self.handle.call(move |driver| driver.revert_disks(&from, hash, &to)).await?;
         Ok(Response::new(convert::to_copied(copied)))
     }

@@ -113,6 +113,7 @@ pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<Create
         console_log: None,
         state_key: args.state_key.as_deref().map(key::read).transpose()?,
         processor: None,
+        generation_id: None,
         fill_bytes_per_s_max: None,
     })
 }

@@ -51,7 +51,7 @@ impl Chipset {
     /// Notifies the guest that it was restored. Call it before the guest resumes.
     pub fn notify_restored(&self) {
         self.clock.disrupt();
-        self.generation.renew();
+        self.generation.notify();
     }
 
     /// Attaches the ports that are the same on every machine type.

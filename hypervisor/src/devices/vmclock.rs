@@ -2,9 +2,9 @@
 //! `include/uapi/linux/vmclock-abi.h`). It is VMM memory mapped into the guest, so reading it causes no VM exit.
 //!
 //! The page signals that the guest's clocks were disrupted. It does not give the time: that would need a counter whose
-//! error the host knows, and a guest's TSC is not one. Like the [generation ID](super::generation), the page is not
-//! saved, because each restore replaces all of its variable fields. That includes the sequence count, so a program
-//! whose read spans a migration sees the count change and reads again.
+//! error the host knows, and a guest's TSC is not one. The page is not saved, because each restore replaces all of its
+//! variable fields. That includes the sequence count, so a program whose read spans a migration sees the count change
+//! and reads again. The generation counter follows the [generation ID](super::generation).
 
 use std::sync::Arc;
 
@@ -27,20 +27,20 @@ const BYTES: usize = 112;
 
 pub struct VmClock {
     page: Arc<GuestRam>,
+    generation: u64,
 }
 
 impl VmClock {
     /// `page` must be the memory of [`REGION`].
-    pub fn new(page: Arc<GuestRam>) -> Self {
-        let clock = Self { page };
+    pub fn new(page: Arc<GuestRam>, generation: u64) -> Self {
+        let clock = Self { page, generation };
         clock.disrupt();
         clock
     }
 
     /// Signals that the guest was migrated or restored. Call this before the guest runs.
     pub fn disrupt(&self) {
-        let [marker, generation] = Uuid::new_v4().as_u64_pair().into();
-        let image = image(marker, generation);
+        let image = image(Uuid::new_v4().as_u64_pair().0, self.generation);
         if let Err(error) = self.page.memory().write_slice(&image, GuestAddress(REGION.start)) {
             tracing::error!(%error, "cannot update the VMClock page");
         }
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn page_matches_the_linux_abi_and_changes_on_disruption() {
-        let clock = VmClock::new(Arc::new(GuestRam::with_regions(&[REGION]).unwrap()));
+        let clock = VmClock::new(Arc::new(GuestRam::with_regions(&[REGION]).unwrap()), 7);
         let read = || {
             let mut page = [0; BYTES];
             clock.page.memory().read_slice(&mut page, GuestAddress(REGION.start)).unwrap();
@@ -87,9 +87,10 @@ mod tests {
         );
         clock.disrupt();
         let after = read();
-        for changing in [12..16, 16..24, 104..112] {
+        for changing in [12..16, 16..24] {
             assert_ne!(before[changing.clone()], after[changing]);
         }
-        assert_eq!((&before[..12], &before[24..104]), (&after[..12], &after[24..104]));
+        assert_eq!((&before[..12], &before[24..]), (&after[..12], &after[24..]));
+        assert_eq!(after[104..], 7u64.to_le_bytes());
     }
 }

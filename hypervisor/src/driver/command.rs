@@ -39,6 +39,8 @@ pub struct CreateConfig {
     pub state_key: Option<StateKey>,
     /// The guest's CPU model. By default it follows from the specification and the host.
     pub processor: Option<Processor>,
+    /// The VM generation ID. By default it is random.
+    pub generation_id: Option<[u8; 16]>,
     /// The rate limit for loading the remaining memory in the background after an on-demand restore.
     pub fill_bytes_per_s_max: Option<u64>,
 }

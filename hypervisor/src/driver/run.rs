@@ -56,8 +56,9 @@ impl Driver {
         });
         let spec = with_names(config.spec, config.vm_id);
         let vsock_listener = self.vsock_listener.take();
+        let (processor, generation_id) = (config.processor, config.generation_id);
         let parts =
-            Parts { serial: &config.serial, caching, processor: config.processor, vsock_listener };
+            Parts { serial: &config.serial, caching, processor, generation_id, vsock_listener };
         let mut machine = Machine::build(spec, parts, &on_end)?;
         machine.state_key = config.state_key;
         machine.fill_bytes_per_s_max = config.fill_bytes_per_s_max;

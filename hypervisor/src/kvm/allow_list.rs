@@ -12,12 +12,13 @@
 //! | bus lock detection | it is enabled in IA32_DEBUGCTL, which older kernels do not list for saving |
 //! | SGX, SEV, nested virtualization | their state cannot be read, or is not saved |
 //! | MPX | no current CPU or operating system has it |
-//! | feature bits outside [`WORDS`] | hosts are not compared by them, so a migration could lose them |
+//! | IA32_ARCH_CAPABILITIES on AMD | no AMD CPU has it, and Windows build 26100.4351 crashes on KVM's emulation of it |
+//! | feature bits outside [`WORDS`] and `LATER_WORDS` | hosts are not compared by them, so a migration could lose them |
 
 use std::sync::LazyLock;
 
 use bellwether_types::feature::Word::*;
-use bellwether_types::feature::{FEATURES, WORDS, Word};
+use bellwether_types::feature::{ARCH_CAPABILITIES, FEATURES, WORDS, Word};
 use bellwether_types::{Features, Processor};
 use kvm_bindings::kvm_cpuid_entry2;
 
@@ -106,9 +107,9 @@ pub(super) fn is_set(name: &str, cpuid: &[kvm_cpuid_entry2]) -> bool {
     leaf.is_some_and(|leaf| [leaf.eax, leaf.ebx, leaf.ecx, leaf.edx][register] & 1 << bit != 0)
 }
 
-/// Filters `available` down to the features that are allowed and whose prerequisites are also available and allowed.
-pub(super) fn features(available: &Features) -> Features {
-    let available = WORDS.map(|(word, _)| available.word(word));
+/// The features of `cpu` that are allowed, and whose prerequisites it has and are allowed too.
+pub(super) fn features(cpu: &Processor) -> Features {
+    let available = WORDS.map(|(word, _)| cpu.features.word(word));
     let mut allowed = Masks::default();
     for (needs, features) in GROUPS.iter() {
         let with_group: Masks =
@@ -119,7 +120,10 @@ pub(super) fn features(available: &Features) -> Features {
     }
     let (standard, extended) = (Leaf1Edx as usize, Ext1Edx as usize);
     allowed[extended] |= available[extended] & allowed[standard] & AMD_ALIASES;
-    Features(allowed.to_vec())
+    if cpu.vendor == "AuthenticAMD" {
+        allowed[Leaf7Edx as usize] &= !ARCH_CAPABILITIES;
+    }
+    Features(allowed.iter().chain(cpu.features.0.iter().skip(WORDS.len())).copied().collect())
 }
 
 /// Drops the CPUID leaves that are not allowed, and makes the other leaves consistent with `cpu`. The caller has
@@ -172,7 +176,7 @@ fn register_masks(function: u32, index: u32) -> Option<[u32; 4]> {
         (0x8000_001d, _) => [ALL; 4],
         // Address sizes, features, and the number of cores.
         (0x8000_0008, 0) => [0xff_ffff, ALL, 0xf0ff, 0],
-        (0x8000_0021, 0) => [ALL, 0, 0, 0],
+        (0x8000_0021, 0) => [ALL, 0, ALL, 0],
         _ => return None,
     })
 }

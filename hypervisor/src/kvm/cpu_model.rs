@@ -4,7 +4,7 @@
 use kvm_bindings::{Msrs, kvm_cpuid_entry2, kvm_msr_entry};
 use kvm_ioctls::{Kvm, VcpuFd};
 
-use bellwether_types::feature::{Source, WORDS, Word};
+use bellwether_types::feature::{LATER_WORDS, Source, WORDS, Word};
 use bellwether_types::{Features, Processor};
 
 use super::cpuid::{LEAF1_EDX_HTT, offered};
@@ -69,12 +69,17 @@ pub fn shown(cpuid: &[kvm_cpuid_entry2], promises: u64) -> Processor {
         (_, Some((function, index, register))) => leaf(function, index)[register],
         (_, None) => 0,
     };
+    let later = |((function, index, register), bits): &(Source, u32)| {
+        leaf(*function, *index)[*register] & bits
+    };
     let [_, first, third, second] = leaf(0, 0);
     let vendor = [first, second, third].into_iter().flat_map(u32::to_le_bytes).collect::<Vec<_>>();
     let address_bits = Some(leaf(0x8000_0008, 0)[0] & 0xff).filter(|bits| *bits > 0);
     Processor {
         vendor: String::from_utf8_lossy(&vendor).trim_end_matches('\0').to_owned(),
-        features: Features(WORDS.into_iter().map(word).collect()),
+        features: Features(
+            WORDS.into_iter().map(word).chain(LATER_WORDS.iter().map(later)).collect(),
+        ),
         address_bits: address_bits.unwrap_or(ADDRESS_BITS),
         tsc_khz: 0,
         scales_tsc: false,

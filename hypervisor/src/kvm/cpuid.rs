@@ -11,7 +11,7 @@
 //! ```
 
 use bellwether_types::Processor;
-use bellwether_types::feature::{WORDS, Word};
+use bellwether_types::feature::{LATER_WORDS, WORDS, Word};
 use kvm_bindings::{
     CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, KVM_MAX_CPUID_ENTRIES, kvm_cpuid_entry2,
 };
@@ -24,6 +24,7 @@ pub(super) const PERFORMANCE: u32 = 0xa;
 const TOPOLOGY: u32 = 0xb;
 const INTEL_CACHES: u32 = 0x4;
 const AMD_CACHES: u32 = 0x8000_001d;
+const BRAND_STRING: std::ops::RangeInclusive<u32> = 0x8000_0002..=0x8000_0004;
 const LEAF1_ECX_MONITOR: u32 = 1 << 3;
 pub(super) const LEAF1_ECX_VMX: u32 = 1 << 5;
 const LEAF1_ECX_TSC_DEADLINE: u32 = 1 << 24;
@@ -51,7 +52,13 @@ pub(super) fn offered(
 ) -> Result<Vec<kvm_cpuid_entry2>, KvmError> {
     let supported = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES);
     let supported = supported.map_err(call("read the supported CPUID"))?;
-    Ok(adapt(supported.as_slice().to_vec(), id, count, caps.tsc_deadline_timer))
+    let mut entries = supported.as_slice().to_vec();
+    // KVM leaves the brand string empty.
+    for entry in entries.iter_mut().filter(|entry| BRAND_STRING.contains(&entry.function)) {
+        let host = std::arch::x86_64::__cpuid(entry.function);
+        (entry.eax, entry.ebx, entry.ecx, entry.edx) = (host.eax, host.ebx, host.ecx, host.edx);
+    }
+    Ok(adapt(entries, id, count, caps.tsc_deadline_timer))
 }
 
 /// Turns the CPUID entries that KVM supports into the CPUID table for vCPU `id` of a VM with `count` vCPUs.
@@ -79,7 +86,7 @@ pub(super) fn adapt(
 pub fn for_boot(mut entries: Vec<kvm_cpuid_entry2>, model: &Processor) -> Vec<kvm_cpuid_entry2> {
     limit(&mut entries, model);
     let limited = cpu_model::shown(&entries, 0);
-    let allowed = Processor { features: allow_list::features(&limited.features), ..limited };
+    let allowed = Processor { features: allow_list::features(&limited), ..limited };
     limit(&mut entries, &allowed);
     allow_list::leaves(&mut entries, &allowed);
     entries
@@ -87,13 +94,18 @@ pub fn for_boot(mut entries: Vec<kvm_cpuid_entry2>, model: &Processor) -> Vec<kv
 
 /// Masks a host's CPUID to the features in `shown`.
 pub fn limit(entries: &mut Vec<kvm_cpuid_entry2>, shown: &Processor) {
-    let words = WORDS.iter().zip(&shown.features.0);
-    for ((word, place), allowed) in words {
-        let Some((function, index, register)) = *place else { continue };
+    let words = WORDS.iter().zip(&shown.features.0).filter_map(|((word, place), allowed)| {
         let own = if *word == Word::Leaf1Edx { LEAF1_EDX_HTT } else { 0 };
+        Some(((*place)?, allowed | own))
+    });
+    // If one of the VM's possible owners does not report a later word, the guest gets none of its features.
+    let later = (WORDS.len()..).zip(LATER_WORDS);
+    let later =
+        later.map(|(at, (place, _))| (*place, shown.features.0.get(at).map_or(0, |it| *it)));
+    for ((function, index, register), allowed) in words.chain(later) {
         for entry in entries.iter_mut().filter(|it| (it.function, it.index) == (function, index)) {
             let registers = [&mut entry.eax, &mut entry.ebx, &mut entry.ecx, &mut entry.edx];
-            registers.into_iter().nth(register).into_iter().for_each(|it| *it &= allowed | own);
+            registers.into_iter().nth(register).into_iter().for_each(|it| *it &= allowed);
         }
     }
     for entry in entries.iter_mut().filter(|entry| entry.function == 0x8000_0008) {

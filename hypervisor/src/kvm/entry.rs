@@ -1,8 +1,10 @@
 //! The initial register state for a cold boot.
 
+use bellwether_types::Processor;
+use bellwether_types::feature::Word;
 use kvm_bindings::{kvm_cpuid_entry2, kvm_fpu, kvm_msr_entry, kvm_regs, kvm_segment, kvm_sregs};
 
-use super::msr::{self, MSR_IA32_MISC_ENABLE, MSR_MTRR_DEF_TYPE};
+use super::msr::{self, MSR_ARCH_CAPABILITIES, MSR_IA32_MISC_ENABLE, MSR_MTRR_DEF_TYPE};
 use super::{KvmError, Vcpu, call};
 
 const CR0_PROTECTED: u64 = 1;
@@ -38,6 +40,18 @@ impl Vcpu {
     pub fn reset(&mut self, cpuid: Vec<kvm_cpuid_entry2>) -> Result<(), KvmError> {
         self.set_cpuid(cpuid)?;
         let (index, data) = (MSR_IA32_MISC_ENABLE, MISC_ENABLE_AT_RESET);
+        msr::write(&self.fd, self.id, &[kvm_msr_entry { index, data, ..Default::default() }])
+    }
+
+    /// Gives the vCPU the IA32_ARCH_CAPABILITIES of `cpu`, if its CPUID has that register. KVM's default is the host's
+    /// value.
+    pub fn set_arch_capabilities(&self, cpu: &Processor) -> Result<(), KvmError> {
+        let index = MSR_ARCH_CAPABILITIES;
+        if !msr::is_shown(index, &self.cpuid) {
+            return Ok(());
+        }
+        let word = |word| u64::from(cpu.features.word(word));
+        let data = word(Word::ArchCapabilitiesHigh) << 32 | word(Word::ArchCapabilitiesLow);
         msr::write(&self.fd, self.id, &[kvm_msr_entry { index, data, ..Default::default() }])
     }
 

@@ -111,7 +111,8 @@ impl TestVm {
             ended.send_replace(Some(how));
         });
         let (serial, caching) = (&SerialOutput::RingOnly, Caching::UntilFlush);
-        let parts = Parts { serial, caching, processor: None, vsock_listener: None };
+        let parts =
+            Parts { serial, caching, processor: None, generation_id: None, vsock_listener: None };
         let machine = Machine::build(spec, parts, &on_end).context("cannot create a VM")?;
         Ok(Self { machine, end })
     }

@@ -342,7 +342,9 @@ impl Machine {
     /// Checks that this host supports all CPU features that the guest has seen.
     fn check_cpu_features(&self, state: &State, path: &str) -> Result<(), LoadError> {
         let Some(first) = state.vcpus.first() else { return Ok(()) };
-        let Some(refusal) = self.host_cpu.refusal(&first.processor()) else { return Ok(()) };
+        let Some(refusal) = self.host_cpu.refusal(&first.processor().needed()) else {
+            return Ok(());
+        };
         tracing::warn!(source = ?state.machine.capabilities, host = ?self.vm.caps, "incompatible CPU");
         Err(LoadError::Processor { path: path.to_owned(), refusal })
     }

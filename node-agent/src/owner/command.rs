@@ -71,6 +71,7 @@ pub struct Prepare {
     pub storage: PathBuf,
     pub state_key: Secret,
     pub processor: Option<v1::Processor>,
+    pub generation_id: Vec<u8>,
     /// The rate limit for loading the guest's memory in the background; 0 for no limit.
     pub fill_bytes_per_s_max: u64,
     pub cpu: v1::CpuShare,

@@ -45,6 +45,7 @@ pub(super) async fn create(
         claim_lease_ms: 0,
         pause_ms: details.pause_ms,
         processor: processor.clone(),
+        generation_id: details.generation_id.clone(),
         fill_bytes_per_s_max: *fill_bytes_per_s_max,
         console_log_directory: console_log::directory(storage, host.vm).display().to_string(),
     };

@@ -26,6 +26,7 @@ mod dr_features;
 mod dr_plans;
 mod dr_recovery;
 mod graceful;
+mod guest_restarts;
 mod handover;
 mod hotplug;
 mod identities;

@@ -53,7 +53,8 @@ impl DeviceState {
             options: Default::default(),
         };
         let (serial, caching) = (&SerialOutput::RingOnly, Caching::UntilFlush);
-        let parts = Parts { serial, caching, processor: None, vsock_listener: None };
+        let parts =
+            Parts { serial, caching, processor: None, generation_id: None, vsock_listener: None };
         let machine = Machine::build(spec, parts, &(Arc::new(|_| ()) as EndSink)).unwrap();
         machine.chipset.fw_cfg.fill(Items::default().item(5, &[1, 0]));
         machine.serial.input(b"typed");

@@ -130,7 +130,7 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
         // A specification file cannot express these fields.
         values: _, quarantined: _, quarantine_allow: _, pending: _, other_pending: _, forwards: _, cdrom: _,
         // These fields are meaningful only in the VM's own cluster.
-        cluster_id: _, start_after_ids: _, peer_name: _, is_complete: _,
+        cluster_id: _, start_after_ids: _, peer_name: _, is_complete: _, generation_seed: _,
     } = vm;
     let path = |name: &str| directory.join(file_name(vm, name)).display().to_string();
     let mut spec = spec.clone().unwrap_or_default();

@@ -367,6 +367,7 @@ impl State {
         vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         crate::vm::hardware::drives::check_nvram(&vm.spec)?;
         vm.profile.restoring = restoring;
+        vm.profile.begin_generation(self.version, at);
         for (repository, backup) in source {
             vm.profile.last_backups.entry(repository).or_insert(backup);
         }

@@ -5,18 +5,22 @@
 //! ([`crate::placement::planner`]). When a VMM is prepared, it is not yet known whether its guest will boot or resume.
 //! Until that is known, the features for a boot are kept in [`Vm::to_show`].
 
+use std::borrow::Cow;
+
+use bellwether_types::capability::ARCH_CAPABILITIES;
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId};
 
 use crate::command::{Outcome, Rejection};
 use crate::state::{Place, State, Vm};
+use crate::version::GUESTS;
 
 /// A VM's requirements for a node's CPU.
 pub(crate) enum Need<'a> {
     /// The guest boots, and needs the features of its CPU model.
     Model(CpuModel),
     /// A guest resumes: it needs the features that it has seen.
-    Shown(&'a Processor),
+    Shown(Cow<'a, Processor>),
 }
 
 impl Need<'_> {
@@ -31,10 +35,16 @@ impl Need<'_> {
 }
 
 impl Vm {
-    pub(crate) fn cpu_need(&self) -> Need<'_> {
+    /// The CPU that the guest has seen, if it runs or its memory is saved.
+    fn seen_cpu(&self) -> Option<&Processor> {
         let lives = matches!(self.place, Place::Runner(_) | Place::Sealed { .. });
-        match self.shown.as_ref().filter(|_| lives) {
-            Some(guest) => Need::Shown(guest),
+        self.shown.as_ref().filter(|_| lives)
+    }
+
+    pub(crate) fn cpu_need(&self, version: u32) -> Need<'_> {
+        match self.seen_cpu() {
+            Some(guest) if version >= GUESTS => Need::Shown(guest.needed()),
+            Some(guest) => Need::Shown(Cow::Borrowed(guest)),
             None => Need::Model(self.spec.options.cpu),
         }
     }
@@ -42,10 +52,7 @@ impl Vm {
     /// The CPU features with which an attempt's VMM is created. The VMM fails if its host lacks them. A guest that
     /// boots uses the host's TSC frequency.
     pub fn cpu_to_prepare(&self) -> Option<Processor> {
-        match self.cpu_need() {
-            Need::Shown(guest) => Some(guest.clone()),
-            Need::Model(_) => Some(Processor { tsc_khz: 0, ..self.to_show.clone()? }),
-        }
+        self.seen_cpu().cloned().or_else(|| Some(Processor { tsc_khz: 0, ..self.to_show.clone()? }))
     }
 }
 
@@ -60,7 +67,12 @@ impl State {
     pub(crate) fn plan_cpu_features(&self, spec: &VmSpec, node: NodeId) -> Option<Processor> {
         let host = self.nodes.get(&node)?.processor.as_ref()?;
         let others = self.owners_cpus(spec).map(|(_, processor)| processor);
-        Some(spec.options.cpu.shown(host, others))
+        let mut owners = self.nodes.values().filter(|it| spec.may_run_on(it.id));
+        let intersects = self.version >= GUESTS
+            && owners
+                .all(|it| it.processor.is_none() || it.capabilities.contains(ARCH_CAPABILITIES));
+        let model = spec.options.cpu;
+        Some(if intersects { model.intersected(host, others) } else { model.shown(host, others) })
     }
 
     /// Clears the VM's recorded CPU features once no attempt and no guest memory depends on them.

@@ -293,6 +293,7 @@ pub(crate) fn reset_on_operator_start(vm: &mut Vm, request: &TaskRequest) {
     if starts && request.actor() != Actor::Cluster {
         vm.halted = None;
         vm.restarts.clear();
+        vm.quick_reboots = 0;
     }
 }
 

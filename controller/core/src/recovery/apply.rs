@@ -190,6 +190,9 @@ impl State {
                 vm.placed = vm.placed.take().filter(|placed| placed.node == runner.node);
                 vm.profile.reverting = None;
             }
+        } else {
+            // The VM may have been reverted in the lost part of the log, and its guest may not have run since.
+            vm.profile.begin_generation(self.version, at);
         }
         let ReconstructedVm { epoch, place, desired, paused, arbiter, note, .. } = verdict;
         (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);

@@ -7,10 +7,14 @@ use crate::placement::rules::may_restart;
 use crate::saga;
 use crate::state::{Desired, Place, Runner, Wait};
 use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, Then};
-use crate::version::FACTS;
+use crate::version::{FACTS, GUESTS};
 
 /// If a VM ran for this long before it ended, its count of failures is reset.
 const STABLE_RUN_MS: u64 = 300_000;
+/// A guest that reboots after a shorter run than this has rebooted *quickly*.
+const QUICK_RUN_MS: u64 = 15_000;
+/// More quick reboots in a row than this are a reboot loop.
+const QUICK_REBOOTS_MAX: u32 = 5;
 
 impl Transition<'_> {
     pub(crate) fn take(&mut self, event: StepEvent) -> Next {
@@ -354,10 +358,23 @@ impl Transition<'_> {
         Next::Done(format!("VM {} is stopped ({reason})", self.vm.spec.name))
     }
 
-    /// A guest that shut itself down stays down; one that crashed is restarted as its policy says.
+    /// A guest that shut itself down stays down, and one that rebooted starts again at once. One that crashed or is in
+    /// a reboot loop is restarted as its policy says.
     fn after_its_end(&mut self, reason: &str) {
-        if self.at.saturating_sub(self.task.since) > STABLE_RUN_MS {
+        let ran_ms = self.at.saturating_sub(self.task.since);
+        if ran_ms > STABLE_RUN_MS {
             self.vm.failures = 0;
+        }
+        let reboots =
+            self.state.version >= GUESTS && VmmReason::of(reason) == VmmReason::GuestReset;
+        let is_quick = reboots && ran_ms < QUICK_RUN_MS;
+        let in_a_row = if is_quick { self.vm.quick_reboots.saturating_add(1) } else { 0 };
+        self.vm.quick_reboots = in_a_row;
+        if reboots {
+            if in_a_row <= QUICK_REBOOTS_MAX {
+                return;
+            }
+            self.say(format!("{in_a_row} quick reboots in a row are a loop, and count as a crash"));
         }
         if is_by_guest(reason)
             || self.vm.spec.restart == RestartPolicy::Never
@@ -372,6 +389,7 @@ impl Transition<'_> {
 
     /// Whether a VM whose runner is gone is to run again.
     pub(crate) fn comes_back(&mut self) -> bool {
+        self.vm.quick_reboots = 0;
         self.vm.desired == Desired::Running
             && self.vm.spec.restart == RestartPolicy::Restart
             && !self.state.is_halted_by_recovery(&self.vm)

@@ -355,6 +355,8 @@ pub struct Vm {
     pub wait: Option<Wait>,
     /// The number of failed starts and crashes since the VM last ran for a while.
     pub failures: u32,
+    /// How many times in a row the guest has rebooted within seconds of its start.
+    pub quick_reboots: u32,
     /// No automatic start before this time.
     pub retry_at: u64,
     pub changed_at: u64,
@@ -426,6 +428,7 @@ impl Vm {
             pending: None,
             wait: None,
             failures: 0,
+            quick_reboots: 0,
             retry_at: 0,
             changed_at: at,
             spec,

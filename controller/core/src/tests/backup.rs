@@ -447,3 +447,14 @@ fn a_new_schedule_has_no_missed_runs_and_survives_a_clock_set_back() {
     assert_eq!(hourly.tick(HOUR_MS / 2, false), [RunStep::Rewind]);
     assert_eq!(hourly.tick(HOUR_MS, false), [RunStep::Begin]);
 }
+
+#[test]
+fn replacing_the_disks_begins_a_generation() {
+    let mut model = with_repository(1);
+    model.state.version = crate::version::GUESTS;
+    let (vm, disk) = (model.create("web"), add_volume(&mut model, VolumeKind::Disk, "new"));
+    let before = model.state.vms[&vm].profile.generation_seed;
+    let replaced = BackupChange::ReplaceDisks { vm, replacement: replacement(&disk) };
+    assert_eq!(change(&mut model, replaced), Outcome::Done);
+    assert!(model.state.vms[&vm].profile.generation_seed > before);
+}

@@ -126,3 +126,28 @@ fn a_cpu_model_limits_placement_and_needs_at_least_one_node() {
         "{refused}"
     );
 }
+
+#[test]
+fn arch_capabilities_are_intersected_once_every_vmm_can_show_the_result() {
+    use bellwether_types::feature::{self, Word};
+    let (low, rsba) = (Word::ArchCapabilitiesLow, 1 << 2);
+    for (version, capable_nodes, is_shown) in [(2, 2, false), (3, 1, false), (3, 2, true)] {
+        let mut model = nodes(&[CpuModel::V2; 2]);
+        model.state.version = version;
+        for (node, value) in model.state.nodes.values_mut().zip([0b11 | rsba, 0b01]) {
+            let words = &mut node.processor.as_mut().unwrap().features.0;
+            words[Word::Leaf7Edx as usize] |= feature::ARCH_CAPABILITIES;
+            words[low as usize] = value;
+            if node.id.0 <= capable_nodes {
+                node.capabilities.insert(bellwether_types::capability::ARCH_CAPABILITIES.into());
+            }
+        }
+        let vm = started(&mut model, CpuModel::Common);
+        let shown = model.state.vms[&vm].shown.clone().unwrap().features;
+        let has_register = shown.word(Word::Leaf7Edx) & feature::ARCH_CAPABILITIES != 0;
+        assert_eq!(has_register.then(|| shown.word(low)), is_shown.then_some(0b01 | rsba));
+        model.begin(vm, TaskKind::Migrate);
+        model.settle(4);
+        assert_eq!(model.place(vm).runner().unwrap().node, NodeId(2));
+    }
+}

@@ -175,3 +175,45 @@ fn a_disk_only_checkpoint_reverts_the_vms_current_nvram_disk() {
         [(disk, of_disk), (new, of_nvram)]
     );
 }
+
+#[test]
+fn a_generation_lasts_until_the_vm_goes_back_in_time() {
+    for (version, is_recorded) in [(version::CATALOG, false), (version::GUESTS, true)] {
+        let (mut model, vm, disk) = with_vm(version);
+        let seed = |model: &Model| model.state.vms[&vm].profile.generation_seed;
+        let mut seeds = vec![seed(&model)];
+        run(&mut model, vm, TaskKind::Start);
+        checkpoint(&mut model, vm, TaskKind::Checkpoint);
+        for kind in [TaskKind::Migrate, TaskKind::Save, TaskKind::Restore, TaskKind::Stop] {
+            run(&mut model, vm, kind);
+        }
+        assert_eq!(seed(&model), seeds[0]);
+
+        checkpoint(&mut model, vm, TaskKind::Restore);
+        seeds.push(seed(&model));
+        run(&mut model, vm, TaskKind::Stop);
+        let path = add_volume(&mut model, VolumeKind::Snapshot, "copy");
+        let copies = [(disk, path.clone())].into();
+        model.apply(Change::Catalog(CatalogChange::FinishVolume { path, bytes: 512 }));
+        let of_disks = DiskCheckpoint { name: "d".into(), at: 0, by: String::new(), copies };
+        model.state.vms.get_mut(&vm).unwrap().profile.checkpoints.push(of_disks);
+        // The new leader's clock is behind.
+        model.now = 1;
+        let revert = ProfileChange::BeginRevert { name: "d".into() };
+        assert_eq!(profile(&mut model, vm, revert), Outcome::Done);
+        seeds.push(seed(&model));
+        assert_eq!(seeds.is_sorted_by(|a, b| a < b), is_recorded, "{seeds:?}");
+        assert_eq!(seeds == [0; 3], !is_recorded);
+    }
+}
+
+#[test]
+fn a_vm_that_is_restored_with_its_id_begins_a_generation() {
+    let (mut model, id, _) = with_vm(version::GUESTS);
+    let definition = Definition::of(&model.state, &model.state.vms[&id]);
+    delete(&mut model, id);
+    let Vm { spec, rules, arbiter, profile, .. } = definition.clone().into_vm(id).0;
+    let (volumes, copied) = <_>::default();
+    model.apply(Change::Provision { id, spec, rules, arbiter, profile, volumes, copied });
+    assert!(model.state.vms[&id].profile.generation_seed > definition.generation_seed);
+}

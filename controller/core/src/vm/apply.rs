@@ -51,8 +51,9 @@ impl State {
         self.check_rules(id, &spec.name, rules)
     }
 
-    pub(crate) fn create_vm(&mut self, at: u64, vm: Vm) -> Applied {
+    pub(crate) fn create_vm(&mut self, at: u64, mut vm: Vm) -> Applied {
         self.check_new_vm(&vm)?;
+        vm.profile.begin_generation(self.version, at);
         let (id, spec) = (vm.id, &vm.spec);
         let text = match vm.arbiter {
             Arbiter::Storage => format!("VM {} was created", spec.name),

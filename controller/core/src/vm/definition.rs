@@ -57,6 +57,9 @@ pub struct Definition {
     pub forwards: Vec<Forward>,
     pub quarantine: Option<Quarantine>,
     pub pool: String,
+    /// Only a switchover keeps the generation ID. Every other use of a definition begins a new generation when it is
+    /// committed.
+    pub generation_seed: u64,
 }
 
 /// A NIC's settings outside the VM's specification.
@@ -86,13 +89,14 @@ impl Definition {
             id, spec, rules, arbiter, changes, profile,
             // Runtime state: where and how the VM runs.
             desired: _, paused: _, epoch: _, place: _, task: _, last_proof: _, pending: _, failures: _, retry_at: _,
-            changed_at: _, restarts: _, halted: _, placed: _, to_place: _, wait: _, dirtying: _,
+            changed_at: _, restarts: _, halted: _, placed: _, to_place: _, wait: _, dirtying: _, quick_reboots: _,
             // These fields describe the VM's memory and checkpoints, which are not part of a definition.
             shown: _, to_show: _, needs: _, checkpoints: _, untouched: _,
         } = vm;
         #[rustfmt::skip]
         let Profile {
             tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
+            generation_seed,
             // These fields are read separately, for each NIC.
             attachments: _, firewalls: _,
             // These fields describe the VM's files in this cluster.
@@ -123,6 +127,7 @@ impl Definition {
             forwards: state.forwards_to(*id),
             quarantine: quarantine.clone(),
             pool: pool.clone(),
+            generation_seed: *generation_seed,
         }
     }
 
@@ -134,7 +139,7 @@ impl Definition {
         #[rustfmt::skip]
         let Self {
             mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, mut nics, forwards, quarantine, pool,
+            cpu_limit_percent, mut nics, forwards, quarantine, pool, generation_seed,
         } = self;
         let is_new_guest = matches!(purpose, Purpose::Clone | Purpose::RestoreAs);
         let is_production = purpose != Purpose::Test;
@@ -163,6 +168,7 @@ impl Definition {
             // Only a clone keeps the pool. In another cluster, or at a later time, the same name may belong to someone
             // else's pool.
             pool: only_if(purpose == Purpose::Clone, pool),
+            generation_seed,
         }
     }
 
@@ -171,12 +177,12 @@ impl Definition {
         #[rustfmt::skip]
         let Self {
             spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, nics, forwards, quarantine, pool,
+            cpu_limit_percent, nics, forwards, quarantine, pool, generation_seed,
         } = self;
         #[rustfmt::skip]
         let profile = Profile {
             tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            ..Profile::default()
+            generation_seed, ..Profile::default()
         };
         let mut vm = Vm { arbiter, changes, profile, ..Vm::new(id, spec, rules, 0) };
         for (mac, nic) in hardware::addresses(&vm).into_iter().zip(nics) {

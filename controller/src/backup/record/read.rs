@@ -83,7 +83,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     #[rustfmt::skip]
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight, cpu_limit_percent, networks,
-        disks, cluster_id, quarantined, pending, forwards, start_after_ids,
+        disks, cluster_id, quarantined, pending, forwards, start_after_ids, generation_seed,
         // `quarantine(record)` reads this field below.
         quarantine_allow: _,
         // The caller handles the remaining fields.
@@ -125,6 +125,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
         forwards: forwards.into_iter().map(read_forward).collect::<Result<_, _>>()?,
         quarantine: quarantine(record)?,
         pool: String::new(),
+        generation_seed,
     };
     check_limits(&definition).map(|()| Recorded { definition, notes })
 }

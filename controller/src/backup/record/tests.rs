@@ -150,6 +150,7 @@ fn with_every_setting() -> (State, Definition) {
         forwards: vec![Forward { network: "lan".into(), is_udp: true, port: 53, to_port: 5353 }],
         quarantine: Some(Quarantine { allow: vec!["10.0.5.0/24".parse().unwrap()] }),
         pool: "shop".into(),
+        generation_seed: 5,
     };
     let mut state = site(1);
     add(&mut state, definition.clone().into_vm(id(7)).0);

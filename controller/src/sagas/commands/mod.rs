@@ -34,6 +34,7 @@ use crate::base::agents::{SHORT, within};
 use crate::base::agents::{order, storage};
 use crate::base::controller::Controller;
 use crate::network::nodes;
+use crate::vms::guests::{cpu_share, generation_id};
 
 pub use bellwether_controller_steps::Result;
 
@@ -49,6 +50,7 @@ pub struct Commands {
     vm: Option<Vm>,
     /// The CPU features that the guest has seen, or will see if it boots in the attempt being prepared.
     processor: Option<Processor>,
+    generation_id: Vec<u8>,
     /// The nodes that the task involves.
     nodes: Vec<Node>,
     storage: String,
@@ -65,6 +67,8 @@ impl Commands {
         let nodes = concerned.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
         let (storage, pre_copy_mib_s) = (storage(&state), state.settings.pre_copy_mib_s);
         let processor = vm.as_ref().and_then(Vm::cpu_to_prepare);
+        let generation_id =
+            vm.as_ref().and_then(|vm| generation_id(&state, vm)).unwrap_or_default();
         let known = vm.iter().flat_map(|vm| &vm.checkpoints).map(|it| it.task);
         let checkpoints = known.chain(state.unknown_checkpoints(task.vm)).map(|it| it.0).collect();
         Self {
@@ -73,6 +77,7 @@ impl Commands {
             task: task.clone(),
             vm,
             processor,
+            generation_id,
             nodes,
             storage,
             pre_copy_mib_s,
@@ -202,10 +207,11 @@ impl Agents for Commands {
             storage: self.storage(),
             state_key: self.state_key()?,
             processor,
+            generation_id: self.generation_id.clone(),
             fill_bytes_per_s_max: self.rate(),
             pause_ms: terms.pause_ms,
             may_shut_out: terms.may_shut_out,
-            cpu: Some(crate::vms::guests::cpu_share(vm)),
+            cpu: Some(cpu_share(vm)),
             after_hotplug: vm.has_to_plug().then(|| (&vm.to_plug().spec).into()),
         };
         let mut agent = self.agent(attempt.node)?;

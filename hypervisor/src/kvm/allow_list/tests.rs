@@ -49,7 +49,7 @@ fn every_listed_name_is_one_known_bit() {
 }
 
 #[test]
-fn a_new_guest_loses_exactly_the_features_that_cannot_migrate() {
+fn a_new_guest_loses_exactly_the_features_that_are_not_allowed() {
     // DTES64, PDCM, DS, and asynchronous page faults of nested guests.
     let (dtes64, pdcm) = ("bit 2 of CPUID 0x1.0 ecx", "bit 15 of CPUID 0x1.0 ecx");
     let (ds, nested) = ("bit 21 of CPUID 0x1.0 edx", "kvm_async_pf_vmexit");
@@ -62,8 +62,8 @@ fn a_new_guest_loses_exactly_the_features_that_cannot_migrate() {
             dtes64, pdcm, ds, "user_shstk", "bus_lock_detect", "ibt", "amx_bf16", "amx_tile", "amx_int8",
             "amx_fp16", "xfd", cet_user, cet_supervisor, nested,
         ],
-        &["perfctr_core", nested],
-        &["user_shstk", cet_user, cet_supervisor, "perfctr_core", nested],
+        &["arch_capabilities", "perfctr_core", nested],
+        &["user_shstk", "arch_capabilities", cet_user, cet_supervisor, "perfctr_core", nested],
     ];
     for (server, hidden) in ALL.iter().zip(hidden) {
         let (host, guest) = (cpu(&unfiltered(server)), cpu(&booted(server)));
@@ -93,6 +93,23 @@ fn features_of_future_cpus_are_hidden() {
     assert_eq!(leaf(&guest, 0x7, 0)[0], 2);
     assert_eq!(leaf(&guest, 0x6, 0), [4, 0, 0, 0]);
     assert_eq!(leaf(&guest, 0x24, 0), [0, 0x7_0001, 0, 0], "AVX10.1");
+}
+
+#[test]
+fn tsa_immunities_are_shown_only_if_every_possible_owner_reports_them() {
+    let with = |ecx| {
+        let mut table = unfiltered(&GENOA);
+        table.iter_mut().filter(|it| it.function == 0x8000_0021).for_each(|it| it.ecx = ecx);
+        table
+    };
+    let mut released = cpu(&with(!0));
+    released.features.0.truncate(WORDS.len());
+    for (other, ecx) in [(cpu(&with(!0)), 0b110), (cpu(&with(0b010)), 0b010), (released, 0)] {
+        let model = CpuModel::Common.intersected(&cpu(&with(!0)), [&other].into_iter());
+        assert_eq!(leaf(&for_boot(with(!0), &model), 0x8000_0021, 0)[2], ecx);
+    }
+    let refusal = cpu(&with(0)).refusal(&cpu(&with(0b100))).unwrap();
+    assert!(refusal.ends_with("bit 2 of CPUID 0x80000021.0 ecx"), "{refusal}");
 }
 
 #[test]
@@ -196,11 +213,13 @@ fn msrs_are_saved_only_with_their_features() {
             assert!(msr::is_shown(index, &unfiltered(&server)), "{index:#x} of an earlier guest");
             assert!(!msr::is_shown(index, &booted(&server)), "{index:#x}");
         }
-        // SPEC_CTRL, ARCH_CAPABILITIES, TSX_CTRL, MISC_ENABLE, TSC_DEADLINE, TSC_AUX, a legacy counter.
-        for index in [0x48, 0x10a, 0x122, 0x1a0, 0x6e0, 0xc000_0103, 0xc001_0000] {
+        // SPEC_CTRL, TSX_CTRL, MISC_ENABLE, TSC_DEADLINE, TSC_AUX, a legacy counter.
+        for index in [0x48, 0x122, 0x1a0, 0x6e0, 0xc000_0103, 0xc001_0000] {
             assert!(msr::is_shown(index, &booted(&server)), "{index:#x}");
         }
     }
+    let has_arch_capabilities = |server| msr::is_shown(0x10a, &booted(server));
+    assert!(has_arch_capabilities(&GRANITE_RAPIDS) && !has_arch_capabilities(&GENOA));
     assert!(msr::is_shown(0xe1, &booted(&SAPPHIRE_RAPIDS)), "UMWAIT_CONTROL");
     assert!(!msr::is_shown(0xc000_0104, &booted(&GENOA)), "the TSC ratio of nested guests");
 }

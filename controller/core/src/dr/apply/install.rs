@@ -153,6 +153,10 @@ impl State {
         }
         let mut vm = Vm { arbiter, epoch, changes, ..Vm::new(id, spec, rules, at) };
         vm.profile = self.arriving_profile(id, profile);
+        // Only a switchover brings everything that the guest has written.
+        if replication.by_attempt == 0 || self.version < version::GUESTS {
+            vm.profile.begin_generation(self.version, at);
+        }
         if let Some(kept) = kept {
             // Raise the epoch, so that any unfinished copy of the old disks is refused when it is committed.
             vm.epoch = vm.epoch.max(kept.epoch.next());

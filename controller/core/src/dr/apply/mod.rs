@@ -11,6 +11,8 @@ mod replications;
 mod sites;
 mod switchover;
 
+use bellwether_types::VmId;
+
 use super::{DrChange, Replication, Report, Role};
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
@@ -124,10 +126,17 @@ impl State {
             To::Confirm { id, by } => self.update(at, &id, |it| it.confirm(&by)),
             To::Learn { id, view, is_fresh } => self.update(at, &id, |it| it.learn(view, is_fresh)),
             To::Failover { id, generation, number, start, by, quarantines, vms } => {
-                self.update(at, &id, |it| {
+                let surrendered = self.surrendered_vms(&id);
+                let outcome = self.update(at, &id, |it| {
                     it.check_members(&vms)?;
                     it.fail_over(generation, number, start, &by, quarantines)
-                })
+                })?;
+                // These VMs skip `Install`, but may have run at the other site since they were surrendered.
+                for vm in surrendered.into_iter().filter(|_| outcome == Outcome::Done) {
+                    let version = self.version;
+                    self.vms.entry(vm).and_modify(|vm| vm.profile.begin_generation(version, at));
+                }
+                Ok(outcome)
             }
             To::Left { id, generation, vms } => self.update(at, &id, |it| it.left(generation, vms)),
 
@@ -163,6 +172,13 @@ impl State {
             To::SetTest { name, test } => self.set_test(at, name, test),
             To::EndTest { name } => self.end_test(at, &name),
         }
+    }
+
+    /// The VMs of a replication that this site has surrendered; none in any other role.
+    fn surrendered_vms(&self, id: &str) -> Vec<VmId> {
+        let it =
+            self.dr.replications.get(id).filter(|it| matches!(it.role, Role::Surrendered { .. }));
+        it.into_iter().flat_map(|it| it.vms.keys().copied()).collect()
     }
 
     /// Changes one replication. A change that leaves it as it was logs no event.

@@ -378,7 +378,7 @@ impl<'a> Planner<'a> {
         Demand {
             spread: Spread::new(self.state, &near),
             near,
-            processor: vm.cpu_need(),
+            processor: vm.cpu_need(self.state.version),
             dirty_permyriad: vm.dirty_permyriad(),
             needs_networks: self.state.needs_networks(vm),
             avoided: matches!(vm.place, Place::Revoked(_)).then_some(&self.limited_to_locks),

@@ -142,3 +142,23 @@ fn checkpoints_and_the_replication_follow_a_moved_disk() {
     assert_eq!(b.replication().vms[&vm].first_disks, moved.spec.disks);
     assert_eq!(state_of(&b, DISK_AT_B), VolumeState::Deleting);
 }
+
+#[test]
+fn a_switchover_keeps_the_generation_id_and_a_failover_does_not() {
+    let seed = |site: &Model, vm| site.state.vms[&vm].profile.generation_seed;
+    let (mut a, mut b, vm) = upgraded_sites();
+    a.state.vms.get_mut(&vm).unwrap().profile.generation_seed = 7;
+    switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+    assert_eq!(seed(&b, vm), 7);
+
+    let (a, mut b, vm) = upgraded_sites();
+    take_over(&a, &mut b, vm);
+    assert!(seed(&b, vm) > seed(&a, vm));
+
+    let (mut a, _, vm) = upgraded_sites();
+    let before = seed(&a, vm);
+    a.seal_for_switchover(vm);
+    a.once(a.surrender(vm));
+    a.once(failover(1));
+    assert!(seed(&a, vm) > before);
+}

@@ -92,6 +92,7 @@ impl State {
         let shown = taken.shown.or(before.shown.clone());
         let mut vm = Vm { spec, shown, needs: taken.needs, ..before.clone() };
         self.check_vm_quota(&vm)?;
+        vm.profile.begin_generation(self.version, at);
         let file = state_file::renamed(taken.file, id, vm.next_epoch(), self.next_task);
         vm.place = Place::Sealed { file, sealer: None };
         self.vms.insert(id, vm);

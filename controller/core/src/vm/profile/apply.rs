@@ -125,6 +125,7 @@ impl State {
                 // The revert changes the VM's disks. Raise the epoch, so that a copy of them that is in progress fails
                 // `check_unchanged`.
                 (profile.reverting, epoch) = (Some(checkpoint), epoch.next());
+                profile.begin_generation(self.version, at);
                 text
             }
             ProfileChange::EndRevert { name: checkpoint } => {

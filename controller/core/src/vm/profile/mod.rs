@@ -64,6 +64,8 @@ pub struct Profile {
     pub cpu_limit_percent: u32,
     /// Groups whose members are kept on one node.
     pub affinity: crate::placement::affinity::Groups,
+    /// With the VM's ID, this determines its VM generation ID. See [`Self::begin_generation`].
+    pub generation_seed: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -140,6 +142,14 @@ pub enum ProfileChange {
 }
 
 impl Profile {
+    /// Gives the VM a generation ID that it has never had. Call this whenever its disks or its memory may have gone
+    /// back in time, and at no other time: a domain controller resynchronises its database at each new ID.
+    pub(crate) fn begin_generation(&mut self, version: u32, at: u64) {
+        // A seed that was restored with the VM may have had successors. The time keeps the new one apart from them.
+        let next = at.max(self.generation_seed.wrapping_add(1));
+        self.generation_seed = if version >= crate::version::GUESTS { next } else { 0 };
+    }
+
     pub fn edited(&self, edit: Edit) -> Result<Self, Rejection> {
         let mut next = self.clone();
         change_pairs("tag", &mut next.tags, edit.set_tags, &edit.remove_tags)?;
