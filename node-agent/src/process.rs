@@ -84,8 +84,7 @@ impl Process {
 
     /// The CPU time that the process and its guest have used, in clock ticks.
     pub fn cpu_ticks(&self) -> Option<u64> {
-        let stat = read_stat(self.pid).ok()?;
-        Some(stat_field(&stat, USER_TIME_FIELD)? + stat_field(&stat, SYSTEM_TIME_FIELD)?)
+        stat_cpu_ticks(&read_stat(self.pid).ok()?)
     }
 
     /// Whether one of its threads is in uninterruptible sleep, as when it waits for a storage or for swap.
@@ -152,6 +151,11 @@ fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 pub(crate) fn stat_field(stat: &str, number: usize) -> Option<u64> {
     let (_, behind) = stat.rsplit_once(')')?;
     behind.split_ascii_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
+}
+
+/// The user and system time in `/proc/<pid>/stat`, in clock ticks. The user time includes the guest's.
+pub(crate) fn stat_cpu_ticks(stat: &str) -> Option<u64> {
+    Some(stat_field(stat, USER_TIME_FIELD)? + stat_field(stat, SYSTEM_TIME_FIELD)?)
 }
 
 fn read_stat(pid: Pid) -> io::Result<String> {

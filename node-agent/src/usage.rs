@@ -18,15 +18,13 @@ use tonic::{Request, Response, Status};
 
 use crate::capacity::meminfo_kib;
 use crate::guests::{CALLS_AT_ONCE, newest_homes};
-use crate::process::{START_TIME_FIELD, stat_field};
+use crate::process::{START_TIME_FIELD, stat_cpu_ticks, stat_field};
 use crate::runtime_dir::{Home, RuntimeDir};
 use crate::{clock, vmm};
 
 /// The timeout for querying all VMMs, which share one deadline.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// Fields of `/proc/PID/stat`. The user time includes the guest's.
-const USER_TIME_FIELD: usize = 14;
-const SYSTEM_TIME_FIELD: usize = 15;
+/// A field of `/proc/PID/stat`.
 const RESIDENT_PAGES_FIELD: usize = 24;
 
 pub struct UsageService {
@@ -98,7 +96,7 @@ fn read_vmm(home: &Home) -> Option<VmCounters> {
     Some(VmCounters {
         vm_id: record.vm_id.to_string(),
         epoch: record.epoch.0,
-        cpu_us: ticks_to_us(field(USER_TIME_FIELD)? + field(SYSTEM_TIME_FIELD)?),
+        cpu_us: ticks_to_us(stat_cpu_ticks(&stat)?),
         resident_bytes: field(RESIDENT_PAGES_FIELD)? * page_size() as u64,
         devices: None,
         started_us: ticks_to_us(start_ticks),

@@ -60,4 +60,13 @@ mod tests {
         assert_eq!(read(Some(given)), given);
         assert_ne!(read(None), read(None));
     }
+
+    #[test]
+    fn a_notification_interrupts_the_guest_once_and_keeps_the_id() {
+        let (sender, interrupts) = std::sync::mpsc::channel();
+        let generation = GenerationId::new(None, move || sender.send(()).unwrap());
+        let before = generation.counter();
+        generation.notify();
+        assert_eq!((interrupts.try_iter().count(), generation.counter()), (1, before));
+    }
 }
