@@ -17,9 +17,11 @@ use crate::certificates::{self, cluster_ca};
 use crate::recovery::cli::{Recover, Restore};
 use crate::serve::{Removed, run};
 
-/// openraft logs an unreachable controller ten times a second. The default filter hides those lines, because the Raft
-/// status gives the same information.
-const DEFAULT_LOG: &str = "info,openraft=warn,openraft::core::heartbeat=error";
+/// openraft logs an unreachable controller ten times a second. The default filter hides those lines, because our
+/// network layer logs the start and the end of each outage.
+const DEFAULT_LOG: &str = "info,openraft=warn,openraft::core::heartbeat=error,\
+    openraft::engine::handler::replication_handler=error,\
+    openraft::replication=error,openraft::replication::snapshot_transmitter=warn";
 
 /// The controller was removed from the cluster. The systemd unit does not restart it after this exit code.
 const EXIT_REMOVED: u8 = 3;

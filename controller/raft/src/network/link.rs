@@ -1,6 +1,7 @@
 //! Connections to other controllers: opened once, shared, and reopened when they break.
 
 use std::error::Error;
+use std::fmt::Display;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,6 +18,8 @@ use crate::types::ControllerNode;
 /// cost a TLS handshake per heartbeat to a peer with a slow disk. Never reconnecting would keep a connection that
 /// silently drops everything.
 const TIMEOUTS_MAX: u32 = 3;
+/// The number of consecutive failed calls that counts as an outage in the log. A busy peer misses single heartbeats.
+const OUTAGE_FAILURES: u32 = 3;
 
 /// Why connecting failed.
 pub type ConnectError = Box<dyn Error + Send + Sync>;
@@ -54,6 +57,7 @@ pub(super) struct Link {
     connect_timeout: Duration,
     state: Mutex<State>,
     timeouts: AtomicU32,
+    failures: AtomicU32,
 }
 
 enum State {
@@ -90,8 +94,8 @@ impl Link {
         connector: Arc<dyn Connect>,
         connect_timeout: Duration,
     ) -> Self {
-        let state = Mutex::new(State::Idle);
-        Self { id, node, connector, connect_timeout, state, timeouts: AtomicU32::new(0) }
+        let (state, timeouts) = (Mutex::new(State::Idle), AtomicU32::new(0));
+        Self { id, node, connector, connect_timeout, state, timeouts, failures: 0.into() }
     }
 
     /// Returns the connection, connecting first if there is none.
@@ -135,6 +139,16 @@ impl Link {
     /// Records that a call was answered.
     pub fn succeeded(&self) {
         self.timeouts.store(0, Ordering::Relaxed);
+        if self.failures.swap(0, Ordering::Relaxed) >= OUTAGE_FAILURES {
+            tracing::info!(controller = %self.node, "a controller answers again");
+        }
+    }
+
+    /// Records that a call failed, and logs the start of an outage.
+    pub fn failed(&self, error: &impl Display) {
+        if self.failures.fetch_add(1, Ordering::Relaxed) == OUTAGE_FAILURES - 1 {
+            tracing::warn!(controller = %self.node, %error, "a controller does not answer; retrying");
+        }
     }
 
     /// Records that a call timed out.

@@ -185,10 +185,20 @@ impl Network {
         payload: Vec<u8>,
         ttl: Duration,
     ) -> Result<R, RPCError<TypeConfig>> {
+        let link = self.link();
+        self.call_on(&link, method, payload, ttl).await.inspect_err(|error| link.failed(error))
+    }
+
+    async fn call_on<R: Message>(
+        &self,
+        link: &Link,
+        method: Method,
+        payload: Vec<u8>,
+        ttl: Duration,
+    ) -> Result<R, RPCError<TypeConfig>> {
         let asked_at = tokio::time::Instant::now();
         let deadline = asked_at + ttl;
         let timed_out = || self.timeout(method.action(), ttl).into();
-        let link = self.link();
         let lease = match tokio::time::timeout_at(deadline, link.lease()).await {
             Ok(lease) => lease.map_err(Unreachable::from_string)?,
             Err(_) => return Err(timed_out()),
@@ -200,7 +210,7 @@ impl Network {
                 self.links.versions.note_peer(self.target, asked_at, &answer);
                 Ok(decode(&answer)?)
             }
-            Ok(Err(status)) => Err(refused(&link, &lease, &status)),
+            Ok(Err(status)) => Err(refused(link, &lease, &status)),
             Err(_) => {
                 link.timed_out(&lease);
                 Err(timed_out())
