@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::console_log::ConsoleKind;
 use bellwether_guest_agent::GuestServices;
-use bellwether_memory::{GuestRam, RamError};
+use bellwether_memory::{GuestRam, RamError, collapse_in_background};
 use bellwether_statefile::StateKey;
 use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{CpuModel, Processor, VmId};
@@ -204,6 +204,7 @@ impl Machine {
         let vcpus = Vcpus::start(vcpus, &gate, &bus, on_end);
         let vcpus = vcpus.map_err(self::host("start a vCPU's thread"))?;
         let msrs = vm.msrs_to_save()?;
+        give_huge_pages(&ram, &vm, Arc::clone(&gate))?;
         Ok(Self {
             spec,
             vm,
@@ -302,6 +303,14 @@ pub fn with_names(mut spec: VmSpec, vm: VmId) -> VmSpec {
 
 pub(crate) fn host(what: &'static str) -> impl Fn(io::Error) -> MachineError {
     move |source| MachineError::Host { what, source }
+}
+
+/// Collapses the guest's memory while it runs. That pauses during dirty logging, because KVM logs a page as dirty when
+/// it maps the page again.
+fn give_huge_pages(ram: &Arc<GuestRam>, vm: &Arc<Vm>, gate: Arc<Gate>) -> Result<(), MachineError> {
+    let vm = Arc::downgrade(vm);
+    let may_work = move || gate.is_open() && vm.upgrade().is_some_and(|vm| !vm.is_logged());
+    collapse_in_background(ram, may_work).map_err(host("start the thread for huge pages"))
 }
 
 fn build_serial(vm: &Vm, output: &SerialOutput) -> Result<Serial, MachineError> {

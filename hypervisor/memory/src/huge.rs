@@ -1,4 +1,4 @@
-//! Huge pages for the memory that the destination of a migration fills (ADR 0036).
+//! Huge pages for guest memory (ADR 0036). The destination of a migration requests them before it fills the memory.
 //!
 //! One huge page is faster to allocate, map into the guest, copy from and free than 512 small pages. They are only
 //! an optimisation: where none is available, the same bytes go into small pages.
@@ -18,7 +18,7 @@ pub(crate) const HUGE_PAGE: u64 = 2 << 20;
 const DENSE_PAGES: u64 = GROUP_CHUNKS * CHUNK_SIZE / PAGE_SIZE / 8 * 7;
 /// Stop requesting huge pages after this many consecutive failures. The kernel may search its memory for a long
 /// time before each failure.
-const REFUSALS_MAX: u32 = 16;
+pub(crate) const REFUSALS_MAX: u32 = 16;
 const POLICY: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
 
 /// Why guest memory gets no huge pages on this host.
@@ -47,6 +47,15 @@ pub(crate) fn are_enabled() -> bool {
         std::fs::read_to_string(POLICY).is_ok_and(|policy| !policy.contains("[never]"))
     });
     *ARE_ENABLED
+}
+
+/// What is known about the pages of an aligned 2 MiB of the memfd.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Block {
+    Unknown,
+    /// The guest has released some of them.
+    Ballooned,
+    Huge,
 }
 
 /// Records for which 2 MiB ranges of guest memory a huge page has already been requested.

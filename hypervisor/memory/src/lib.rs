@@ -10,7 +10,7 @@
 //!          state file     state file
 //! ```
 //!
-//! - [`GuestRam`] owns the memory.
+//! - [`GuestRam`] owns the memory, and [`collapse_in_background`] gives it huge pages.
 //! - [`save_memory`] writes it to a state file, on several threads, with direct I/O.
 //! - [`Copier`] writes it in rounds while the guest runs. A [`DirtyLog`] reports the dirty pages.
 //! - [`BatchSender`] and [`BatchReceiver`] move it over a connection instead.
@@ -23,6 +23,7 @@
 mod ahead;
 mod behind;
 mod bitmap;
+mod collapse;
 mod dirty;
 mod faults;
 mod free;
@@ -43,6 +44,7 @@ mod workers;
 
 pub use ahead::{Ahead, AheadError, AheadStats};
 pub use bitmap::DirtyBitmap;
+pub use collapse::collapse_in_background;
 pub use dirty::{DirtyLog, DirtyWords, PageSet, collect_dirty, dirty_words, take_dirty};
 pub use free::FreePages;
 pub use huge::{HugePageError, probe_huge_pages};

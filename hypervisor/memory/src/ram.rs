@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_statefile::{MemoryRegion, PAGE_SIZE};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, SeekFrom};
@@ -17,7 +17,7 @@ use vm_memory::{
 
 use crate::bitmap::DirtyBitmap;
 use crate::dirty::DirtyWords;
-use crate::huge::HUGE_PAGE;
+use crate::huge::{Block, HUGE_PAGE};
 use crate::mapping::{self, Mapping};
 
 /// Guest memory as devices see it.
@@ -78,6 +78,7 @@ pub struct GuestRam {
     regions: Vec<MappedRegion>,
     content: AtomicU8,
     is_huge_forbidden: AtomicBool,
+    blocks: Mutex<Vec<Block>>,
 }
 
 /// The location of a region in the guest, in the memfd and in this process.
@@ -120,7 +121,15 @@ impl GuestRam {
         let bad = |_| bad_region(&MemoryRegion { start: 0, length: size }, "regions overlap");
         let memory = GuestMemory::from_regions(mapped).map_err(bad)?;
         let content = AtomicU8::new(Content::Whole as u8);
-        Ok(Self { memfd, memory, regions: places, content, is_huge_forbidden: false.into() })
+        let blocks = Mutex::new(vec![Block::Unknown; size.div_ceil(HUGE_PAGE) as usize]);
+        Ok(Self {
+            memfd,
+            memory,
+            regions: places,
+            content,
+            is_huge_forbidden: false.into(),
+            blocks,
+        })
     }
 
     /// The memory as devices access it. Its regions also give the addresses and sizes for KVM's memory slots.
@@ -185,12 +194,27 @@ impl GuestRam {
         self.content.compare_exchange(whole, loading, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// The first memfd offset at or after `from` that is not in a hole, or `None` if only a hole remains.
-    /// Swapped-out pages count as data.
-    pub(crate) fn next_data(&self, from: u64) -> Result<Option<u64>, RamError> {
+    /// The first memfd offset in `range` that is not in a hole. Swapped-out pages count as data.
+    pub(crate) fn next_data(&self, range: Range<u64>) -> Result<Option<u64>, RamError> {
+        let _no_collapse_of_ours = self.lock_blocks();
+        let mut data = self.seek_data(range.start)?.min(range.end);
+        if data > range.start {
+            // Before Linux 6.4, `SEEK_DATA` skips a block that khugepaged is collapsing. A read waits for the end of
+            // a collapse, so a second search finds what the first one missed.
+            for block in range.start / HUGE_PAGE..data.div_ceil(HUGE_PAGE) {
+                let read = self.memfd.read_at(&mut [0], range.start.max(block * HUGE_PAGE));
+                read.map_err(self.io_error("search for data"))?;
+            }
+            data = data.min(self.seek_data(range.start)?);
+        }
+        Ok(range.contains(&data).then_some(data))
+    }
+
+    /// Like [`Self::next_data`], but it may miss data. Returns `u64::MAX` if it finds none.
+    pub(crate) fn seek_data(&self, from: u64) -> Result<u64, RamError> {
         match rustix::fs::seek(&*self.memfd, SeekFrom::Data(from)) {
-            Ok(offset) => Ok(Some(offset)),
-            Err(Errno::NXIO) => Ok(None),
+            Ok(offset) => Ok(offset),
+            Err(Errno::NXIO) => Ok(u64::MAX),
             Err(error) => Err(self.io_error("search for data")(error.into())),
         }
     }
@@ -228,7 +252,7 @@ impl GuestRam {
         length: u64,
     ) -> Result<bool, RamError> {
         let at = self.regions[region].file_offset + offset;
-        Ok(self.next_data(at)?.is_none_or(|data| data >= at + length))
+        Ok(self.next_data(at..at + length)?.is_none())
     }
 
     /// Punches a hole in the memory. The next access reads zeros or, during an on-demand restore, blocks until the page
@@ -252,6 +276,23 @@ impl GuestRam {
         // The kernel does not collapse a range that is entirely a hole, so populate one page first.
         self.advise(region, offset..offset + PAGE_SIZE, Advice::Populate)?;
         self.advise(region, offset..offset + HUGE_PAGE, Advice::Collapse)
+    }
+
+    /// The state of each 2 MiB of the memfd. A running guest's memory is collapsed or freed only under this lock.
+    pub(crate) fn lock_blocks(&self) -> MutexGuard<'_, Vec<Block>> {
+        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How many pages of the 2 MiB at `offset` in a region are in the host's memory.
+    pub(crate) fn resident_pages(&self, region: usize, offset: u64) -> Result<u64, RamError> {
+        let start =
+            std::ptr::with_exposed_provenance_mut(self.regions[region].host + offset as usize);
+        let mut pages = [0u8; (HUGE_PAGE / PAGE_SIZE) as usize];
+        // SAFETY: the kernel writes one byte for each page of the range to `pages`, and accesses nothing else.
+        match unsafe { libc::mincore(start, HUGE_PAGE as usize, pages.as_mut_ptr()) } {
+            0 => Ok(pages.iter().map(|page| u64::from(page & 1)).sum()),
+            _ => Err(self.io_error("examination")(io::Error::last_os_error())),
+        }
     }
 
     /// Keeps the kernel from making huge pages of this memory. Call this before holes stand for pages that are not
@@ -299,10 +340,13 @@ impl GuestRam {
     /// loaded yet.
     pub fn free_pages(&self, address: u64, length: u64) -> Result<(), RamError> {
         let Some((region, range)) = self.whole_pages(address, length)? else { return Ok(()) };
-        match self.content() {
-            Content::Whole => self.punch(region, range.start, range.end - range.start),
-            _ => Ok(()),
+        if !self.is_whole() {
+            return Ok(());
         }
+        let block = |offset| ((self.regions[region].file_offset + offset) / HUGE_PAGE) as usize;
+        let mut blocks = self.lock_blocks();
+        blocks[block(range.start)..=block(range.end - 1)].fill(Block::Ballooned);
+        self.punch(region, range.start, range.end - range.start)
     }
 
     /// The whole pages within a guest-physical range, as a region index and offsets in that region. Returns `None`
@@ -462,9 +506,9 @@ mod tests {
     #[test]
     fn only_what_was_written_is_allocated() {
         let ram = GuestRam::new(4 * GIB).unwrap();
-        assert_eq!(ram.next_data(0).unwrap(), None);
+        assert_eq!(ram.next_data(0..4 * GIB).unwrap(), None);
         ram.memory().write_obj(7u64, GuestAddress(4 * GIB + 8192)).unwrap();
-        assert_eq!(ram.next_data(0).unwrap(), Some(3 * GIB + 8192));
+        assert_eq!(ram.next_data(0..4 * GIB).unwrap(), Some(3 * GIB + 8192));
         assert_eq!(ram.resident_bytes().unwrap(), 4096);
     }
 

@@ -140,7 +140,7 @@ impl Save<'_> {
         let mut position = self.lock();
         let Some(from) = *position else { return Ok(None) };
         *position = None;
-        let Some(data) = self.ram.next_data(from)? else { return Ok(None) };
+        let Some(data) = self.ram.next_data(from..self.ram.size())? else { return Ok(None) };
         let regions = self.ram.mapped();
         let holds_data =
             |it: &MappedRegion| (it.file_offset..it.file_offset + it.guest.length).contains(&data);

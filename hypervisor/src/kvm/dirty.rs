@@ -54,6 +54,11 @@ impl Vm {
         self.start_dirty_log_with(0)
     }
 
+    /// Whether a dirty log is enabled.
+    pub fn is_logged(&self) -> bool {
+        self.is_logged.load(Ordering::SeqCst)
+    }
+
     fn start_dirty_log_with(&self, manual: u32) -> Result<KvmDirtyLog, KvmError> {
         if self.is_logged.swap(true, Ordering::SeqCst) {
             return Err(KvmError::LogInUse);

@@ -78,9 +78,9 @@ pub fn io_uring() -> Finding {
 }
 
 pub fn huge_pages() -> Finding {
-    const EFFECT: &str = "so migrations to this host are slower";
+    const EFFECT: &str = "so guests and migrations to this host are slower";
     match probe_huge_pages() {
-        Ok(()) => Finding::ok("a VM that migrates here gets transparent huge pages"),
+        Ok(()) => Finding::ok("guest memory gets transparent huge pages"),
         Err(error @ HugePageError::Disabled) => Finding::warning(format!(
             "{error}, {EFFECT}; write madvise to /sys/kernel/mm/transparent_hugepage/enabled"
         )),

@@ -99,6 +99,7 @@ const VMM: &[i64] = &[
     libc::SYS_accept4,
     libc::SYS_io_uring_enter,
     libc::SYS_memfd_create,
+    libc::SYS_mincore,
     libc::SYS_sched_getscheduler,
     libc::SYS_sched_setattr,
     libc::SYS_sched_setscheduler,
