@@ -78,15 +78,17 @@ impl Scan {
 fn scan(ram: &GuestRam, may_work: impl Fn() -> bool) -> Result<Scan, RamError> {
     let mut scan = Scan::default();
     for (region, place) in ram.mapped().iter().enumerate() {
-        // Other regions are not aligned in the memfd.
-        let is_aligned = place.guest.length.is_multiple_of(HUGE_PAGE);
+        // Such a region, like the firmware's, is not aligned in the memfd.
+        if !place.guest.length.is_multiple_of(HUGE_PAGE) {
+            continue;
+        }
         let mut data = 0;
-        for offset in (0..place.guest.length).step_by(HUGE_PAGE as usize).filter(|_| is_aligned) {
+        for offset in (0..place.guest.length).step_by(HUGE_PAGE as usize) {
             let at = place.file_offset + offset;
             let mut blocks = ram.lock_blocks();
             let block = &mut blocks[(at / HUGE_PAGE) as usize];
             let pages_min = match block {
-                Block::Unknown => BLOCK_PAGES / 8 * 7,
+                Block::Unknown => huge::dense_pages(HUGE_PAGE),
                 // A collapse would take back the pages that the balloon has freed.
                 Block::Ballooned => BLOCK_PAGES,
                 Block::Huge => continue,

@@ -15,11 +15,16 @@ pub(crate) const HUGE_PAGE: u64 = 2 << 20;
 /// A MiB of guest memory causes the allocation of the huge page that contains it only if at least this many of its
 /// pages (seven eighths) are non-zero. So memory that the guest never touched or has released stays unallocated on the
 /// destination too.
-const DENSE_PAGES: u64 = GROUP_CHUNKS * CHUNK_SIZE / PAGE_SIZE / 8 * 7;
-/// Stop requesting huge pages after this many consecutive failures. The kernel may search its memory for a long
-/// time before each failure.
+const DENSE_PAGES: u64 = dense_pages(GROUP_CHUNKS * CHUNK_SIZE);
+/// Stop requesting huge pages after this many failures, in a row during a migration or in one scan. The kernel may
+/// search its memory for a long time before each failure.
 pub(crate) const REFUSALS_MAX: u32 = 16;
 const POLICY: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
+
+/// The number of pages that must be in use for `bytes` of memory to be worth a huge page.
+pub(crate) const fn dense_pages(bytes: u64) -> u64 {
+    bytes / PAGE_SIZE / 8 * 7
+}
 
 /// Why guest memory gets no huge pages on this host.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +54,7 @@ pub(crate) fn are_enabled() -> bool {
     *ARE_ENABLED
 }
 
-/// What is known about the pages of an aligned 2 MiB of the memfd.
+/// The state of the pages of an aligned 2 MiB of the memfd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Block {
     Unknown,
