@@ -23,6 +23,9 @@ pub const QUEUE: usize = 4;
 /// which pieces of memory have been written, and `PROGRESS_INTERVAL` to all other readers.
 const PIECES_INTERVAL: Duration = Duration::from_millis(20);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between messages that say only that the source is still waiting for its destination. The leader handles
+/// each at real-time priority, which would further slow a destination on its own host.
+const WAITING_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of memory pieces that one message lists. A full message has about 100 KiB.
 const PIECES_MAX: usize = 1024;
 
@@ -161,6 +164,11 @@ async fn next_update(
         // Both a timeout and a phase change end the wait.
         drop(tokio::time::timeout(pace, changes.wait_for(is_other_phase)).await);
     }
+    if reported.held_back_us > 0 {
+        let held_back_us = reported.held_back_us;
+        let has_advanced = |now: &Progress| Progress { held_back_us, ..now.clone() } != *reported;
+        drop(tokio::time::timeout(WAITING_INTERVAL, changes.wait_for(has_advanced)).await);
+    }
     changes.wait_for(|now| now != reported).await.is_ok()
 }
 
@@ -221,6 +229,20 @@ mod tests {
             watched.add_piece(page());
             assert_eq!(messages.recv().await.unwrap().unwrap().bytes_written, 4096);
         });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_source_reports_once_a_second_but_a_new_piece_at_once() {
+        let watched = Arc::new(Watched::default());
+        let delay_of = async |change: fn(&mut Progress)| {
+            let (reported, begun) = (watched.now(), tokio::time::Instant::now());
+            watched.update(change);
+            assert!(next_update(&mut watched.watch(), &reported, PIECES_INTERVAL).await);
+            begun.elapsed().as_secs()
+        };
+        assert_eq!(delay_of(|it| it.held_back_us += 1).await, 0, "the first wait is reported");
+        assert_eq!(delay_of(|it| it.held_back_us += 1).await, 1);
+        assert_eq!(delay_of(|it| it.pieces += 1).await, 0);
     }
 
     #[tokio::test]
