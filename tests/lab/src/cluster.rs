@@ -263,11 +263,14 @@ pub fn create_vm(lab: &mut Lab, name: &str, form: VmForm) -> Result<String> {
     let disk = match form {
         VmForm::OnLun => create_lun(lab, name, "1")?,
         VmForm::OnMultipathLun => create_lun(lab, name, "2")?,
-        VmForm::Ordinary | VmForm::UnderLease => create_disk(lab, &from, name)?,
+        VmForm::Ordinary | VmForm::Light | VmForm::UnderLease => create_disk(lab, &from, name)?,
     };
-    let cmdline = format!(
-        "tick_ms=200 mem_mib=8 dirty_mib_s=1 verify_mib_s=1 journal_ms=250 journal_sectors={JOURNAL_SECTORS}"
-    );
+    // No emulated host meets the default downtime target, so an ordinary guest's pre-copy takes up to 30 rounds.
+    let (load, downtime_ms) = match form {
+        VmForm::Light => ("tick_ms=800 mem_mib=1 journal_ms=1000", "5000"),
+        _ => ("tick_ms=200 mem_mib=8 journal_ms=250", "0"),
+    };
+    let cmdline = format!("{load} dirty_mib_s=1 verify_mib_s=1 journal_sectors={JOURNAL_SECTORS}");
     let kernel = format!("{STORAGE_PATH}/guest.elf");
     let disk = format!("path={disk},format=raw");
     let words = [
@@ -284,6 +287,8 @@ pub fn create_vm(lab: &mut Lab, name: &str, form: VmForm) -> Result<String> {
         &cmdline,
         "--arbiter",
         if form == VmForm::UnderLease { "lease" } else { "storage" },
+        "--downtime-ms",
+        downtime_ms,
         "--start",
     ];
     let made = bell_json(lab, &from, &words)?;
@@ -370,5 +375,5 @@ pub fn retry<T>(
     probe: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
     // Poll slowly, because each run of `bell` occupies an emulated host's only CPU for seconds.
-    retry_every(Duration::from_secs(2), what, limit, probe)
+    retry_every(Duration::from_secs(2).max(limit / 100), what, limit, probe)
 }

@@ -83,6 +83,8 @@ pub enum Step {
 pub enum VmForm {
     #[default]
     Ordinary,
+    /// Its guest does less and its migrations take fewer rounds, so that a host can run several.
+    Light,
     /// Its arbiter is the lease.
     UnderLease,
     /// The VM's disk is a SAN LUN, not a file.
@@ -294,6 +296,7 @@ impl Step {
                 Self::Lun { action: host(action), vm: host(vm), host: host(target) }
             }
             ["vm", vm, "on", node] => Self::vm(vm, Some(host(node)), VmForm::Ordinary),
+            ["light", "vm", vm, "on", node] => Self::vm(vm, Some(host(node)), VmForm::Light),
             ["vm", vm, "from", "a", "debian", "image"] => {
                 Self::DebianVm { vm: host(vm), variant: Variant::Workload }
             }
