@@ -170,7 +170,7 @@ mod tests {
         assert_eq!(scan(&ram, || true).unwrap(), Scan::default());
     }
 
-    /// Before Linux 6.4, `SEEK_DATA` skips a block while it is being collapsed.
+    /// Before Linux 6.4, `SEEK_DATA` skips a block while it is being collapsed. A read must not.
     #[test]
     fn block_is_no_hole_during_its_collapse() {
         let ram = filled(&[1; 32]);
@@ -178,7 +178,7 @@ mod tests {
             thread::scope(|scope| {
                 let collapse = scope.spawn(|| ram.make_huge(0, offset));
                 while !collapse.is_finished() {
-                    assert_eq!(ram.next_data(offset..ram.size()).unwrap(), Some(offset));
+                    assert_eq!(ram.first_nonzero_page(offset..ram.size()).unwrap(), Some(offset));
                 }
             });
         }

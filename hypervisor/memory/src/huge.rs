@@ -3,7 +3,9 @@
 //! One huge page is faster to allocate, map into the guest, copy from and free than 512 small pages. They are only
 //! an optimisation: where none is available, the same bytes go into small pages.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{LazyLock, Once};
 
 use bellwether_statefile::{CHUNK_SIZE, ChunkEntry, ChunkPlace, GROUP_CHUNKS, PAGE_SIZE};
@@ -20,6 +22,7 @@ const DENSE_PAGES: u64 = dense_pages(GROUP_CHUNKS * CHUNK_SIZE);
 /// search its memory for a long time before each failure.
 pub(crate) const REFUSALS_MAX: u32 = 16;
 const POLICY: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
+const SHMEM_POLICY: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
 /// The number of pages that must be in use for `bytes` of memory to be worth a huge page.
 pub(crate) const fn dense_pages(bytes: u64) -> u64 {
@@ -52,6 +55,28 @@ pub(crate) fn are_enabled() -> bool {
         std::fs::read_to_string(POLICY).is_ok_and(|policy| !policy.contains("[never]"))
     });
     *ARE_ENABLED
+}
+
+/// Whether `SEEK_DATA` can miss data of a guest. Before Linux 6.4, it skips a block that khugepaged is collapsing.
+pub(crate) fn khugepaged_hides_data() -> bool {
+    // The file stays open, because the setting can change and a jailed VMM cannot open it again.
+    static SETTING: LazyLock<Option<File>> = LazyLock::new(|| {
+        let kernel = rustix::system::uname();
+        File::open(SHMEM_POLICY).ok().filter(|_| is_before_6_4(&kernel.release().to_string_lossy()))
+    });
+    // A collapse may still be under way after the setting was turned off.
+    static WAS_ON: AtomicBool = AtomicBool::new(false);
+    let Some(file) = &*SETTING else { return false };
+    let mut text = [0; 128];
+    let length = file.read_at(&mut text, 0).unwrap_or(0);
+    let text = String::from_utf8_lossy(&text[..length]);
+    let is_on = !text.contains("[never]") && !text.contains("[deny]");
+    WAS_ON.fetch_or(is_on, Ordering::Relaxed) || is_on
+}
+
+fn is_before_6_4(release: &str) -> bool {
+    let numbers = release.split(['.', '-']).map(|it| it.parse::<u32>().unwrap_or(0));
+    numbers.take(2).lt([6, 4])
 }
 
 /// The state of the pages of an aligned 2 MiB of the memfd.
@@ -105,5 +130,14 @@ impl HugePages {
                 }
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_unknown_kernel_counts_as_old() {
+        let releases = ["5.15.0-91-generic", "6.1.0-40-amd64", "?", "6.4.0", "6.12-rc1", "7.0.1"];
+        assert_eq!(releases.map(super::is_before_6_4), [true, true, true, false, false, false]);
     }
 }

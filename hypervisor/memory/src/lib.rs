@@ -65,5 +65,6 @@ pub use userfault::Userfaultfd;
 /// it fails, restores load all memory before the guest starts.
 pub fn prepare_for_jail() -> std::io::Result<()> {
     huge::are_enabled();
+    huge::khugepaged_hides_data();
     Userfaultfd::reserve()
 }

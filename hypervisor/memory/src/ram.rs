@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bellwether_statefile::chunk::is_zero;
 use bellwether_statefile::{MemoryRegion, PAGE_SIZE};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, SeekFrom};
 use rustix::io::Errno;
@@ -17,7 +18,7 @@ use vm_memory::{
 
 use crate::bitmap::DirtyBitmap;
 use crate::dirty::DirtyWords;
-use crate::huge::{Block, HUGE_PAGE};
+use crate::huge::{Block, HUGE_PAGE, khugepaged_hides_data};
 use crate::mapping::{self, Mapping};
 
 /// Guest memory as devices see it.
@@ -196,18 +197,27 @@ impl GuestRam {
 
     /// The first memfd offset in `range` that is not in a hole. Swapped-out pages count as data.
     pub(crate) fn next_data(&self, range: Range<u64>) -> Result<Option<u64>, RamError> {
-        let _no_collapse_of_ours = self.lock_blocks();
+        let no_collapse_of_ours = self.lock_blocks();
         let mut data = self.seek_data(range.start)?.min(range.end);
-        if data > range.start {
-            // Before Linux 6.4, `SEEK_DATA` skips a block that khugepaged is collapsing. A read waits for the end of
-            // a collapse, so a second search finds what the first one missed.
-            for block in range.start / HUGE_PAGE..data.div_ceil(HUGE_PAGE) {
-                let read = self.memfd.read_at(&mut [0], range.start.max(block * HUGE_PAGE));
-                read.map_err(self.io_error("search for data"))?;
-            }
-            data = data.min(self.seek_data(range.start)?);
+        drop(no_collapse_of_ours);
+        if data > range.start && khugepaged_hides_data() {
+            data = self.first_nonzero_page(range.start..data)?.unwrap_or(data);
         }
         Ok(range.contains(&data).then_some(data))
+    }
+
+    /// Reads a range of the memfd until it finds a page with data. That waits for a collapse, and allocates no page.
+    pub(crate) fn first_nonzero_page(&self, range: Range<u64>) -> Result<Option<u64>, RamError> {
+        let mut buffer = [0; 16 * PAGE_SIZE as usize];
+        for at in range.clone().step_by(buffer.len()) {
+            let length = buffer.len().min((range.end - at) as usize);
+            let bytes = &mut buffer[..length];
+            self.memfd.read_exact_at(bytes, at).map_err(self.io_error("search for data"))?;
+            if let Some(page) = bytes.chunks(PAGE_SIZE as usize).position(|it| !is_zero(it)) {
+                return Ok(Some(at + page as u64 * PAGE_SIZE));
+            }
+        }
+        Ok(None)
     }
 
     /// Like [`Self::next_data`], but it may miss data. Returns `u64::MAX` if it finds none.
@@ -509,6 +519,8 @@ mod tests {
         assert_eq!(ram.next_data(0..4 * GIB).unwrap(), None);
         ram.memory().write_obj(7u64, GuestAddress(4 * GIB + 8192)).unwrap();
         assert_eq!(ram.next_data(0..4 * GIB).unwrap(), Some(3 * GIB + 8192));
+        let read = |end| ram.first_nonzero_page(3 * GIB - HUGE_PAGE..3 * GIB + end).unwrap();
+        assert_eq!([8192, 12_288].map(read), [None, Some(3 * GIB + 8192)]);
         assert_eq!(ram.resident_bytes().unwrap(), 4096);
     }
 
