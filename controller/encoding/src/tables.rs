@@ -186,7 +186,7 @@ oneof!(CatalogChange => CatalogChange in catalog_change {
 message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
-    cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed,
+    cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed, seed_before_revert,
 });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });

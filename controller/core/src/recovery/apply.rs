@@ -193,6 +193,7 @@ impl State {
         } else {
             // The VM may have been reverted in the lost part of the log, and its guest may not have run since.
             vm.profile.begin_generation(self.version, at);
+            vm.profile.seed_before_revert = vm.profile.generation_seed;
         }
         let ReconstructedVm { epoch, place, desired, paused, arbiter, note, .. } = verdict;
         (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);

@@ -242,6 +242,7 @@ fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
     for is_half in [false, true] {
         let (mut model, vm, _) = kept("a");
         stop(&mut model, vm);
+        model.state.vms.get_mut(&vm).unwrap().profile.generation_seed = 7;
         let Outcome::Task(task) = begin(&mut model, vm, TaskKind::Restore, "a") else { panic!() };
         until(&mut model, vm, "bring-back");
         if is_half {
@@ -257,6 +258,7 @@ fn a_failed_revert_is_undone_unless_disks_are_partly_reverted() {
         let error = model.state.tasks[&task].outcome.clone().unwrap().unwrap_err();
         assert_eq!(error.contains("its disks are unchanged"), !is_half, "{error}");
         assert_eq!(*model.place(vm) == Place::Stopped, !is_half);
+        assert_eq!(model.state.vms[&vm].profile.generation_seed == 7, !is_half);
         assert_eq!(matches!(model.begin(vm, TaskKind::Start), Outcome::Task(_)), !is_half);
     }
 }

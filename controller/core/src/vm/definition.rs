@@ -101,6 +101,7 @@ impl Definition {
             attachments: _, firewalls: _,
             // These fields describe the VM's files in this cluster.
             checkpoints: _, reverting: _, checkpoint_reserve_bytes: _, last_backups: _, backup_error: _, restoring: _,
+            seed_before_revert: _,
             disk_move: _,
             // These fields only record which events were raised.
             heartbeat_lost: _, thaw_overdue: _,

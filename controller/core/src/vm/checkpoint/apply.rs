@@ -106,6 +106,7 @@ impl State {
                 // this revert. Otherwise an earlier, unfinished revert may already have overwritten part of its disks.
                 if before.place == Place::Stopped {
                     vm.untouched = Some(before.spec);
+                    vm.profile.seed_before_revert = before.profile.generation_seed;
                 }
             }
             _ => drop(self.vms.insert(id, before)),
@@ -118,6 +119,7 @@ impl State {
         let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
         let Some(before) = vm.untouched.take() else { return };
         vm.spec = vm.spec_of(&before);
+        vm.profile.generation_seed = vm.profile.seed_before_revert;
         (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
         vm.end_return();
     }

@@ -66,6 +66,8 @@ pub struct Profile {
     pub affinity: crate::placement::affinity::Groups,
     /// With the VM's ID, this determines its VM generation ID. See [`Self::begin_generation`].
     pub generation_seed: u64,
+    /// The seed from before the last revert. The VM gets it back if that revert is undone.
+    pub seed_before_revert: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
