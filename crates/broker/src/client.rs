@@ -15,7 +15,9 @@ use crate::wire::{self, WireError};
 /// The version of the broker protocol. Versions can differ: after an upgrade, an agent that is still running starts the
 /// new VMM under the old jailer. Raise the version when a VMM may send something new. A jailer must keep serving
 /// children that use an earlier version.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// The oldest jailer under which this program runs. A request of a later version must check [`jailer_serves`] first.
+const VERSION_MIN: u32 = 1;
 
 static CLIENT: OnceLock<Client> = OnceLock::new();
 
@@ -35,20 +37,22 @@ impl Confinement {
         wire::send(child, &(VERSION, self), &[])
     }
 
-    fn receive(jailer: &UnixStream) -> io::Result<Self> {
+    /// Returns the jailer's version and its message.
+    fn receive(jailer: &UnixStream) -> io::Result<(u32, Self)> {
         let (message, _) = wire::receive_bytes(jailer, usize::MAX).map_err(lost)?;
         let version: u32 = wire::decode(&message)?;
-        if version < VERSION {
+        if version < VERSION_MIN {
             return Err(io::Error::other(format!(
-                "the jailer has protocol version {version}, but this program needs {VERSION}; \
+                "the jailer has protocol version {version}, but this program needs {VERSION_MIN}; \
                  restart the agent to finish its upgrade"
             )));
         }
-        Ok(wire::decode::<(u32, Self)>(&message)?.1)
+        wire::decode(&message)
     }
 }
 
 struct Client {
+    jailer_version: u32,
     confinement: Confinement,
     pool: Mutex<Pool>,
     returned: Condvar,
@@ -68,15 +72,20 @@ pub fn connect_from_env() -> io::Result<Option<Confinement>> {
         return Ok(Some(client.confinement));
     }
     let Some(root) = crate::inherited_socket()? else { return Ok(None) };
-    let confinement = Confinement::receive(&root)?;
+    let (jailer_version, confinement) = Confinement::receive(&root)?;
     let pool = Mutex::new(Pool { root, idle: Vec::new(), opened: 0 });
-    CLIENT.get_or_init(|| Client { confinement, pool, returned: Condvar::new() });
+    CLIENT.get_or_init(|| Client { jailer_version, confinement, pool, returned: Condvar::new() });
     Ok(Some(confinement))
 }
 
 /// Whether this process has a jailer.
 pub fn is_jailed() -> bool {
     CLIENT.get().is_some()
+}
+
+/// False if this process has a jailer that is older than this version of the protocol.
+pub(crate) fn jailer_serves(version: u32) -> bool {
+    CLIENT.get().is_none_or(|client| client.jailer_version >= version)
 }
 
 /// Whether this process is a jailed VMM, whose jailer holds its claim.
@@ -146,14 +155,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_older_jailer_is_refused() {
+    fn only_a_jailer_below_the_minimum_version_is_refused() {
         let (jailer, child) = UnixStream::pair().unwrap();
         let sent = Confinement { uid: 7, host_pid: 8, is_runner: true };
         sent.send(&jailer).unwrap();
-        assert_eq!(Confinement::receive(&child).unwrap(), sent);
+        assert_eq!(Confinement::receive(&child).unwrap(), (VERSION, sent));
+        wire::send(&jailer, &(1u32, sent), &[]).unwrap();
+        assert_eq!(Confinement::receive(&child).unwrap(), (1, sent), "the jailer of release 0.2");
         wire::send(&jailer, &(VERSION + 1, sent, "a later field"), &[]).unwrap();
-        assert_eq!(Confinement::receive(&child).unwrap(), sent);
-        wire::send(&jailer, &(VERSION - 1, sent), &[]).unwrap();
+        assert_eq!(Confinement::receive(&child).unwrap(), (VERSION + 1, sent));
+        wire::send(&jailer, &(VERSION_MIN - 1, sent), &[]).unwrap();
         let error = Confinement::receive(&child).unwrap_err();
         assert!(error.to_string().contains("restart the agent"), "{error}");
     }

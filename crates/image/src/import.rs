@@ -280,7 +280,7 @@ impl Partial {
     /// Syncs the disk and gives it its final name, without replacing an existing file. It uses a hard link, which fails
     /// if the name exists. Not every storage supports `RENAME_NOREPLACE`.
     fn publish(self, target: &Path) -> Result<(), ImportError> {
-        self.file.sync_all().map_err(self.failed("sync"))?;
+        bellwether_broker::fs::sync_all(&self.file).map_err(self.failed("sync"))?;
         let failed = |operation| {
             move |source| ImportError::Write { operation, path: target.to_owned(), source }
         };

@@ -183,7 +183,7 @@ impl Disk {
     /// Flushes the file's data and metadata. The modification time must be durable, because the replica records it to
     /// detect changes by other programs.
     pub fn sync(&self) -> Result<()> {
-        self.flushed(self.file.sync_all())
+        self.flushed(fs::sync_all(&self.file))
     }
 
     pub fn sync_data(&self) -> Result<()> {

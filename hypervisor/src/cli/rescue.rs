@@ -63,7 +63,7 @@ fn copy(source: &File, partial: &Path, to: &Path) -> Result<()> {
             target.write_all_at(chunk, offset)?;
         }
     }
-    target.sync_all()?;
+    bellwether_broker::fs::sync_all(&target)?;
     fs::rename(partial, to)?;
     Ok(bellwether_broker::fs::sync_parent(to)?)
 }

@@ -22,16 +22,19 @@ use self::operation::{OnFile, OnPath, Outcome, Request};
 pub use self::replace::{parent, replace, replace_durably, replace_with, sync_parent};
 pub use self::service::FileService;
 pub use self::values::{Entry, Kind, Open, Space, Stat};
+use crate::client::jailer_serves;
 use crate::{Service, call, is_jailed};
 
-/// `CEPH_SUPER_MAGIC`, and `FUSE_SUPER_MAGIC` for ceph-fuse.
-pub const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
+const CEPH_SUPER_MAGIC: u64 = 0x00c3_6400;
+const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
+/// The file system types of the kernel's Ceph client and of ceph-fuse.
+pub const CEPH_MAGICS: [u64; 2] = [CEPH_SUPER_MAGIC, FUSE_SUPER_MAGIC];
 
 /// Whether a file may be on CephFS. The result is also true for every FUSE file system. The check works without
 /// `/proc`.
 ///
-/// CephFS needs special care: its client may cache a file's new length and times until `fsync`, and `fdatasync` does
-/// not flush them. If the client's host fails, Ceph takes the end of the last write as the length.
+/// CephFS needs special care: its client may cache a file's new length and times, and only [`sync_all`] makes them
+/// durable. If the client's host fails, Ceph takes the end of the last write as the length.
 pub fn may_be_cephfs(file: impl AsFd) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| CEPH_MAGICS.contains(&(found.f_type as u64)))
 }
@@ -149,7 +152,28 @@ pub fn fallocate(file: impl AsFd, mode: FallocateFlags, offset: u64, bytes: u64)
 
 /// Sets a file's length, which is durable after the next `fdatasync` at the latest, also on CephFS.
 pub fn set_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
-    on_files(OnFile::SetLen(bytes), &[file.as_fd()]).map(drop)
+    on_files(OnFile::SetLen(bytes), &[file.as_fd()])?;
+    await_mds(file.as_fd())
+}
+
+/// Makes a writable file's data, length and modification time durable, also on CephFS.
+pub fn sync_all(file: &File) -> io::Result<()> {
+    file.sync_all()?;
+    await_mds(file.as_fd())
+}
+
+/// Completes an `fsync` of the kernel's Ceph client, which sends a new length or modification time to the metadata
+/// server without waiting for the reply (`ceph_fsync` in `fs/ceph/caps.c`).
+fn await_mds(file: BorrowedFd) -> io::Result<()> {
+    let is_ceph = rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type as u64 == CEPH_SUPER_MAGIC);
+    if !is_ceph || !jailer_serves(2) {
+        return Ok(());
+    }
+    match on_files(OnFile::AwaitMds, &[file]) {
+        // Only root and the file's owner may change its mode. A node's agent is root.
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) => Ok(()),
+        outcome => outcome.map(drop),
+    }
 }
 
 /// The offset of the next data, or ENXIO if only a hole follows.

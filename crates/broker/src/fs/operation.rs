@@ -7,7 +7,10 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, FallocateFlags, SeekFrom, StatxFlags, statx};
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, Mode, OFlags, SeekFrom, StatxFlags, fchmod, fcntl_getfl, fstat,
+    statx,
+};
 use serde::{Deserialize, Serialize};
 
 use super::values::{Entry, Open, Space, Stat};
@@ -42,12 +45,22 @@ pub enum OnPath {
 /// An operation on an open file. For a copy, the destination's descriptor comes before the source's.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum OnFile {
-    Fallocate { mode: u32, offset: u64, bytes: u64 },
+    Fallocate {
+        mode: u32,
+        offset: u64,
+        bytes: u64,
+    },
     SeekData(u64),
     SeekHole(u64),
-    Copy { from_offset: u64, to_offset: u64, bytes: u64 },
+    Copy {
+        from_offset: u64,
+        to_offset: u64,
+        bytes: u64,
+    },
     Clone,
     SetLen(u64),
+    /// Waits until Ceph's metadata server has stored what it was sent. Since protocol version 2.
+    AwaitMds,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -116,6 +129,7 @@ impl OnFile {
                 }
                 0
             }
+            (Self::AwaitMds, [file]) => await_mds(*file).map(|()| 0)?,
             (Self::Clone, [to, from]) => {
                 rustix::fs::ioctl_ficlone(to, from)?;
                 0
@@ -123,6 +137,19 @@ impl OnFile {
             _ => return Err(io::ErrorKind::InvalidInput.into()),
         })
     }
+}
+
+/// Changes the file's mode and changes it back, because the kernel's Ceph client waits for that in `fsync`. The MDS
+/// journals a client's changes in order, so the earlier ones are then stored too.
+fn await_mds(file: BorrowedFd) -> io::Result<()> {
+    // The kernel would allow `fchmod` on a file that a jailed process may only read.
+    if fcntl_getfl(file)? & OFlags::RWMODE == OFlags::RDONLY {
+        return Ok(());
+    }
+    let mode = Mode::from_raw_mode(fstat(file)?.st_mode & 0o777);
+    fchmod(file, mode ^ Mode::XUSR)?;
+    fchmod(file, mode)?;
+    Ok(rustix::fs::fsync(file)?)
 }
 
 pub(super) fn entries(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Entry>>> {

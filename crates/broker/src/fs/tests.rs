@@ -1,8 +1,9 @@
 use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use rustix::fs::{MemfdFlags, fstat, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, fchmod, fstat, memfd_create};
 
 use super::operation::{OnFile, OnPath, Outcome, Request};
 use super::service::RUNNER_ENTRIES_MAX;
@@ -142,4 +143,16 @@ fn a_vmm_cannot_list_a_directory_that_it_has_filled() {
     storage.ask("state", OnPath::ReadDir).unwrap();
     fill("own");
     storage.refuses("state", OnPath::ReadDir);
+}
+
+#[test]
+fn waiting_for_the_mds_keeps_permissions_and_times_and_leaves_a_read_only_file_alone() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fchmod(&file, Mode::from_raw_mode(0o1640)).unwrap();
+    let modified = || file.as_file().metadata().unwrap().modified().unwrap();
+    let (before, read_only) = (modified(), std::fs::File::open(file.path()).unwrap());
+    for (descriptor, mode) in [(read_only.as_fd(), 0o1640), (file.as_fd(), 0o640)] {
+        OnFile::AwaitMds.run(&[descriptor]).unwrap();
+        assert_eq!((fstat(&file).unwrap().st_mode & 0o7777, modified()), (mode, before));
+    }
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
+use bellwether_broker::fs::sync_all;
 use bellwether_broker::host::sector_bytes;
 use bellwether_broker::is_jailed;
 use bellwether_claim::DiskLock;
@@ -148,7 +149,7 @@ impl Disk {
             // Sync the metadata. Without that, a disk that was just created on this host would shrink if the host
             // crashed. Retry once, because the first sync may report an old error from a time when Ceph had evicted
             // this host.
-            for_syncs.sync_all().or_else(|_| for_syncs.sync_all()).map_err(failed)?;
+            sync_all(&for_syncs).or_else(|_| sync_all(&for_syncs)).map_err(failed)?;
         }
         let caching = if is_nfs || may_be_cephfs { Caching::None } else { caching };
         let flags = if caching == Caching::None { libc::O_DSYNC } else { 0 };
@@ -202,7 +203,7 @@ impl Disk {
     /// Switches to direct I/O, unless the storage rejects the 512-byte requests that guests make.
     ///
     /// The disk is not locked yet, so this cannot probe with a write. If the checks here miss that the storage needs
-    /// larger requests, the io_uring backend falls back to buffered I/O at the first refused request.
+    /// larger requests, the worker falls back to buffered I/O at the first refused request.
     pub fn bypass_cache(&self) -> io::Result<()> {
         if let Some(bytes) = sector_bytes(&self.file).filter(|it| *it > SECTOR_BYTES) {
             return Err(io::Error::other(format!("its storage has sectors of {bytes} bytes")));
@@ -458,7 +459,7 @@ impl Disk {
     /// Like [`Self::sync`], but on CephFS it also syncs the file's length and modification time. CephFS would otherwise
     /// lose them if this host failed. Call this before recording those two values.
     pub fn sync_version(&self) -> Result<(), SyncError> {
-        if self.may_be_cephfs { self.synced(self.for_syncs.sync_all()) } else { self.sync() }
+        if self.may_be_cephfs { self.synced(sync_all(&self.for_syncs)) } else { self.sync() }
     }
 
     /// Interprets the result of a sync. After one failure, all later syncs fail too: the kernel drops the pages
