@@ -449,14 +449,14 @@ fn disk_io_works_while_guest_memory_is_still_being_restored() {
     }
 }
 
-/// Makes `fallocate` fail with `EINVAL` in this thread and in the threads that it starts.
-fn refuse_allocations() {
+/// Makes a system call fail with `EINVAL` in this thread and in the threads that it starts.
+pub fn refuse(call: libc::c_long) {
     const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
     const REFUSE: u32 = libc::SECCOMP_RET_ERRNO | libc::EINVAL as u32;
     let step = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     let mut steps = [
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
-        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, libc::SYS_fallocate as u32),
+        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, call as u32),
         step(libc::BPF_RET | libc::BPF_K, 0, REFUSE),
         step(libc::BPF_RET | libc::BPF_K, 0, ALLOW),
     ];
@@ -469,13 +469,38 @@ fn refuse_allocations() {
     assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
 }
 
+#[test]
+fn without_io_uring_threads_give_the_same_guarantees() {
+    refuse(libc::SYS_io_uring_setup);
+    a_disk_uses_direct_io_unless_cache_is_host();
+    random_concurrent_requests_match_the_model();
+    requests_interrupted_by_a_stop_continue_on_another_device();
+    failed_requests_wait_and_the_others_complete();
+    no_disk_io_is_submitted_once_the_vcpu_gate_denies_permission();
+    a_reset_waits_for_requests_in_flight();
+}
+
+#[test]
+fn without_io_uring_queued_requests_run_at_once() {
+    refuse(libc::SYS_io_uring_setup);
+    let (image, mut driver) = (image(MIB), Driver::new(32, 4096));
+    let device = Device::new(image.path(), "", &driver.ram);
+    (0..32).for_each(|slot| driver.put(slot, WRITE, u64::from(slot) * 8, 4096));
+    device.start(&driver);
+    hear_all(&mut driver, 32);
+    // A thread is started only if all others are busy.
+    let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+    let names = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
+    assert!(names.filter(|name| name == "disk-io\n").count() >= 16);
+}
+
 /// A device with 4096-byte sectors returns `EINVAL` for a range that is not aligned to them.
 #[test]
 fn write_zeroes_falls_back_to_plain_writes_on_einval() {
     let image = image(MIB);
     image.as_file().write_all_at(&[7; 4096], 0).unwrap();
     let mut driver = Driver::new(2, 4096);
-    refuse_allocations();
+    refuse(libc::SYS_fallocate);
     let device = Device::new(image.path(), WAYS[1], &driver.ram);
     driver.put_range(0, WRITE_ZEROES, 1, 2);
     driver.put_range(1, DISCARD, 5, 2);

@@ -76,6 +76,9 @@ fn a_blank_disk_on_4kn_storage_takes_a_single_sector() {
     let storage = Storage::mount();
     assert!(!write_one_sector(&storage.path("ext4")), "the sector size is known in advance");
     assert!(write_one_sector(&storage.path("overlay")), "only the write reveals the sector size");
+    crate::disk_queue::refuse(libc::SYS_io_uring_setup);
+    std::fs::remove_file(storage.path("overlay/blank.raw")).unwrap();
+    assert!(write_one_sector(&storage.path("overlay")), "threads fall back in the same way");
 }
 
 #[tokio::test]

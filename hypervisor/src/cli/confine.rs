@@ -21,7 +21,7 @@ pub fn enter(confinement: Option<Confinement>) -> Result<()> {
         tracing::warn!(%error, "userfaultfd is unavailable; a restore will load all memory first");
     }
     if let Err(error) = reserve_rings() {
-        tracing::warn!(%error, "io_uring is unavailable; disks will use the host's page cache");
+        tracing::warn!(%error, "io_uring is unavailable; disks will use threads");
     }
     let protection =
         bellwether_jail::enter(&confinement, Profile::Vmm).context("enter the jail")?;

@@ -28,6 +28,7 @@ mod ring;
 mod rings;
 mod saved;
 mod submit;
+mod threads;
 mod worker;
 
 pub use copier::Copier;

@@ -11,14 +11,11 @@ use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, opcode, squeue, types};
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::time::Timespec;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::rings::{self, SLOTS};
-use super::submit::{Done, Io, Submission, allocate};
-use crate::kvm::kick::borrow_event;
+use super::submit::{Done, Io, Submission, allocate, wait_readable};
 
 /// The delay before retrying a submission for which the kernel had no memory.
 const SUBMIT_RETRY_DELAY: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
@@ -32,9 +29,6 @@ pub struct Ring {
     /// The submissions in flight, indexed by their `user_data`.
     slots: Vec<Option<Submission>>,
     free: Vec<usize>,
-    /// For each slot, whether its request was submitted while the file used direct I/O.
-    was_direct: [bool; SLOTS],
-    is_direct: bool,
 }
 
 impl Ring {
@@ -43,7 +37,7 @@ impl Ring {
         let slots = (0..SLOTS).map(|_| None).collect();
         let (file, free) = (file.try_clone()?, (0..SLOTS).collect());
         let ring = ManuallyDrop::new(rings::take()?);
-        Ok(Self { ring, file, slots, free, was_direct: [false; SLOTS], is_direct: true })
+        Ok(Self { ring, file, slots, free })
     }
 
     pub fn submit(&mut self, submissions: impl Iterator<Item = Submission>) {
@@ -55,7 +49,6 @@ impl Ring {
 
     fn push(&mut self, submission: Submission) {
         let slot = self.free.pop().expect("there are as many slots as submissions");
-        self.was_direct[slot] = self.is_direct;
         let submission = self.slots[slot].insert(submission);
         let entry = entry(&self.file, submission).user_data(slot as u64);
         // SAFETY: the entry refers to a file that `self` keeps open, and to a buffer that the slot owns. The buffer
@@ -82,7 +75,6 @@ impl Ring {
     }
 
     pub fn take_done(&mut self, into: &mut Vec<Done>) {
-        let mut refused = Vec::new();
         for entry in self.ring.completion() {
             let slot = entry.user_data() as usize;
             let Some(submission) = self.slots.get_mut(slot).and_then(Option::take) else {
@@ -90,11 +82,6 @@ impl Ring {
             };
             self.free.push(slot);
             let result = entry.result();
-            let is_transfer = matches!(submission, Submission::One(_, Io::Read(_) | Io::Write(_)));
-            if result == -libc::EINVAL && is_transfer && self.was_direct[slot] {
-                refused.push(submission);
-                continue;
-            }
             // For `fallocate`, NFS checks the process's credentials rather than those of the open file, so it may
             // refuse a jailed VMM. Retry without io_uring: `allocate` falls back to the jailer if it is refused too.
             if result == -libc::EACCES
@@ -107,27 +94,6 @@ impl Ring {
             let moved = usize::try_from(result);
             into.push((submission, moved.map_err(|_| io::Error::from_raw_os_error(-result))));
         }
-        if !refused.is_empty() {
-            self.stop_direct_io();
-            self.submit(refused.into_iter());
-        }
-    }
-
-    /// Falls back to buffered I/O. Some storage needs direct requests to be larger than a sector, and reports that only
-    /// at the first write. The page cache accepts requests of any size, and the kernel keeps it coherent with the
-    /// direct requests that are still in flight.
-    fn stop_direct_io(&mut self) {
-        if !std::mem::replace(&mut self.is_direct, false) {
-            return;
-        }
-        let flags = fcntl_getfl(&self.file);
-        match flags.and_then(|flags| fcntl_setfl(&self.file, flags - OFlags::DIRECT)) {
-            Ok(()) => tracing::warn!(
-                "the storage rejected direct I/O; falling back to the host's page cache"
-            ),
-            // The retried request will fail again, and will then be handled like any other disk error.
-            Err(error) => tracing::warn!(%error, "cannot disable direct I/O on a disk"),
-        }
     }
 
     /// Waits for a completion or, if `doorbell` is given, a queue notification.
@@ -135,13 +101,7 @@ impl Ring {
         let again = if self.enter() { None } else { Some(&SUBMIT_RETRY_DELAY) };
         // SAFETY: the ring's descriptor is open for as long as `self` is borrowed.
         let ring = unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) };
-        let fds = [ring, doorbell.map_or(ring, borrow_event)];
-        let mut fds = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
-        // If a signal interrupts the wait, the caller finds no completion and waits again.
-        let _woken = poll(&mut fds[..1 + usize::from(doorbell.is_some())], again);
-        if let Some(doorbell) = doorbell.filter(|_| !fds[1].revents().is_empty()) {
-            let _rung = doorbell.read();
-        }
+        wait_readable(ring, doorbell, again);
     }
 }
 
@@ -187,9 +147,11 @@ fn entry(file: &File, submission: &mut Submission) -> squeue::Entry {
 mod tests {
     use std::os::unix::fs::FileExt;
 
+    use rustix::fs::{OFlags, fcntl_setfl};
+
     use super::super::buffers::Buffers;
     use super::super::execute::Job;
-    use super::super::submit::Part;
+    use super::super::submit::{Part, is_refused_transfer, stop_direct_io};
     use super::*;
 
     /// Storage with 4 KiB sectors rejects direct writes of 512 bytes. This test gets the same error from ordinary
@@ -206,11 +168,19 @@ mod tests {
             part.bytes_mut().fill(7);
             Submission::One(Job::placeholder(), Io::Write(part))
         }));
-        let mut done = Vec::new();
-        while done.len() < 2 {
-            ring.wait(None);
-            ring.take_done(&mut done);
-        }
+        let complete = |ring: &mut Ring| {
+            let mut done = Vec::new();
+            while done.len() < 2 {
+                ring.wait(None);
+                ring.take_done(&mut done);
+            }
+            done
+        };
+        let first = complete(&mut ring);
+        assert!(first.iter().all(|done| is_refused_transfer(done) || done.1.is_ok()));
+        stop_direct_io(&file);
+        ring.submit(first.into_iter().map(|(submission, _)| submission));
+        let done = complete(&mut ring);
         assert!(done.iter().all(|(_, outcome)| matches!(outcome, Ok(100))));
         let mut written = [0; 200];
         file.read_exact_at(&mut written, 0).unwrap();

@@ -1,26 +1,32 @@
-//! Disk operations, and the two I/O backends that execute them.
+//! Disk operations, and the I/O backends that execute them.
 //!
 //! | backend | used for | requests in flight |
 //! |---|---|---|
 //! | [`Ring`] | direct I/O | many, completing in any order |
-//! | system calls | buffered I/O, and images that are not raw | one |
+//! | [`Threads`] | hosts without io_uring, and storage without direct I/O of single sectors | the same |
+//! | system calls | `cache=host`, and images that are not raw | one |
 //!
-//! A request takes the same steps on both ([`super::execute`]); only the concurrency differs.
+//! A request takes the same steps on each ([`super::execute`]); only the concurrency differs.
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
 use bellwether_broker::fs::fallocate;
 use bellwether_types::DiskCache;
-use rustix::fs::FallocateFlags;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::time::Timespec;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::buffers::Buffer;
 use super::disk::Disk;
 use super::execute::Job;
 use super::ring::Ring;
+use super::threads::{THREADS_MAX, Threads};
+use crate::kvm::kick::borrow_event;
 
 /// The maximum number of requests in flight, enough to keep any storage busy. The others wait in their queue.
 pub const REQUESTS_MAX: usize = 64;
@@ -67,34 +73,37 @@ pub type Done = (Submission, io::Result<usize>);
 /// The I/O backend of a disk.
 pub enum IoBackend {
     Ring(Box<Ring>),
+    Threads(Threads),
     /// Synchronous system calls. Holds their results until they are collected.
     Calls(Vec<Done>),
 }
 
 impl IoBackend {
-    /// Chooses io_uring with direct I/O, or buffered system calls if either is disabled or unavailable. Direct I/O
-    /// without io_uring is not used, because every call would wait for the storage.
+    /// Chooses the backend, and turns on direct I/O if the disk is to use it.
     pub fn choose(disk: &Disk, cache: DiskCache) -> Self {
+        if cache != DiskCache::None || !disk.is_raw() {
+            return Self::Calls(Vec::new());
+        }
         let path = disk.path().display();
-        let ring = match cache {
-            DiskCache::None if disk.is_raw() => Ring::new(disk.file()),
-            _ => return Self::Calls(Vec::new()),
-        };
-        match ring.and_then(|ring| disk.bypass_cache().map(|()| ring)) {
-            Ok(ring) => {
-                tracing::debug!(disk = %path, "using direct I/O");
-                Self::Ring(Box::new(ring))
+        match disk.bypass_cache().map(|()| Ring::new(disk.file())) {
+            Ok(Ok(ring)) => return Self::Ring(Box::new(ring)),
+            Ok(Err(error)) => {
+                tracing::warn!(disk = %path, %error, "io_uring is unavailable; using threads");
             }
             Err(error) => {
                 tracing::warn!(disk = %path, %error, "direct I/O is unavailable; using the host's page cache");
-                Self::Calls(Vec::new())
             }
         }
+        Threads::new(disk.file()).map(Self::Threads).unwrap_or_else(|error| {
+            tracing::warn!(disk = %path, %error, "the disk serves one request at a time");
+            Self::Calls(Vec::new())
+        })
     }
 
     pub fn requests_max(&self) -> usize {
         match self {
             Self::Ring(_) => REQUESTS_MAX,
+            Self::Threads(_) => THREADS_MAX,
             Self::Calls(_) => 1,
         }
     }
@@ -102,17 +111,26 @@ impl IoBackend {
     pub fn submit(&mut self, disk: &Disk, submissions: impl Iterator<Item = Submission>) {
         match self {
             Self::Ring(ring) => ring.submit(submissions),
+            Self::Threads(threads) => submissions.for_each(|it| threads.submit(it)),
             Self::Calls(done) => done.extend(submissions.map(|mut submission| {
-                let outcome = call(disk, &mut submission);
+                let outcome = match &mut submission {
+                    // The image may not be raw.
+                    Submission::One(_, Io::Read(part)) => {
+                        let offset = part.offset;
+                        disk.read_at(part.bytes_mut(), offset)
+                    }
+                    other => call(disk.file(), other),
+                };
                 (submission, outcome)
             })),
         }
     }
 
-    /// Whether [`Self::take_done`] may find something. It is cheap enough to spin on.
+    /// Whether [`Self::take_done`] is known to find something. It is cheap enough to spin on.
     pub fn has_done(&mut self) -> bool {
         match self {
             Self::Ring(ring) => ring.has_done(),
+            Self::Threads(_) => false,
             Self::Calls(done) => !done.is_empty(),
         }
     }
@@ -121,24 +139,73 @@ impl IoBackend {
     pub fn take_done(&mut self, into: &mut Vec<Done>) {
         match self {
             Self::Ring(ring) => ring.take_done(into),
+            Self::Threads(threads) => threads.take_done(into),
             Self::Calls(done) => into.append(done),
         }
     }
 
     /// Waits for a completion or, if `doorbell` is given, a queue notification.
     pub fn wait(&mut self, doorbell: Option<&EventFd>) {
-        if let Self::Ring(ring) = self {
-            ring.wait(doorbell);
+        match self {
+            Self::Ring(ring) => ring.wait(doorbell),
+            Self::Threads(threads) => threads.wait(doorbell),
+            Self::Calls(_) => {}
         }
     }
 }
 
-fn call(disk: &Disk, submission: &mut Submission) -> io::Result<usize> {
-    let file = disk.file();
+/// Waits until `completions` is readable, or the doorbell rings.
+pub fn wait_readable(
+    completions: BorrowedFd,
+    doorbell: Option<&EventFd>,
+    limit: Option<&Timespec>,
+) {
+    let fds = [completions, doorbell.map_or(completions, borrow_event)];
+    let mut fds = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+    // If a signal interrupts the wait, the caller finds no completion and waits again.
+    let _woken = poll(&mut fds[..1 + usize::from(doorbell.is_some())], limit);
+    if let Some(doorbell) = doorbell.filter(|_| !fds[1].revents().is_empty()) {
+        let _rung = doorbell.read();
+    }
+}
+
+/// Whether a disk uses direct I/O. Some storage needs direct requests to be larger than a sector, and reports that only
+/// at the first write. The disk then falls back to the page cache, which accepts any size.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum DirectIo {
+    On,
+    /// The storage has refused a request. The disk falls back once no request is in flight.
+    Refused,
+    Off,
+}
+
+impl DirectIo {
+    pub fn of(file: &File) -> Self {
+        let is_on = fcntl_getfl(file).is_ok_and(|flags| flags.contains(OFlags::DIRECT));
+        if is_on { Self::On } else { Self::Off }
+    }
+}
+
+/// Whether a read or write has failed as unaligned direct I/O does.
+pub fn is_refused_transfer(done: &Done) -> bool {
+    matches!(done, (Submission::One(_, Io::Read(_) | Io::Write(_)), Err(error))
+        if error.raw_os_error() == Some(libc::EINVAL))
+}
+
+pub fn stop_direct_io(file: &File) {
+    match fcntl_getfl(file).and_then(|flags| fcntl_setfl(file, flags - OFlags::DIRECT)) {
+        Ok(()) => tracing::warn!("the storage rejected direct I/O; using the host's page cache"),
+        // The retried request will fail again, and will then be handled like any other disk error.
+        Err(error) => tracing::warn!(%error, "cannot disable direct I/O on a disk"),
+    }
+}
+
+/// Executes a submission on a raw disk, and waits for it.
+pub fn call(file: &File, submission: &mut Submission) -> io::Result<usize> {
     match submission {
         Submission::One(_, Io::Read(part)) => {
             let offset = part.offset;
-            disk.read_at(part.bytes_mut(), offset)
+            file.read_at(part.bytes_mut(), offset)
         }
         Submission::One(_, Io::Write(part)) => file.write_at(part.bytes(), part.offset),
         Submission::One(_, Io::Allocate { how, range }) => allocate(file, *how, range),

@@ -25,7 +25,7 @@ use super::execute::{Executor, Job, Next, STATUS_IO_ERROR, STATUS_OK};
 use super::fault::Fault;
 use super::polling::Polling;
 use super::request::{Parsed, Request, parse};
-use super::submit::{Done, IoBackend, Submission};
+use super::submit::{DirectIo, Done, IoBackend, Submission, is_refused_transfer, stop_direct_io};
 use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
 use crate::clock;
@@ -107,6 +107,7 @@ struct Worker<'a> {
     shared: &'a Shared,
     executor: Executor<'a>,
     way: IoBackend,
+    direct_io: DirectIo,
     /// Number of requests taken but not yet completed.
     under_way: usize,
     /// Operations that are ready to be submitted.
@@ -133,6 +134,7 @@ impl<'a> Worker<'a> {
             shared,
             executor: Executor::new(shared),
             way,
+            direct_io: DirectIo::of(shared.disk.file()),
             under_way: 0,
             ready: Vec::new(),
             unsynced: Vec::new(),
@@ -211,6 +213,8 @@ impl<'a> Worker<'a> {
             _ if active.queues.is_empty() => return false,
             0 if !takes => return false,
             0 => &mut self.driver_polling,
+            // Spinning would only take CPU time from the pool.
+            _ if matches!(self.way, IoBackend::Threads(_)) => return false,
             _ => &mut self.storage_polling,
         };
         polling.spin(|| self.way.has_done() || takes && active.has_available(memory))
@@ -235,6 +239,10 @@ impl<'a> Worker<'a> {
     /// Takes requests from the queues while there is capacity. Returns a reason if the worker must stop taking requests
     /// and leave the vCPU gate.
     fn take(&mut self, active: &mut Active) -> Option<Pass> {
+        if self.direct_io == DirectIo::Refused && self.under_way == 0 {
+            stop_direct_io(self.shared.disk.file());
+            self.direct_io = DirectIo::Off;
+        }
         while self.has_room() {
             if self.is_refused || !self.may_submit() {
                 return Some(Pass::Closed);
@@ -273,7 +281,14 @@ impl<'a> Worker<'a> {
 
     /// Whether another request can be taken. Failed requests are retried one at a time.
     fn has_room(&self) -> bool {
-        let most = if self.despite.is_some() { 1 } else { self.way.requests_max() };
+        let most = match self.direct_io {
+            DirectIo::Refused => 0,
+            // A cached write with O_DSYNC ends in a sync. The kernel reports a lost write to only one of two concurrent
+            // syncs, so that write could be acknowledged.
+            DirectIo::Off if self.shared.disk.writes_through() => 1,
+            _ if self.despite.is_some() => 1,
+            _ => self.way.requests_max(),
+        };
         self.under_way < most && self.executor.buffers.has_room()
     }
 
@@ -350,8 +365,15 @@ impl<'a> Worker<'a> {
     }
 
     /// Processes the result of a submission.
-    fn settle(&mut self, active: &mut Active, (submission, outcome): Done) {
+    fn settle(&mut self, active: &mut Active, done: Done) {
+        let needs_cache = self.direct_io != DirectIo::Off && is_refused_transfer(&done);
+        let (submission, outcome) = done;
         match submission {
+            Submission::One(job, io) if needs_cache => {
+                self.direct_io = DirectIo::Refused;
+                self.executor.give_up(io);
+                self.put_aside(active, job);
+            }
             Submission::One(mut job, io) => {
                 let outcome = self.executor.done(&mut job, io, outcome);
                 self.advance_or_fail(active, job, outcome);
