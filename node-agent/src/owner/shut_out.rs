@@ -4,7 +4,7 @@
 //! waits for the old locks, as it does on any other storage.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::Failure;
@@ -12,6 +12,7 @@ use bellwether_claim::claim_path;
 use bellwether_claim::ownership::{self, ObservedClaim};
 use bellwether_lease::promise::{Holder, QuietWatch};
 use bellwether_types::Epoch;
+use tokio::sync::{Mutex, Semaphore};
 
 use super::files::{on_storage, within};
 use super::{Prepare, VmHost};
@@ -120,20 +121,56 @@ where
 /// holder's writes, it stalls the test write too, and this call is slow. The caller can therefore tell a stalled
 /// storage from a dead holder.
 async fn look(root: &Path, claim: &Path) -> Result<Option<ObservedClaim>, Failure> {
-    let (root, path) = (root.to_owned(), claim.to_owned());
-    let look = move || {
-        let seen = ownership::observe_claim(&path)?;
-        if seen.is_some() {
-            let _a_refusal_is_an_answer_too = ownership::write_like_a_holder(&root);
+    static TEST_WRITES: SharedWrites = SharedWrites::new();
+    let (storage, path) = (root.to_owned(), claim.to_owned());
+    let seen = on_storage(claim, move || Ok(ownership::observe_claim(&path)?)).await?;
+    if seen.is_some() {
+        let write = move || {
+            let _a_refusal_is_an_answer_too = ownership::write_like_a_holder(&storage);
+            Ok(())
+        };
+        TEST_WRITES.run(root, on_storage(claim, write)).await?;
+    }
+    Ok(seen)
+}
+
+/// Lets the watches of many VMs share their test writes. Each write is synced, so a hundred of them in each round would
+/// make the storage look stalled.
+struct SharedWrites {
+    turns: Semaphore,
+    /// The storage and the start time of the last write that has completed.
+    last: Mutex<Option<(PathBuf, Instant)>>,
+}
+
+impl SharedWrites {
+    /// Several writes run at once, because waiting for a turn lengthens a watch's round.
+    const AT_ONCE: usize = 4;
+
+    const fn new() -> Self {
+        Self { turns: Semaphore::const_new(Self::AT_ONCE), last: Mutex::const_new(None) }
+    }
+
+    /// Returns once a write to `storage` that began after this call has completed. It runs `write` if there is none.
+    async fn run<E>(
+        &self,
+        storage: &Path,
+        write: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        let called = Instant::now();
+        let _turn = self.turns.acquire().await;
+        let last = self.last.lock().await.clone();
+        if !last.is_some_and(|(written, began)| written == storage && began > called) {
+            let began = Instant::now();
+            write.await?;
+            *self.last.lock().await = Some((storage.to_owned(), began));
         }
-        Ok(seen)
-    };
-    on_storage(claim, look).await
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::cell::Cell;
 
     use bellwether_types::PausePromise;
 
@@ -154,6 +191,22 @@ mod tests {
             })))
         };
         watch_holder(Epoch(ours), 1, look).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn watches_share_a_successful_write_that_began_after_their_read() {
+        // The first writes begin before the other watches ask, so they serve only their own.
+        for (outcome, expected) in [(Ok(()), 5..=8), (Err(()), 20..=20)] {
+            let (shared, writes) = (SharedWrites::new(), Cell::new(0));
+            let write = async || {
+                tokio::task::yield_now().await;
+                writes.set(writes.get() + 1);
+                outcome
+            };
+            let watches = (0..20).map(|_| shared.run(Path::new("/storage"), write()));
+            assert_eq!(futures::future::join_all(watches).await, [outcome; 20]);
+            assert!(expected.contains(&writes.get()), "{writes:?}");
+        }
     }
 
     #[tokio::test]
