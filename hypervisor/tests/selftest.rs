@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_bellwether-vmm");
-const HOST_CHECKS: [&str; 5] = ["kvm", "guest", "userfaultfd", "io-uring", "huge-pages"];
+const HOST_CHECKS: [&str; 6] = ["kvm", "guest", "userfaultfd", "io-uring", "huge-pages", "tpm"];
 
 pub fn selftest(directory: &Path) -> Command {
     let mut command = Command::new(PROGRAM);

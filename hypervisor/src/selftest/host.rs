@@ -1,14 +1,22 @@
-//! The checks of the host's kernel.
+//! The checks of the host's kernel and programs.
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use bellwether_memory::{HugePageError, Userfaultfd, probe_huge_pages};
 use bellwether_types::Processor;
 
 use super::Finding;
 use crate::devices::block::probe_io_uring;
+use crate::devices::tpm::TpmError;
+use crate::devices::tpm::swtpm::Swtpm;
 use crate::kvm::{KvmError, cpu_model};
 
 /// The module parameters that turn hardware-assisted paging on and off.
 const NESTED_PAGING: [(&str, &str); 2] = [("kvm_intel", "ept"), ("kvm_amd", "npt")];
+/// Short enough that the agent still gets the report if swtpm hangs.
+const SWTPM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn kvm() -> Finding {
     let disabled = NESTED_PAGING.into_iter().find(|(module, parameter)| {
@@ -71,8 +79,8 @@ pub fn io_uring() -> Finding {
     match probe_io_uring() {
         Ok(()) => Finding::ok("disks can have many requests in flight"),
         Err(error) => Finding::warning(format!(
-            "io_uring is unavailable ({error}), so disks serve one request at a time through the \
-             page cache; set the sysctl kernel.io_uring_disabled to 0, on Linux 5.6 or later"
+            "io_uring is unavailable ({error}), so disks use threads, which is slower; set the \
+             sysctl kernel.io_uring_disabled to 0, on Linux 5.10 or later"
         )),
     }
 }
@@ -91,10 +99,41 @@ pub fn huge_pages() -> Finding {
     }
 }
 
+pub fn tpm() -> Finding {
+    if bellwether_jail::swtpm::find().is_none() {
+        return Finding::ok("swtpm is not installed, so this host takes no VMs with a TPM");
+    }
+    judge_tpm(bellwether_jail::swtpm::start())
+}
+
+fn judge_tpm(control: io::Result<UnixStream>) -> Finding {
+    let started = control.map_err(TpmError::Start).and_then(|control| {
+        let swtpm = Swtpm::connect(control, SWTPM_TIMEOUT)?;
+        swtpm.power_on(None, None)?;
+        Ok(swtpm.blobs()?)
+    });
+    match started {
+        Ok(_) => Finding::ok("swtpm starts a TPM and returns its state"),
+        Err(error) => Finding::warning(format!(
+            "VMs with a TPM cannot start ({error}); look in dmesg for an AppArmor or SELinux \
+             denial of swtpm, and allow that access"
+        )),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::CheckStatus;
     use super::*;
+
+    #[test]
+    fn swtpm_is_started_and_a_refused_socket_is_a_warning() {
+        let working = judge_tpm(bellwether_jail::swtpm::start());
+        assert_eq!(working.verdict, CheckStatus::Ok, "{working:?}");
+        let refused = judge_tpm(UnixStream::pair().map(|(ours, _)| ours));
+        assert_eq!(refused.verdict, CheckStatus::Warning);
+        assert!(refused.text.contains("AppArmor"), "{refused:?}");
+    }
 
     #[test]
     fn shadow_paging_is_a_warning_and_a_missing_capability_is_a_failure() {

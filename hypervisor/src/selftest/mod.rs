@@ -77,6 +77,7 @@ pub fn run(directory: Option<&Path>) -> Report {
         ("userfaultfd", host::userfaultfd()),
         ("io-uring", host::io_uring()),
         ("huge-pages", host::huge_pages()),
+        ("tpm", host::tpm()),
     ];
     findings.extend(directory.map(|directory| ("direct-io", storage::direct_io(directory))));
     let ok = findings.iter().all(|(_, finding)| finding.verdict != CheckStatus::Failed);

@@ -26,7 +26,7 @@ enum DirectIo {
 }
 
 pub fn direct_io(directory: &Path) -> Finding {
-    const EFFECT: &str = "so disks there serve one request at a time through the page cache";
+    const EFFECT: &str = "so disks there use the page cache, which lengthens downtime";
     let name = directory.display();
     match probe_with_timeout(directory) {
         Ok(DirectIo::Sector) => Finding::ok(format!("{name} accepts direct I/O of single sectors")),

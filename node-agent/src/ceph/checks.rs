@@ -14,6 +14,9 @@ const REQUIRED: [&str; 2] = ["mds_session_blocklist_on_timeout", "mds_session_bl
 const EXPIRY: &str = "mon_osd_blocklist_default_expire";
 /// The minimum acceptable lifetime of a blocklist entry: one day.
 const EXPIRY_MIN_S: f64 = 86_400.0;
+/// Ceph's default for `max_file_size`. It is too small for large disks, and for the state file of the largest VM.
+const FILE_BYTES_DEFAULT: u64 = 1 << 40;
+const FILE_BYTES_ADVISED: u64 = 64 << 40;
 
 #[derive(Deserialize)]
 struct Cluster {
@@ -65,5 +68,18 @@ pub async fn blocklist_lasts(ceph: &CephCommand) -> Result<(), String> {
         "a host that Ceph evicts by itself is blocklisted for only {seconds} s, and could write \
          again after a longer hang; run `ceph config set mon {EXPIRY} {}`",
         super::BLOCKLIST_S
+    ))
+}
+
+/// Checks that the limit on the size of a file has been raised.
+pub async fn allows_large_files(ceph: &CephCommand) -> Result<(), String> {
+    let (bytes, name) = ceph.file_bytes_max().await?;
+    if bytes > FILE_BYTES_DEFAULT {
+        return Ok(());
+    }
+    Err(format!(
+        "no disk or state file can be larger than {} GiB; run `ceph fs set {name} max_file_size \
+         {FILE_BYTES_ADVISED}`",
+        bytes >> 30
     ))
 }

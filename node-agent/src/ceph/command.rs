@@ -35,6 +35,9 @@ struct MdsMap {
     #[serde(rename = "in")]
     ranks: Vec<i64>,
     info: BTreeMap<String, Daemon>,
+    #[serde(default)]
+    fs_name: String,
+    max_file_size: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -56,7 +59,7 @@ impl FsDump {
     /// The MDS daemon that serves each rank. Fails during an MDS failover.
     fn serving(&self) -> Result<Vec<String>, String> {
         let mut names = Vec::new();
-        for MdsMap { ranks, info } in self.filesystems.iter().map(|it| &it.mdsmap) {
+        for MdsMap { ranks, info, .. } in self.filesystems.iter().map(|it| &it.mdsmap) {
             for rank in ranks {
                 let serves = |it: &&Daemon| {
                     let is_up = matches!(it.state.as_str(), "up:active" | "up:stopping");
@@ -155,6 +158,13 @@ impl CephCommand {
             daemons.iter().map(|daemon| [&["tell", daemon.as_str()][..], words].concat()).collect();
         let answers: Vec<_> = commands.iter().map(|words| self.ask::<T>(words)).collect();
         try_join_all(answers).await
+    }
+
+    /// The smallest `max_file_size` of the file systems that the Ceph user can see, and the name of the one that has it.
+    pub async fn file_bytes_max(&self) -> Result<(u64, String), String> {
+        let all = self.ask::<FsDump>(&["fs", "dump"]).await?.filesystems.into_iter();
+        let limits = all.filter_map(|it| Some((it.mdsmap.max_file_size?, it.mdsmap.fs_name)));
+        limits.min().ok_or_else(|| "`ceph fs dump` shows no max_file_size".to_owned())
     }
 
     /// Returns the ID and address of each of `clients` that has a session with an MDS of any rank.

@@ -237,11 +237,13 @@ impl Ceph {
             Ok(()) => checks::blocklist_lasts(&self.command).await.map_err(|why| ("warning", why)),
             Err(why) => Err(("failed", why)),
         };
+        let sizes = checks::allows_large_files(&self.command).await.map_err(|why| ("warning", why));
         let failed = |why| ("failed", why);
         vec![
             finding("ceph-mount", mounts, "the mount options are safe"),
             finding("eviction", eviction.map_err(failed), "this node may evict Ceph clients"),
             finding("blocklist", blocklist, "Ceph blocklists every client that it evicts"),
+            finding("file-size", sizes, "files can be larger than 1 TiB"),
         ]
     }
 }

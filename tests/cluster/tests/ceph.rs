@@ -130,6 +130,7 @@ async fn validates(site: &Site) -> Result<()> {
             ensure!(verdict_of(&found, node, check)? == "ok", "{node} {check}: {found}");
         }
         ensure!(verdict_of(&found, node, "ceph-mount")? == "warning", "ceph-fuse: {found}");
+        ensure!(verdict_of(&found, node, "file-size")? == "warning", "the default limit: {found}");
     }
     let set = ["tell", "mds.m0", "config", "set", "mds_session_blocklist_on_timeout"];
     run(Command::new("ceph").args(set).arg("false"))?;
