@@ -27,8 +27,8 @@ pub struct Args {
     /// Without cargo-nextest, `test` uses `cargo test`
     #[arg(long)]
     tools: bool,
-    /// Also install what the tests of CephFS, logins and monitoring run against: Ceph, slapd, Prometheus
-    /// and aiosmtpd from apt, and schemathesis and PowerShell into target/tools. Debian starts slapd and
+    /// Also install what the tests of CephFS, logins and monitoring run against: Ceph, slapd, Samba, Prometheus
+    /// and aiosmtpd from apt, and schemathesis and PowerShell into target/tools. Debian starts slapd, Samba and
     /// Prometheus as services; the tests start their own, so you can disable those
     #[arg(long)]
     servers: bool,

@@ -44,8 +44,8 @@ pub struct Args {
     /// List the parts of the full suite, and what each runs
     #[arg(long)]
     list: bool,
-    /// Run only the tests against Ceph, slapd, an OpenID Connect provider, Prometheus, a mail server, schemathesis
-    /// and PowerShell. Installs them first; see `cargo xtask setup --help`
+    /// Run only the tests against Ceph, slapd, Samba, an OpenID Connect provider, Prometheus, a mail server,
+    /// schemathesis and PowerShell. Installs them first; see `cargo xtask setup --help`
     #[arg(long)]
     servers: bool,
     /// Also run the checks of `cargo xtask verify --static`, as CI does. Clippy runs in the idle time of the cluster

@@ -12,12 +12,14 @@ use crate::setup;
 
 const NODE: [(&str, &[&str]); 2] = [("node", &["nodejs"]), ("npm", &["npm"])];
 const BROWSER: [(&str, &[&str]); 1] = [("/usr/bin/chromium", &["chromium"])];
-const SERVERS: [(&str, &[&str]); 8] = [
+const SERVERS: [(&str, &[&str]); 10] = [
     ("ceph-mon", &["ceph-mon", "ceph-common"]),
     ("ceph-osd", &["ceph-osd"]),
     ("ceph-mds", &["ceph-mds"]),
     ("ceph-fuse", &["ceph-fuse"]),
     ("/usr/sbin/slapd", &["slapd"]),
+    ("/usr/share/doc/samba-ad-dc/copyright", &["samba-ad-dc", "samba-ad-provision"]),
+    ("ldbmodify", &["ldb-tools"]),
     ("prometheus", &["prometheus"]),
     ("/usr/lib/python3/dist-packages/aiosmtpd/smtp.py", &["python3-aiosmtpd"]),
     ("/usr/share/doc/python3-venv/copyright", &["python3-venv"]),
@@ -68,7 +70,7 @@ pub fn ensure_browser() -> Result<()> {
     ensure_modules()
 }
 
-/// Installs Ceph, slapd, Prometheus, a mail server, schemathesis and PowerShell.
+/// Installs Ceph, slapd, Samba, Prometheus, a mail server, schemathesis and PowerShell.
 pub fn ensure_servers() -> Result<()> {
     setup::ensure(&SERVERS)?;
     ensure_modules()?;

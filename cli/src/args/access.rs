@@ -22,7 +22,7 @@ use crate::parse;
 pub struct LoginArgs {
     /// The address of the web console on any controller [default: that of the current context]
     pub url: Option<String>,
-    /// A local user, or USER@DIRECTORY [default: the user of the last login]
+    /// A local user, USER@DIRECTORY or DOMAIN\USER [default: the last one]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     /// Trust the CA certificates in this PEM file

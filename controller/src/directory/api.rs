@@ -76,10 +76,10 @@ impl DirectoriesApi {
     ) -> Result<v1::DirectoryTest, Status> {
         let directory =
             self.controller.state().directories.get(&request.name).cloned().map_err(refusal)?;
+        let user =
+            request.user.strip_suffix(&format!("@{}", request.name)).unwrap_or(&request.user);
         let Account { server, dn, name, groups } =
-            probe(&directory, &self.controller.proxy, &request.user)
-                .await
-                .map_err(outbound_status)?;
+            probe(&directory, &self.controller.proxy, user).await.map_err(outbound_status)?;
         if request.user.is_empty() {
             return Ok(v1::DirectoryTest { server, ..v1::DirectoryTest::default() });
         }

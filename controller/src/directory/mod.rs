@@ -5,6 +5,7 @@
 
 mod api;
 mod convert;
+mod logon_name;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,6 +23,7 @@ use tonic::Status;
 use crate::base::controller::Controller;
 
 pub use self::api::add_routes;
+pub use self::logon_name::{account_name, refuse_logon_name};
 
 /// How many logins may query one directory at a time, and how long another login waits for its turn.
 const LOGINS_MAX: usize = 16;

@@ -59,8 +59,17 @@ impl IdentityApi {
         }
         let ldap = controller.state().directories.ldap_names();
         let (account, now_ms) = (account_of(&name, &ldap), controller.clock.now_ms());
-        let attempt =
+        let mut attempt =
             controller.part::<Logins>().throttle.begin(Some(&account), caller.address, now_ms)?;
+        let name = match directory::account_name(controller, &name).await {
+            Ok(name) => name,
+            Err(status) => {
+                attempt.refund();
+                return Err(status);
+            }
+        };
+        // An account's other names must give no further guesses. The error hides that the name has an account.
+        attempt.charge(Some(&account_of(&name, &ldap)), now_ms).map_err(|_| wrong_login(&ldap))?;
         let reply = match self.check(&name, &ldap, &request).await {
             Ok(LoginResult::Wrong) => return Err(wrong_login(&ldap)),
             Ok(LoginResult::Local(proof)) => {

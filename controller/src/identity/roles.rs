@@ -45,6 +45,8 @@ impl IdentityApi {
 
     pub(super) async fn add_grant(&self, request: v1::RoleGrant) -> Result<v1::RoleGrant, Status> {
         let grant = grant_from(request)?;
+        crate::directory::refuse_logon_name(&self.controller, &grant.subject, grant.is_group)
+            .await?;
         let reply = grant_view(&grant);
         self.commit(AuthChange::AddGrant(grant)).await?;
         Ok(reply)

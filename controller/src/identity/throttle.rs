@@ -52,6 +52,7 @@ struct Buckets {
 /// failure.
 pub struct Attempt<'a> {
     throttle: &'a Throttle,
+    address: IpAddr,
     keys: Vec<Key>,
 }
 
@@ -64,27 +65,8 @@ impl Throttle {
         address: IpAddr,
         now_ms: u64,
     ) -> Result<Attempt<'_>, Status> {
-        let (mut buckets, address) = (self.lock(), client_of(address));
-        let now = Duration::from_millis(now_ms);
-        let mut keys = vec![Key::Address(address)];
-        if let Some(user) = user {
-            let pair = Key::Pair(user.to_owned(), address);
-            if buckets.familiar.contains(&pair) {
-                keys.clear()
-            } else {
-                keys.push(Key::User(user.to_owned()))
-            }
-            keys.push(pair);
-        }
-        let wait = keys.iter().map(|key| buckets.wait(key, now)).max().unwrap_or_default();
-        if !wait.is_zero() {
-            return Err(rate_limited("too many failed attempts", wait));
-        }
-        buckets.make_room(keys.len(), now);
-        for key in &keys {
-            key.rate().charge(buckets.full_at.entry(key.clone()).or_default(), now, 1);
-        }
-        Ok(Attempt { throttle: self, keys })
+        let mut attempt = Attempt { throttle: self, address: client_of(address), keys: Vec::new() };
+        attempt.charge(user, now_ms).map(|()| attempt)
     }
 
     fn lock(&self) -> MutexGuard<'_, Buckets> {
@@ -110,6 +92,33 @@ impl Buckets {
 }
 
 impl Attempt<'_> {
+    /// Charges the buckets of a user, except those that this attempt has already been charged to.
+    pub fn charge(&mut self, user: Option<&str>, now_ms: u64) -> Result<(), Status> {
+        let (mut buckets, address) = (self.throttle.lock(), self.address);
+        let now = Duration::from_millis(now_ms);
+        let mut keys = vec![Key::Address(address)];
+        if let Some(user) = user {
+            let pair = Key::Pair(user.to_owned(), address);
+            if buckets.familiar.contains(&pair) {
+                keys.clear()
+            } else {
+                keys.push(Key::User(user.to_owned()))
+            }
+            keys.push(pair);
+        }
+        keys.retain(|key| !self.keys.contains(key));
+        let wait = keys.iter().map(|key| buckets.wait(key, now)).max().unwrap_or_default();
+        if !wait.is_zero() {
+            return Err(rate_limited("too many failed attempts", wait));
+        }
+        buckets.make_room(keys.len(), now);
+        for key in &keys {
+            key.rate().charge(buckets.full_at.entry(key.clone()).or_default(), now, 1);
+        }
+        self.keys.extend(keys);
+        Ok(())
+    }
+
     /// Returns the attempt's tokens to the buckets, because the attempt was not a wrong guess. The tokens of earlier
     /// failures are not returned, so entering the right password gives no extra guesses at the one-time code.
     pub fn refund(self) {
@@ -123,7 +132,7 @@ impl Attempt<'_> {
 
     /// Records that the attempt opened a session.
     pub fn succeed(self) {
-        if let Some(pair @ Key::Pair(..)) = self.keys.last() {
+        for pair in self.keys.iter().filter(|key| matches!(key, Key::Pair(..))) {
             let mut buckets = self.throttle.lock();
             buckets.familiar.retain(|it| it != pair);
             if buckets.familiar.len() == FAMILIAR_MAX {

@@ -79,6 +79,7 @@ impl IdentityApi {
         if has_session {
             return self.commit(AuthChange::EndSessions { user }).await;
         }
+        crate::directory::refuse_logon_name(&self.controller, &user, false).await?;
         // The user has no session. Report success only for an existing local user, so that a mistyped name is noticed.
         if user.contains('@') {
             Err(Status::not_found(

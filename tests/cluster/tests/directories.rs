@@ -1,7 +1,8 @@
-//! Logins against a real `slapd` and a real OpenID Connect provider.
+//! Logins against real servers: `slapd`, Samba and an OpenID Connect provider.
 
 mod ldap;
 mod oidc;
+mod samba;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,6 +23,14 @@ async fn with_servers_users_log_in_through_directories() -> Result<()> {
     cases.run("LDAP", ldap::check(&cluster)).await;
     cases.run("OpenID Connect", oidc::check(&mut cluster)).await;
     cases.finish()?;
+    cluster.finish()
+}
+
+#[tokio::test]
+async fn with_servers_users_log_in_through_active_directory() -> Result<()> {
+    let cluster = Cluster::start(Options { agents: false, ..Options::patient(3) }).await?;
+    cluster.wait_for_web().await?;
+    samba::check(&cluster).await?;
     cluster.finish()
 }
 
@@ -78,4 +87,8 @@ fn is_session(reply: &Reply, name: &str, role: &str) -> Result<()> {
         session["grants"].as_array().into_iter().flatten().map(|it| &it["role"]).collect();
     ensure!(session["name"] == name && roles.len() == 1 && *roles[0] == role, "{name}: {reply:?}");
     Ok(())
+}
+
+async fn log_in(rest: &Rest, user: &str, password: &str) -> Result<Reply> {
+    rest.post("/api/v1/login", json!({ "user": user, "password": password })).await
 }

@@ -98,8 +98,10 @@ impl Connection {
         }
     }
 
-    pub async fn check_base(&mut self, base: &str) -> Result<()> {
-        self.search_in(base, Scope::Base, "(objectClass=*)", NO_ATTRIBUTES, 1).await.map(drop)
+    /// Reads the entry with this DN. The empty DN names the server's description of itself.
+    pub async fn read(&mut self, dn: &str, attributes: &[&str]) -> Result<Option<Entry>> {
+        let found = self.search_in(dn, Scope::Base, "(objectClass=*)", attributes, 1).await?;
+        Ok(found.and_then(|mut entries| entries.pop()))
     }
 
     /// The matching entries below `base`, or `None` if there are more than `entries_max`. Referrals are ignored.

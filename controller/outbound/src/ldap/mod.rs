@@ -4,6 +4,7 @@ mod connection;
 mod groups;
 #[cfg(test)]
 mod logins;
+mod logon_name;
 mod message;
 
 use std::time::Duration;
@@ -14,7 +15,9 @@ use ldap3::ldap_escape;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use self::connection::Connection;
+use self::connection::{Connection, NO_ATTRIBUTES};
+pub use self::logon_name::{dns_domain, split_logon_name};
+use self::message::Entry;
 use crate::{Error, Result, Server, within};
 
 /// The timeout for all operations of a login together, counted from when a server has answered.
@@ -22,6 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for a server before trying the next one in parallel. The delay is short, because a login must
 /// finish within 2 s if its user name has no `@DIRECTORY` suffix.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
+/// Active Directory's attribute with the flags of an account, and the flag of a disabled one.
+const ACCOUNT_FLAGS: &str = "userAccountControl";
+const ACCOUNTDISABLE: u32 = 2;
 
 /// A user's account in a directory.
 #[derive(Clone, Default, Debug)]
@@ -50,15 +56,22 @@ pub async fn log_in(
     within(TIMEOUT, account(&mut connection, settings, user, Some(password))).await
 }
 
+/// Translates `DOMAIN\user` or `user@domain` into the name that [`log_in`] takes. An unknown name stays as it is.
+pub async fn login_name(settings: &LdapSettings, ca_pem: &str, name: &str) -> Result<String> {
+    let mut connection = connect(settings, ca_pem).await?;
+    within(TIMEOUT, logon_name::resolve(&mut connection, settings, name)).await
+}
+
 /// Connects and looks up a user. If `user` is empty, it only checks that the base DNs of users and groups can be read,
 /// and returns an account in which only `server` is set.
 pub async fn test(settings: &LdapSettings, ca_pem: &str, user: &str) -> Result<Account> {
     let mut connection = connect(settings, ca_pem).await?;
     if !user.is_empty() {
-        return within(TIMEOUT, account(&mut connection, settings, user, None)).await;
+        let user = within(TIMEOUT, logon_name::resolve(&mut connection, settings, user)).await?;
+        return within(TIMEOUT, account(&mut connection, settings, &user, None)).await;
     }
     for base in [settings.base_dn.as_str(), group_base(settings)] {
-        within(TIMEOUT, connection.check_base(base)).await?;
+        within(TIMEOUT, connection.read(base, NO_ATTRIBUTES)).await?;
     }
     Ok(Account { server: connection.url.clone(), ..Account::default() })
 }
@@ -106,22 +119,42 @@ async fn account(
     password: Option<&str>,
 ) -> Result<Account> {
     let (name, attribute) = (user.to_lowercase(), user_attribute(settings));
-    let refused =
-        |what: &str| Error::Refused(format!("{what} has {attribute} `{}`", excerpt(user)));
-    let filter = user_filter(settings, &name);
-    let found = connection.search(&settings.base_dn, &filter, &[attribute, "memberOf"], 1).await?;
-    let entry = found.ok_or_else(|| refused("more than one entry"))?.pop();
-    let entry = entry.ok_or_else(|| refused("no entry"))?;
+    let unknown = || Error::Refused(format!("no entry has {attribute} `{}`", excerpt(user)));
+    let entry = find(connection, settings, attribute, &name).await?.ok_or_else(unknown)?;
     // Require the name to match the stored one except for case. Servers match loosely (ignoring extra spaces, for
     // example), and each spelling of a name would get its own count of failed logins.
     let stored = entry.values(attribute).find(|value| value.to_lowercase() == name).cloned();
-    let stored = stored.ok_or_else(|| refused("no entry"))?;
+    let stored = stored.ok_or_else(unknown)?;
     if let Some(password) = password {
         connection.bind(&entry.dn, password).await?;
         connection.bind_for_search(settings).await?;
     }
+    // The server refuses a disabled account's bind, but a test makes none.
+    if entry
+        .values(ACCOUNT_FLAGS)
+        .flat_map(|it| it.parse::<u32>())
+        .any(|it| it & ACCOUNTDISABLE != 0)
+    {
+        return Err(Error::Refused(format!("the account `{}` is disabled", excerpt(user))));
+    }
     let groups = groups::of(connection, settings, &entry, &stored).await?;
     Ok(Account { server: connection.url.clone(), dn: entry.dn, name, groups })
+}
+
+/// The user whose `attribute` has this value, with the attributes that a login needs. Refuses if there are several.
+async fn find(
+    connection: &mut Connection,
+    settings: &LdapSettings,
+    attribute: &str,
+    value: &str,
+) -> Result<Option<Entry>> {
+    let (filter, wanted) = (
+        user_filter(settings, attribute, value),
+        [user_attribute(settings), "memberOf", ACCOUNT_FLAGS],
+    );
+    let found = connection.search(&settings.base_dn, &filter, &wanted, 1).await?;
+    let several = || format!("more than one entry has {attribute} `{}`", excerpt(value));
+    Ok(found.ok_or_else(|| Error::Refused(several()))?.pop())
 }
 
 fn user_attribute(settings: &LdapSettings) -> &str {
@@ -136,11 +169,11 @@ fn group_base(settings: &LdapSettings) -> &str {
     if settings.group_base_dn.is_empty() { &settings.base_dn } else { &settings.group_base_dn }
 }
 
-fn user_filter(settings: &LdapSettings, name: &str) -> String {
+fn user_filter(settings: &LdapSettings, attribute: &str, value: &str) -> String {
     // In Active Directory, computers are of the class `user` too.
     let kind =
         if settings.active_directory { "(objectCategory=person)(objectClass=user)" } else { "" };
-    format!("(&({}={}){kind}{})", user_attribute(settings), ldap_escape(name), settings.user_filter)
+    format!("(&({attribute}={}){kind}{})", ldap_escape(value), settings.user_filter)
 }
 
 #[cfg(test)]
@@ -152,7 +185,7 @@ mod tests {
         let settings = LdapSettings { active_directory: true, ..LdapSettings::default() };
         let expected =
             r"(&(sAMAccountName=\2a\29\28a=\5c)(objectCategory=person)(objectClass=user))";
-        assert_eq!(user_filter(&settings, r"*)(a=\"), expected);
+        assert_eq!(user_filter(&settings, user_attribute(&settings), r"*)(a=\"), expected);
     }
 
     #[test]

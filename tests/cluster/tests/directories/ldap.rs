@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::rest::{Reply, Rest};
+use bellwether_cluster_tests::rest::Rest;
 use bellwether_cluster_tests::{Cluster, Server, tool};
 use serde_json::json;
 
 use super::{
-    administrator, bell, bell_fails, grant, is_session, listens, write, write_certificate,
+    administrator, bell, bell_fails, grant, is_session, listens, log_in, write, write_certificate,
 };
 
 const PASSWORD: &str = "ldap-password";
@@ -111,8 +111,4 @@ async fn add_directories(cluster: &Cluster, ca: &str) -> Result<()> {
     bell(cluster, &add(format!("corp --url ldaps://{closed} --url ldaps://{tls}"), ca, &right))
         .await?;
     bell(cluster, &add(format!("upgraded --url ldap://{plain}"), ca, &right)).await.map(drop)
-}
-
-async fn log_in(rest: &Rest, user: &str, password: &str) -> Result<Reply> {
-    rest.post("/api/v1/login", json!({ "user": user, "password": password })).await
 }

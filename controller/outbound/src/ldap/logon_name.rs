@@ -1,0 +1,88 @@
+//! The names with which people log on to Windows: `DOMAIN\user`, and `user@domain`.
+
+use bellwether_proto::v1::LdapSettings;
+use ldap3::ldap_escape;
+
+use super::connection::{Connection, NO_ATTRIBUTES};
+use super::message::Entry;
+use super::{find, user_attribute};
+use crate::Result;
+
+/// Splits a logon name into its user and its domain. Returns `None` for any other name.
+pub fn split_logon_name(name: &str) -> Option<(&str, &str)> {
+    let down_level = name.split_once('\\').map(|(domain, user)| (user, domain));
+    let parts = down_level.or_else(|| name.rsplit_once('@'));
+    parts.filter(|(user, domain)| !user.is_empty() && !domain.is_empty())
+}
+
+/// The DNS name of the domain that holds a DN, in lower case.
+pub fn dns_domain(dn: &str) -> String {
+    // An escaped comma belongs to a value, which could otherwise pose as a component.
+    let dn = dn.to_lowercase().replace("\\\\", "_").replace("\\,", "_");
+    let mut labels = Vec::from_iter(dn.rsplit(',').map_while(|it| it.trim().strip_prefix("dc=")));
+    labels.reverse();
+    labels.join(".")
+}
+
+/// Translates a logon name into the value of its user's login attribute. Any other name is only put in lower case.
+pub async fn resolve(
+    connection: &mut Connection,
+    settings: &LdapSettings,
+    name: &str,
+) -> Result<String> {
+    let (name, attribute) = (name.to_lowercase(), user_attribute(settings));
+    let Some((user, domain)) = split_logon_name(&name).filter(|_| settings.active_directory) else {
+        return Ok(name);
+    };
+    // The login attribute may itself hold such names, as `mail` does.
+    if find(connection, settings, attribute, &name).await?.is_some() {
+        return Ok(name);
+    }
+    // As in Windows, a stored principal name comes before the one that every account has in its domain.
+    let mut found = find(connection, settings, "userPrincipalName", &name).await?;
+    if found.is_none()
+        && let Some(entry) = find(connection, settings, "sAMAccountName", user).await?
+        && is_in_domain(connection, &entry, domain).await?
+    {
+        found = Some(entry);
+    }
+    let value = found.as_ref().and_then(|entry| entry.values(attribute).next());
+    Ok(value.map_or(name, |value| value.to_lowercase()))
+}
+
+/// Whether `domain` is the DNS name or the NetBIOS name of the entry's domain.
+async fn is_in_domain(connection: &mut Connection, entry: &Entry, domain: &str) -> Result<bool> {
+    const CONFIGURATION: &str = "configurationNamingContext";
+    let dns_name = dns_domain(&entry.dn);
+    if domain == dns_name {
+        return Ok(true);
+    }
+    let root = connection.read("", &[CONFIGURATION]).await?;
+    let Some(base) = root.as_ref().and_then(|it| it.values(CONFIGURATION).next()) else {
+        return Ok(false);
+    };
+    let (domain, dns_name) = (ldap_escape(domain), ldap_escape(dns_name));
+    let filter = format!("(&(nETBIOSName={domain})(dnsRoot={dns_name}))");
+    let found =
+        connection.search(&format!("CN=Partitions,{base}"), &filter, NO_ATTRIBUTES, 1).await?;
+    Ok(found.is_some_and(|partitions| !partitions.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_logon_name_has_a_user_and_a_domain() {
+        assert_eq!([r"corp\ann", "ann@corp"].map(split_logon_name), [Some(("ann", "corp")); 2]);
+        assert_eq!(["ann", r"\ann", r"corp\", "ann@"].map(split_logon_name), [None; 4]);
+    }
+
+    #[test]
+    fn only_the_last_components_of_a_dn_name_its_domain() {
+        for dn in ["DC=Corp, DC=test", "dc=x,ou=it,dc=corp,dc=test", r"cn=a\,dc=x,dc=corp,dc=test"]
+        {
+            assert_eq!(dns_domain(dn), "corp.test", "{dn}");
+        }
+    }
+}
