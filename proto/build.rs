@@ -39,6 +39,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "viewer.proto",
         "task.proto",
         "transfer.proto",
+        "diagnostics.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");

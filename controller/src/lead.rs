@@ -36,6 +36,7 @@ const JOBS: &[&tasks::Job] = &[
     &vms::disk_move::MOVE_DISK,
     &vms::provision::CREATE,
     &vms::start::REBOOT,
+    &crate::validate::live::VALIDATE,
     &transfer::export::EXPORT,
     &transfer::import::IMPORT,
     &transfer::upload::UPLOAD,

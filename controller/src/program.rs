@@ -228,7 +228,7 @@ async fn carry_out(command: Verb) -> anyhow::Result<()> {
         .with_env_filter(filter)
         .with_ansi(color)
         .fmt_fields(EscapedFields)
-        .with_writer(std::io::stderr)
+        .with_writer(|| bellwether_log::Stderr)
         .init();
     match command {
         Verb::Run { data_dir } => run(&data_dir).await,

@@ -14,6 +14,7 @@ use bellwether_pki::{
     SITE_STREAM_WINDOW_BYTES, ServeLimits, StayLimits, TlsConnection, TlsIncoming, caller,
     join_server_config, serve_tls, server_config,
 };
+use bellwether_proto::v1::member_diagnostics_server::MemberDiagnosticsServer;
 use bellwether_proto::v1::presence_server::PresenceServer;
 use bellwether_raft::{ControllerNode, RaftConfig, RaftHandle};
 use tokio::net::TcpListener;
@@ -226,6 +227,11 @@ impl Listeners {
             PresenceServer::with_interceptor(presence, refuse_removed(Arc::clone(controller)));
         let raft =
             server().layer(heartbeats).add_service(raft).add_service(own).add_service(presence);
+        let files = crate::validate::bundle::OwnFiles(controller.data_dir.clone());
+        let raft = raft.add_service(MemberDiagnosticsServer::with_interceptor(
+            files,
+            refuse_removed(Arc::clone(controller)),
+        ));
         let tls = identity.tls(|files| server_config(files, RAFT_PORT_ROLES))?;
         let incoming = serve_tls(self.raft, tls, limits());
         tasks.spawn(async move { Ok(raft.serve_with_incoming(incoming).await?) });

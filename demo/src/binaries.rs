@@ -3,15 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use bellwether_builtin_guest::{BUILT_GUEST, EMBEDDED_GUEST};
 
 /// Overrides where the programs are looked for.
 pub const BIN_DIR_ENV: &str = "BELLWETHER_BIN_DIR";
 /// Overrides the embedded guest.
 pub const GUEST_ENV: &str = "BELLWETHER_TEST_GUEST";
-
-/// Where the build script left the guest. The file exists only on the machine that built this crate.
-const BUILT_GUEST: &str = env!("BELLWETHER_BUILT_GUEST");
-static EMBEDDED_GUEST: &[u8] = include_bytes!(env!("BELLWETHER_BUILT_GUEST"));
 
 /// The programs of one build.
 #[derive(Clone, Debug)]

@@ -78,6 +78,7 @@ impl Guest {
             oem_strings: Vec::new(),
             memory_target_mib: 0,
             hardware: None,
+            ..Default::default()
         }
     }
 }

@@ -10,7 +10,7 @@
 //! 0xff00_0000  configuration spaces of the PCI bus
 //! 0xfffb_c000  KVM's own pages
 //! 0xfffc_0000  firmware: a part of guest memory like any other, empty when a kernel is booted directly
-//! 1 << 32      RAM beyond 3 GiB
+//! 1 << 32      RAM beyond 3 GiB, then the RAM that is added while the VM runs
 //! ```
 //!
 //! `pc-1` differs in these ranges:
@@ -22,9 +22,9 @@
 //! 0xffc0_0000  flash, read-only: the UEFI variables, then the firmware's code, which ends at 4 GiB
 //! ```
 
-use bellwether_memory::{RamError, ram_regions};
+use bellwether_memory::{RAM_ABOVE_4G_START, RamError, ram_regions};
 use bellwether_statefile::MemoryRegion;
-use bellwether_types::vm::{Display, Hardware};
+use bellwether_types::vm::{Display, Hardware, Spec};
 use vm_memory::{GuestAddress, GuestMemoryBackend};
 
 use crate::GuestMemory;
@@ -77,6 +77,7 @@ pub const ROM_BYTES: u64 = 0x4_0000;
 pub const FLASH: u64 = 0xffc0_0000;
 pub const FLASH_BYTES: u64 = 0x40_0000;
 pub const VARIABLES_BYTES: u64 = 0x8_4000;
+pub const CODE_BYTES: u64 = FLASH_BYTES - VARIABLES_BYTES;
 
 /// Accesses to the legacy VGA window exit to the VMM if the machine has a display.
 pub const VGA_WINDOW: std::ops::Range<u64> = 0xa_0000..0xc_0000;
@@ -130,6 +131,9 @@ pub const GENERAL_EVENT_PORT: u16 = 0x608;
 pub const PLUG_EVENT: u8 = 1;
 /// The hotplug registers, which identify the slots that an event concerns.
 pub const PLUG_PORT: u16 = 0x610;
+/// The registers with the VM's present size, and the GPE that announces its growth.
+pub const GROWTH_PORT: u16 = 0x620;
+pub const GROWTH_EVENT: u8 = 3;
 pub const SERIAL_PORT: u16 = 0x3f8;
 pub const SERIAL_IRQ: u32 = 4;
 pub const SCI_IRQ: u32 = 9;
@@ -156,6 +160,38 @@ pub fn memory_regions(bytes: u64, hardware: &Hardware) -> Result<Vec<MemoryRegio
         regions.insert(1, MemoryRegion { start: VIDEO_RAM, length: VIDEO_RAM_BYTES });
     }
     Ok(regions)
+}
+
+/// The regions of a VM, with the RAM that can still be added. They stay the same while it grows.
+pub fn regions_of(spec: &Spec) -> Result<Vec<MemoryRegion>, RamError> {
+    let first_mib = spec.memory_mib - spec.ext.added_memory_mib;
+    let mut regions = memory_regions(first_mib << 20, &spec.options.hardware)?;
+    let length = (spec.possible_memory_mib() - first_mib) << 20;
+    match regions.last_mut() {
+        Some(high) if high.start == RAM_ABOVE_4G_START => high.length += length,
+        _ => regions
+            .extend((length > 0).then_some(MemoryRegion { start: RAM_ABOVE_4G_START, length })),
+    }
+    Ok(regions)
+}
+
+/// What can still be added to a machine. The memory is the end of its last region.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Room {
+    pub vcpus: u8,
+    pub bytes: u64,
+    /// The size of each memory slot.
+    pub step_bytes: u64,
+}
+
+impl Room {
+    pub fn of(spec: &Spec) -> Self {
+        Self {
+            vcpus: (spec.possible_vcpus() - spec.vcpus) as u8,
+            bytes: (spec.possible_memory_mib() - spec.memory_mib) << 20,
+            step_bytes: spec.memory_step_mib() << 20,
+        }
+    }
 }
 
 /// Whether the region that starts here is RAM, and not firmware or video RAM.

@@ -15,7 +15,7 @@ use bellwether_claim::console_log::ConsoleKind;
 use bellwether_guest_agent::GuestServices;
 use bellwether_memory::{GuestRam, RamError, collapse_in_background};
 use bellwether_statefile::StateKey;
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec, VmSpec};
 use bellwether_types::{CpuModel, Processor, VmId};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
@@ -27,6 +27,7 @@ use crate::devices::chipset::Chipset;
 use crate::devices::cmos::Cmos;
 use crate::devices::console::{Console, OutputFile};
 use crate::devices::generation::GenerationId;
+use crate::devices::growth::Growth;
 use crate::devices::line::Interrupts;
 use crate::devices::net::TapError;
 use crate::devices::pci::{ConfigPorts, PciBus, PlugPorts};
@@ -66,6 +67,13 @@ pub enum MachineError {
     Tpm(#[from] TpmError),
     #[error("this host {0}")]
     Processor(String),
+    #[error(
+        "this VM can grow to {vcpus_max} vCPUs and, in steps of {step_mib} MiB, to {mib_max} MiB of memory; boot it \
+         with --max-vcpus or --max-memory for more"
+    )]
+    Growth { vcpus_max: u32, mib_max: u64, step_mib: u64 },
+    #[error("the VM's CPU can address only {0} MiB of memory; lower its --max-memory")]
+    Reach(u64),
     #[error("a NIC has no MAC address")]
     NoMac,
     #[error("an e1000 NIC needs the machine type pc-1; use the model virtio")]
@@ -103,12 +111,13 @@ pub struct Parts<'a> {
 
 /// A machine that can boot, be restored into, run, and be saved.
 pub struct Machine {
-    /// The initial specification. It does not reflect hotplugged disks and NICs.
-    pub spec: VmSpec,
+    /// The initial specification. It does not reflect hotplug or growth.
+    pub spec: Spec,
     pub vm: Arc<Vm>,
     pub ram: Arc<GuestRam>,
     pub gate: Arc<Gate>,
     pub vcpus: Vcpus,
+    pub growth: Arc<Growth>,
     pub serial: Arc<Serial>,
     pub acpi_pm: Arc<AcpiPm>,
     pub config_ports: Arc<ConfigPorts>,
@@ -135,17 +144,14 @@ pub struct Machine {
 
 impl Machine {
     /// Builds the machine. `on_end` is called when the guest ends.
-    pub fn build(spec: VmSpec, parts: Parts<'_>, on_end: &EndSink) -> Result<Self, MachineError> {
+    pub fn build(spec: Spec, parts: Parts<'_>, on_end: &EndSink) -> Result<Self, MachineError> {
         let Parts { serial, caching, processor, generation_id, vsock_listener } = parts;
         let gate = Arc::new(Gate::new());
         // Open the disks first, so that a bad one fails before the expensive steps.
-        let open = |(index, disk): (_, &DiskSpec)| Disk::open(disk.slot_at(index), disk, caching);
-        let disks = spec.disks.iter().enumerate().map(open);
-        let disks = disks.collect::<Result<Vec<_>, _>>()?;
-        let regions = layout::memory_regions(spec.memory_mib << 20, &spec.options.hardware)?;
-        let ram = Arc::new(GuestRam::with_regions(&regions)?);
+        let disks = open_disks(&spec, caching)?;
+        let ram = Arc::new(GuestRam::with_regions(&layout::regions_of(&spec)?)?);
         let clock_page = Arc::new(GuestRam::with_regions(&[vmclock::REGION])?);
-        let vm = Arc::new(Vm::with_shared(&ram, Some(&clock_page))?);
+        let vm = Arc::new(Vm::with_shared(&ram, Some(&clock_page), layout::Room::of(&spec).bytes)?);
         let serial = Arc::new(build_serial(&vm, serial)?);
         let interrupts = Interrupts::of(Arc::clone(&vm.irq));
         let acpi_pm = Arc::new(AcpiPm::new(interrupts.isa(layout::SCI_IRQ)));
@@ -156,7 +162,8 @@ impl Machine {
             gate: Arc::clone(&gate),
             disk_faults: Arc::clone(&disk_faults),
             caching,
-            vcpus: spec.vcpus as usize,
+            vcpus: spec.possible_vcpus() as usize,
+            is_revised: spec.is_revised(),
             machine: spec.options.hardware.machine,
             interrupts: Arc::clone(&interrupts),
         };
@@ -179,6 +186,11 @@ impl Machine {
         bus.attach(PlugPorts::PORTS, Arc::clone(&plugs.ports) as _);
         bus.attach(ConfigPorts::PORTS, Arc::clone(&config_ports) as _);
         chipset.attach(&mut bus);
+        let growth =
+            Arc::new(Growth::new(&spec, Arc::clone(&vm), Arc::clone(&ram), Arc::clone(&acpi_pm)));
+        if spec.is_revised() {
+            bus.attach(Growth::PORTS, Arc::clone(&growth) as _);
+        }
         let pc = if spec.options.hardware.is_pc() {
             Some(Pc::build(Board {
                 spec: &spec,
@@ -203,6 +215,7 @@ impl Machine {
         let (vcpus, host_cpu) = build_vcpus(&vm, &spec, processor)?;
         let vcpus = Vcpus::start(vcpus, &gate, &bus, on_end);
         let vcpus = vcpus.map_err(self::host("start a vCPU's thread"))?;
+        growth.sockets.get_or_init(|| vcpus.sockets()).set_started(spec.vcpus);
         let msrs = vm.msrs_to_save()?;
         give_huge_pages(&ram, &vm, Arc::clone(&gate))?;
         Ok(Self {
@@ -211,6 +224,7 @@ impl Machine {
             ram,
             gate,
             vcpus,
+            growth,
             serial,
             acpi_pm,
             config_ports,
@@ -232,7 +246,7 @@ impl Machine {
     }
 
     /// Applies the settings that can change at run time: the NICs' link state and the balloon target.
-    pub fn adjust(&self, spec: &VmSpec) {
+    pub fn adjust(&self, spec: &Spec) {
         self.balloon.device.set_target(spec.asked_back_mib() << 20);
         for unit in self.plugs.nics() {
             let wanted = spec.nics.iter().find(|nic| nic.mac == Some(unit.device.mac()));
@@ -294,8 +308,8 @@ impl Machine {
 
 /// Fills in each disk's and NIC's slot, and the name by which the guest knows it. Their defaults depend on the device's
 /// position in the list, so they would otherwise change when other devices are added or removed.
-pub fn with_names(mut spec: VmSpec, vm: VmId) -> VmSpec {
-    let VmSpec { disks, nics, .. } = &mut spec;
+pub fn with_names(mut spec: Spec, vm: VmId) -> Spec {
+    let VmSpec { disks, nics, .. } = &mut spec.base;
     let devices = Devices { disks: take(disks), nics: take(nics) }.named(vm);
     (spec.disks, spec.nics) = (devices.disks, devices.nics);
     spec
@@ -311,6 +325,14 @@ fn give_huge_pages(ram: &Arc<GuestRam>, vm: &Arc<Vm>, gate: Arc<Gate>) -> Result
     let vm = Arc::downgrade(vm);
     let may_work = move || gate.is_open() && vm.upgrade().is_some_and(|vm| !vm.is_logged());
     collapse_in_background(ram, may_work).map_err(host("start the thread for huge pages"))
+}
+
+fn open_disks(spec: &Spec, caching: Caching) -> Result<Vec<Disk>, DiskError> {
+    let open = |(index, disk): (_, &DiskSpec)| {
+        Disk::open(disk.slot_at(index), disk, caching)?
+            .with_large_sectors(spec.has_large_sectors(&disk.path))
+    };
+    spec.disks.iter().enumerate().map(open).collect()
 }
 
 fn build_serial(vm: &Vm, output: &SerialOutput) -> Result<Serial, MachineError> {
@@ -332,7 +354,7 @@ fn build_serial(vm: &Vm, output: &SerialOutput) -> Result<Serial, MachineError> 
 }
 
 fn build_generation(
-    spec: &VmSpec,
+    spec: &Spec,
     id: Option<[u8; 16]>,
     vm: &Vm,
     acpi_pm: &Arc<AcpiPm>,
@@ -375,13 +397,18 @@ fn guest_cpu_model(
 /// Creates the vCPUs. Also returns the host's CPU model, because probing it needs a vCPU.
 fn build_vcpus(
     vm: &Vm,
-    spec: &VmSpec,
+    spec: &Spec,
     given: Option<Processor>,
 ) -> Result<(Vec<Vcpu>, Processor), MachineError> {
-    let count = spec.vcpus as u8;
+    let count = spec.possible_vcpus() as u8;
     let first = vm.create_vcpu(0)?;
     let host = vm.processor(&first)?;
     let shown = guest_cpu_model(&host, spec.options.cpu, given)?;
+    // The PCI hole moves up to 4 GiB of the memory to higher addresses.
+    let reach_mib = (1_u64 << (shown.address_bits.clamp(33, 63) - 20)) - 4096;
+    if spec.ext.max_memory_mib > reach_mib {
+        return Err(MachineError::Reach(reach_mib));
+    }
     let mut vcpus = vec![first];
     for id in 1..count {
         vcpus.push(vm.create_vcpu(id)?);
@@ -392,6 +419,9 @@ fn build_vcpus(
         if spec.options.hardware.hyperv {
             hyperv::check()?;
             hyperv::show(&mut cpuid);
+            if spec.is_revised() {
+                hyperv::recommend_hypercalls(&mut cpuid);
+            }
             vcpu.enable_synic()?;
         }
         vcpu.reset(cpuid)?;

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_memory::GuestRam;
-use bellwether_types::vm::{DiskBus, DiskSpec, MachineType, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, MachineType, NicSpec, Spec};
 use bellwether_types::{Mac, VmId};
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +62,7 @@ pub struct Host {
     pub caching: Caching,
     pub vcpus: usize,
     pub machine: MachineType,
+    pub is_revised: bool,
     pub interrupts: Arc<Interrupts>,
 }
 
@@ -72,7 +73,11 @@ impl Host {
     }
 
     fn link(&self, queues: usize) -> Result<Arc<Link>, KvmError> {
-        Ok(Link::new(Msix::new(Arc::clone(&self.vm.irq), queues + 1)?, queues))
+        let link = Link::new(Msix::new(Arc::clone(&self.vm.irq), queues + 1)?, queues);
+        if self.is_revised {
+            link.revise();
+        }
+        Ok(link)
     }
 
     fn transport(
@@ -140,7 +145,11 @@ impl Host {
         let taps = Tap::of(spec, self.vcpus.min(net::PAIRS_MAX))?;
         let queues = net::queues_of(taps.len());
         let make = |memory, gate, link| Net::new(taps, mac, &spec.options, memory, gate, link);
-        self.unit(layout::SLOT_NICS + slot, queues, make)
+        let unit = self.unit(layout::SLOT_NICS + slot, queues, make)?;
+        if self.is_revised {
+            unit.device.set_mtu(bellwether_tap::mtu(spec).map_err(host("read the MTU of a NIC"))?);
+        }
+        Ok(unit)
     }
 }
 
@@ -202,7 +211,7 @@ impl Plugs {
     }
 
     /// Attaches the machine's initial disks and NICs, and maps their BARs as firmware would.
-    pub fn fill(&self, disks: Vec<Disk>, spec: &VmSpec) -> Result<(), MachineError> {
+    pub fn fill(&self, disks: Vec<Disk>, spec: &Spec) -> Result<(), MachineError> {
         for (disk, spec) in disks.into_iter().zip(&spec.disks) {
             if let Some(unit) = &self.add_disk(disk, spec.clone())?.virtio {
                 unit.transport.map(unit.slot)?;
@@ -303,11 +312,16 @@ impl Plugs {
 
     /// Adds and removes devices to match `known`, the set that a saved guest expects, before that guest resumes.
     /// Returns true if anything changed.
-    pub fn fit(&self, known: &Devices) -> Result<bool, MachineError> {
+    pub fn fit(
+        &self,
+        known: &Devices,
+        has_large_sectors: impl Fn(u8) -> bool,
+    ) -> Result<bool, MachineError> {
         let mut has_changed = self.clear_out_disks(known)? | self.clear_out_nics(known)?;
         let has = self.devices();
         for disk in known.disks.iter().filter(|disk| !has.has_disk(&disk.path)) {
-            self.add_disk(self.open(disk)?, disk.clone())?;
+            let is_large = has_large_sectors(disk.slot_at(0) as u8);
+            self.add_disk(self.open(disk)?.with_large_sectors(is_large)?, disk.clone())?;
             has_changed = true;
         }
         for nic in known.nics.iter().filter(|nic| !has.has_nic(nic.mac)) {

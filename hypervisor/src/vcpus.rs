@@ -14,7 +14,7 @@ use std::io;
 use std::mem::replace;
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use bellwether_schedule::be_prompt;
@@ -35,8 +35,44 @@ struct Slot {
     run_page: Arc<RunPage>,
 }
 
+/// How many of the vCPUs may run. The threads of the others wait outside the gate.
+struct Started {
+    count: Mutex<u32>,
+    changed: Condvar,
+}
+
+impl Started {
+    fn lock(&self) -> MutexGuard<'_, u32> {
+        self.count.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A handle that starts vCPUs which were created for a later hot-add.
+pub struct Sockets {
+    vcpus: Vec<Arc<Mutex<Vcpu>>>,
+    started: Arc<Started>,
+}
+
+impl Sockets {
+    /// The count can be lowered only before the gate first opens.
+    pub fn set_started(&self, count: u32) {
+        *self.started.lock() = count;
+        self.started.changed.notify_all();
+    }
+
+    /// Starts the next vCPUs, which then wait for an INIT.
+    pub fn start(&self, ids: std::ops::Range<u32>) -> Result<(), KvmError> {
+        for vcpu in &self.vcpus[ids.start as usize..ids.end as usize] {
+            vcpu.lock().unwrap_or_else(PoisonError::into_inner).await_init()?;
+        }
+        self.set_started(ids.end);
+        Ok(())
+    }
+}
+
 /// All vCPUs of one VM and their threads.
 pub struct Vcpus {
+    started: Arc<Started>,
     slots: Vec<Slot>,
     /// Number of threads that save or restore the vCPUs, including the caller.
     crew: usize,
@@ -53,13 +89,16 @@ impl Vcpus {
         on_end: &EndSink,
     ) -> io::Result<Self> {
         let exits = Arc::new(AtomicU64::new(0));
+        let started = Arc::new(Started { count: Mutex::new(u32::MAX), changed: Condvar::new() });
         let (threads, throttle) = (Arc::new(OnceLock::new()), Arc::new(VcpuThrottle::default()));
         let (mut slots, mut handles) = (Vec::new(), Vec::new());
         for vcpu in vcpus {
-            let name = format!("vcpu{}", vcpu.id);
+            let (name, id) = (format!("vcpu{}", vcpu.id), vcpu.id.into());
             let run_page = vcpu.run_page();
             let vcpu = Arc::new(Mutex::new(vcpu));
             let runner = Runner {
+                id,
+                started: Arc::clone(&started),
                 vcpu: Arc::clone(&vcpu),
                 run_page: Arc::clone(&run_page),
                 throttle: Arc::clone(&throttle),
@@ -77,7 +116,12 @@ impl Vcpus {
         // `available_parallelism` reads files, so call it now rather than during a migration's downtime.
         let cpus = thread::available_parallelism().map_or(1, usize::from);
         let crew = (slots.len() / VCPUS_PER_THREAD_MIN).clamp(1, cpus);
-        Ok(Self { slots, crew, throttle, exits })
+        Ok(Self { started, slots, crew, throttle, exits })
+    }
+
+    pub fn sockets(&self) -> Sockets {
+        let vcpus = self.slots.iter().map(|slot| Arc::clone(&slot.vcpu)).collect();
+        Sockets { vcpus, started: Arc::clone(&self.started) }
     }
 
     /// The throttle shared by all vCPUs.
@@ -142,6 +186,8 @@ fn kicker(
 }
 
 struct Runner {
+    id: u32,
+    started: Arc<Started>,
     vcpu: Arc<Mutex<Vcpu>>,
     run_page: Arc<RunPage>,
     throttle: Arc<VcpuThrottle>,
@@ -157,6 +203,13 @@ impl Runner {
         loop {
             self.throttle.pass();
             let pass = self.gate.enter(|| self.run_page.set_immediate_exit(false));
+            if opening == 0 && *self.started.lock() <= self.id {
+                drop(pass);
+                drop(
+                    self.started.changed.wait_while(self.started.lock(), |count| *count <= self.id),
+                );
+                continue;
+            }
             let end = {
                 let mut vcpu = self.vcpu.lock().unwrap_or_else(PoisonError::into_inner);
                 if replace(&mut opening, pass.opening) != pass.opening {

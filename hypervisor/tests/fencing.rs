@@ -449,7 +449,7 @@ fn guest_is_not_attached_to_the_bridge_while_it_waits_for_a_lease() {
             for link in ["down", "up"] {
                 config.spec().nics[0].link = link.into();
                 let spec = Some(config.spec().clone());
-                vmm.client.adjust(AdjustRequest { spec, disk: None }).await.unwrap();
+                vmm.client.adjust(AdjustRequest { spec, ..Default::default() }).await.unwrap();
                 assert!(!is_on_the_bridge(), "its cable is {link}");
             }
             page.grant(1, boottime_ns() + 60_000 * MS).unwrap();

@@ -14,11 +14,13 @@ use bellwether_proto::v1::agent_server::AgentServer;
 use bellwether_proto::v1::host_backups_server::HostBackupsServer;
 use bellwether_proto::v1::host_ceph_server::HostCephServer;
 use bellwether_proto::v1::host_commands_server::HostCommandsServer;
+use bellwether_proto::v1::host_faults_server::HostFaultsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
 use bellwether_proto::v1::host_screens_server::HostScreensServer;
 use bellwether_proto::v1::host_usage_server::HostUsageServer;
+use bellwether_proto::v1::member_diagnostics_server::MemberDiagnosticsServer;
 use bellwether_types::{BootId, NodeId, capability};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -30,6 +32,7 @@ use crate::backups::BackupsService;
 use crate::capacity;
 use crate::ceph::{Ceph, CephService};
 use crate::config::AgentConfig;
+use crate::diagnostics::DiagnosticsService;
 use crate::fencing::Fencing;
 use crate::files::FilesService;
 use crate::guests::GuestsService;
@@ -40,6 +43,7 @@ use crate::jail::Jail;
 use crate::launch::Launcher;
 use crate::networks::{self, NetworksService};
 use crate::node::Node;
+use crate::numa::{self, Numa};
 use crate::own_files::OwnFiles;
 use crate::owner_fencing::OwnerFencing;
 use crate::registry::Registry;
@@ -143,7 +147,10 @@ fn services(
     let host_files = FilesService::new(Arc::clone(node));
     let backups = BackupsService::new(Arc::clone(node), host_files.clone(), config);
     let commands = CommandsService::new(Arc::clone(node), config, data_dir);
+    let diagnostics = DiagnosticsService { node: Arc::clone(node), settings: config.file.clone() };
     Routes::default()
+        .add_service(guarded(HostFaultsServer::new(diagnostics.clone())))
+        .add_service(guarded(MemberDiagnosticsServer::new(diagnostics)))
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostScreensServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostFilesServer::new(host_files)))
@@ -172,6 +179,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::HANDOVER_HOLD,
         capability::HOST_COMMANDS,
         capability::PC_HARDWARE,
+        capability::REVISED_HARDWARE,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
@@ -230,6 +238,7 @@ fn make_node(
         can_promise: vmm_capabilities.iter().any(|name| name == capability::JAIL),
         own_files: OwnFiles { data_dir: data_dir.into(), runtime_dir: config.runtime_dir.clone() },
         guests: GuestsGroup::new(config.guests_group.clone()),
+        numa: if config.numa { Numa::read(Path::new(numa::NODES)) } else { Numa::default() },
         session: NodeSession::new(boot_id),
         fencing,
         owner_fencing,

@@ -1,10 +1,12 @@
 //! The memory, CPUs and VMM capabilities that this host offers to VMs.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use bellwether_broker::firmware::installed_ovmf;
 use bellwether_types::{Processor, capability};
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
@@ -54,8 +56,13 @@ pub async fn capabilities(vmm: &Path) -> Vec<String> {
 }
 
 /// The capabilities that depend on which packages are installed.
-const OF_PACKAGES: [&str; 4] =
-    [capability::UEFI, capability::VGA_BIOS, capability::NETWORK_BOOT, capability::TPM];
+const OF_PACKAGES: [&str; 5] = [
+    capability::UEFI,
+    capability::VGA_BIOS,
+    capability::NETWORK_BOOT,
+    capability::TPM,
+    capability::SECURE_BOOT,
+];
 pub const PACKAGES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the capabilities up to date as packages are installed and removed. It never returns.
@@ -68,11 +75,38 @@ pub async fn follow_packages(
     if !has_pc {
         return std::future::pending().await;
     }
+    let mut secure_boot = SecureBoot::default();
+    // Only this loop finds Secure Boot, so its first round comes soon.
+    let mut pause = interval.min(Duration::from_secs(1));
     loop {
-        tokio::time::sleep(interval).await;
-        if let Ok(now) = ask(vmm, "capabilities").await {
+        tokio::time::sleep(std::mem::replace(&mut pause, interval)).await;
+        if let Ok(mut now) = ask::<Vec<String>>(vmm, "capabilities").await {
+            now.extend(secure_boot.is_enforced(vmm).await.then(|| capability::SECURE_BOOT.into()));
             capabilities.send_modify(|known| update_packages(known, now));
         }
+    }
+}
+
+/// The last check of the host's firmware: the inode and change time of each file, and the result. A check unpacks the
+/// firmware, so it is repeated only when the files change.
+#[derive(Default)]
+struct SecureBoot(Vec<(u64, i64, i64)>, bool);
+
+impl SecureBoot {
+    async fn is_enforced(&mut self, vmm: &Path) -> bool {
+        let files = installed_ovmf(true).into_iter().flatten().flat_map(std::fs::metadata);
+        let versions = Vec::from_iter(files.map(|it| (it.ino(), it.ctime(), it.ctime_nsec())));
+        if versions != self.0 {
+            let check = Command::new(vmm).arg("check-secure-boot").kill_on_drop(true).output();
+            let Some(output) = check.await.ok().filter(|it| it.status.code().is_some()) else {
+                return false;
+            };
+            *self = Self(versions, output.status.success());
+            if !self.1 {
+                tracing::info!(why = %String::from_utf8_lossy(&output.stderr).trim(), "no Secure Boot");
+            }
+        }
+        self.1
     }
 }
 

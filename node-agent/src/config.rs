@@ -36,6 +36,11 @@ pub struct AgentConfig {
     pub vcpu_overcommit: u32,
     /// Whether VMMs and data movers are jailed, if this host can do that.
     pub jail: bool,
+    /// Whether a VM that fits one NUMA node is bound to one.
+    pub numa: bool,
+    /// The file from which these settings were read.
+    #[serde(skip)]
+    pub file: Option<PathBuf>,
     /// Whether a failover on NFS may fence the old runner by changing the owner of the VM's files. This applies only to
     /// storages that have passed the ownership probe.
     pub owner_fencing: bool,
@@ -84,6 +89,8 @@ impl Default for AgentConfig {
             memory_mib: None,
             vcpu_overcommit: 4,
             jail: true,
+            numa: true,
+            file: None,
             owner_fencing: true,
             manage_networks: true,
             boot_id_path: "/proc/sys/kernel/random/boot_id".into(),

@@ -160,7 +160,14 @@ async fn sync(
 }
 
 fn is_within_limits(info: &GuestInfo) -> bool {
-    let facts = [&info.heartbeat, &info.os, &info.kernel, &info.hostname];
+    let facts = [
+        &info.heartbeat,
+        &info.os,
+        &info.kernel,
+        &info.hostname,
+        &info.application,
+        &info.application_detail,
+    ];
     let listed = info.addresses.iter().chain(&info.blocked_commands);
     let bytes: usize = facts.into_iter().chain(listed).map(String::len).sum();
     let counts = [info.addresses.len(), info.values.len(), info.blocked_commands.len()];
@@ -207,7 +214,7 @@ mod tests {
 
     fn settings(vm: VmId) -> GuestSettings {
         let values = [("a".into(), "1".into())].into();
-        GuestSettings { vm_id: vm.to_string(), values, heartbeat_restart_s: 0 }
+        GuestSettings { vm_id: vm.to_string(), values, monitor: None, heartbeat_restart_s: 0 }
     }
 
     fn vm(number: u128) -> VmId {

@@ -10,7 +10,9 @@ use bellwether_image::{Qcow2, is_cd};
 use bellwether_proto::v1;
 use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::shell_word;
-use bellwether_types::vm::{DiskBus, DiskSpec, Firmware, NVRAM_BYTES, NicSpec, VmSpec};
+use bellwether_types::vm::{
+    DiskBus, DiskSpec, Firmware, LARGE_SECTOR_BYTES, NVRAM_BYTES, NicSpec, Spec,
+};
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
 
 use crate::own_files::OwnFiles;
@@ -23,7 +25,7 @@ const LINUX_MAGIC_AT: u64 = 0x202;
 
 /// All reasons why this node cannot run the VM, each as a sentence for the operator.
 pub fn problems(
-    spec: &VmSpec,
+    spec: &Spec,
     storage_root: &Path,
     cluster: ClusterId,
     own: &OwnFiles,
@@ -69,7 +71,7 @@ pub fn host_problem(vmm: &Path) -> Result<(), String> {
     })
 }
 
-fn kernel_problem(spec: &VmSpec) -> Result<(), String> {
+fn kernel_problem(spec: &Spec) -> Result<(), String> {
     let Some(kernel) = &spec.kernel else { return firmware_problem(spec) };
     let (name, path) = (&spec.name, kernel.display());
     let problem = |what: String| format!("VM {name}: kernel `{path}`: {what}");
@@ -87,7 +89,7 @@ fn kernel_problem(spec: &VmSpec) -> Result<(), String> {
     fits_into_memory(&file, spec).map_err(problem)
 }
 
-fn firmware_problem(spec: &VmSpec) -> Result<(), String> {
+fn firmware_problem(spec: &Spec) -> Result<(), String> {
     // UEFI firmware is not checked here: the cluster learns from this node's capabilities whether it has OVMF.
     let is_uefi = spec.options.hardware.firmware == Firmware::Uefi;
     if is_uefi || BIOS_PATHS.iter().any(|path| Path::new(path).is_file()) {
@@ -100,14 +102,14 @@ fn firmware_problem(spec: &VmSpec) -> Result<(), String> {
     ))
 }
 
-fn initrd_problem(spec: &VmSpec) -> Result<(), String> {
+fn initrd_problem(spec: &Spec) -> Result<(), String> {
     let Some(initrd) = &spec.initrd else { return Ok(()) };
     let problem = |what: String| format!("VM {}: initrd `{}`: {what}", spec.name, initrd.display());
     let file = open_file(initrd).map_err(problem)?;
     fits_into_memory(&file, spec).map_err(problem)
 }
 
-fn fits_into_memory(file: &File, spec: &VmSpec) -> Result<(), String> {
+fn fits_into_memory(file: &File, spec: &Spec) -> Result<(), String> {
     let bytes = file.metadata().map_err(|error| error.to_string())?.len();
     let (mib, memory_mib) = (bytes >> 20, spec.memory_mib);
     if bytes > memory_mib << 20 {
@@ -118,7 +120,7 @@ fn fits_into_memory(file: &File, spec: &VmSpec) -> Result<(), String> {
 }
 
 /// Checks a NIC's bridge or tap. In sysfs, an interface that is a bridge has a subdirectory `bridge`.
-fn bridge_problem(spec: &VmSpec, nic: &NicSpec) -> Option<String> {
+fn bridge_problem(spec: &Spec, nic: &NicSpec) -> Option<String> {
     let NicSpec { bridge, options, .. } = nic;
     let interface = |name: &str| Path::new("/sys/class/net").join(name);
     let problem = |what: String| Some(format!("VM {}: {what}", spec.name));
@@ -150,7 +152,7 @@ fn bridge_problem(spec: &VmSpec, nic: &NicSpec) -> Option<String> {
     None
 }
 
-fn disk_problem(spec: &VmSpec, disk: &DiskSpec) -> Result<(), String> {
+fn disk_problem(spec: &Spec, disk: &DiskSpec) -> Result<(), String> {
     let (name, path) = (&spec.name, disk.path.display());
     let problem = |what: String| format!("VM {name}: disk `{path}`: {what}");
     let is_device = std::fs::metadata(&disk.path).is_ok_and(|it| it.file_type().is_block_device());
@@ -165,9 +167,10 @@ fn disk_problem(spec: &VmSpec, disk: &DiskSpec) -> Result<(), String> {
     }
     let bytes = file.seek(SeekFrom::End(0)).map_err(|error| problem(error.to_string()))?;
     bus_problem(disk.options.bus, &file, bytes).map_err(problem)?;
-    if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
+    let sector = if spec.has_large_sectors(&disk.path) { LARGE_SECTOR_BYTES } else { SECTOR_BYTES };
+    if bytes == 0 || !bytes.is_multiple_of(sector) {
         return Err(problem(format!(
-            "is {bytes} bytes; the size of a raw disk must be a non-zero multiple of {SECTOR_BYTES}"
+            "is {bytes} bytes; the size of a raw disk must be a non-zero multiple of {sector}"
         )));
     }
     file.read_at(&mut [0; 1], 0).map_err(|error| problem(format!("cannot be read: {error}")))?;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use bellwether_jail::{Cpu, Group, Groups, Limits};
 use bellwether_proto::v1;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{BootId, capability};
 
 use crate::config::AgentConfig;
@@ -131,17 +131,24 @@ pub fn cpu(share: v1::CpuShare) -> Cpu {
 
 /// Computes the resource limits of a VMM. They stop a runaway VMM, and a healthy one must never reach them. This
 /// function examines the VM's disk files, so it may block on the storage.
-pub fn limits(spec: &VmSpec, storage: &Path, share: v1::CpuShare) -> Limits {
-    // Allow twice the guest's memory: the page cache of a state file is charged to the VMM too, and cannot be reclaimed
-    // while it is dirty.
-    let guest_bytes = spec.memory_mib.saturating_mul(2 << 20);
+pub fn limits(spec: &Spec, storage: &Path, share: v1::CpuShare) -> Limits {
     let disks = spec.disks.iter().filter(|disk| !disk.read_only).map(|disk| disk.path.as_path());
     let mut in_memory: Vec<_> = disks.chain([storage]).filter_map(tmpfs).collect();
     in_memory.sort_unstable();
     in_memory.dedup();
-    let sizes = in_memory.into_iter().map(|(_, bytes)| bytes).chain([guest_bytes]);
-    let memory_bytes = sizes.fold(MEMORY_BASE_BYTES, u64::saturating_add);
-    Limits { memory_bytes, tasks: TASKS_BASE.saturating_add(spec.vcpus), cpu: cpu(share) }
+    let sizes = in_memory.into_iter().map(|(_, bytes)| bytes);
+    let memory_bytes = sizes.fold(memory_limit(spec.memory_mib), u64::saturating_add);
+    Limits {
+        memory_bytes,
+        tasks: TASKS_BASE.saturating_add(spec.possible_vcpus()),
+        cpu: cpu(share),
+    }
+}
+
+/// Allows twice the guest's memory: the page cache of a state file is charged to the VMM too, and cannot be reclaimed
+/// while it is dirty.
+pub fn memory_limit(guest_mib: u64) -> u64 {
+    guest_mib.saturating_mul(2 << 20).saturating_add(MEMORY_BASE_BYTES)
 }
 
 /// If the file is on a tmpfs, returns that file system's device number and size. The kernel cannot reclaim the memory

@@ -32,6 +32,7 @@ pub struct Node {
     pub can_promise: bool,
     pub own_files: OwnFiles,
     pub guests: GuestsGroup,
+    pub numa: crate::numa::Numa,
     pub session: NodeSession,
     pub fencing: Fencing,
     pub owner_fencing: OwnerFencing,

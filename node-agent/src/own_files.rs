@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use bellwether_member::{MEMBER_FILE, STORAGE_MARK};
 use bellwether_proto::v1;
 use bellwether_types::BIOS_PATHS;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use rustix::fs::{major, minor};
 
 use crate::inspect::file_problem;
@@ -40,7 +40,7 @@ type Place = (PathBuf, &'static str);
 impl OwnFiles {
     /// Returns an error message for each path in `spec` that leads to one of the cluster's own files, which no VM may
     /// use. This may block on the storage.
-    pub fn problems(&self, spec: &VmSpec, storage: &Path) -> Vec<v1::InspectProblem> {
+    pub fn problems(&self, spec: &Spec, storage: &Path) -> Vec<v1::InspectProblem> {
         let firmware = BIOS_PATHS.iter().map(Path::new).filter(|_| spec.kernel.is_none());
         let files = (spec.kernel.iter().map(|path| ("kernel", path.as_path())))
             .chain(firmware.map(|path| ("firmware", path)))

@@ -45,7 +45,7 @@ fn set_up() {
         .with_env_filter(filter)
         .with_ansi(std::io::stderr().is_terminal())
         .fmt_fields(EscapedFields)
-        .with_writer(std::io::stderr)
+        .with_writer(|| bellwether_log::Stderr)
         .init();
 }
 
@@ -87,7 +87,8 @@ fn carry_out(runtime: &Runtime, command: Command) -> anyhow::Result<()> {
 
 async fn run(args: RunArgs) -> anyhow::Result<()> {
     let config = AgentConfig::load(args.config_file().as_deref())?;
-    let config = AgentConfig { guests_group: args.guests_group, ..config };
+    let config =
+        AgentConfig { file: args.config_file(), guests_group: args.guests_group, ..config };
     agent::run(&args.data_dir, config).await
 }
 

@@ -19,7 +19,7 @@ use bellwether_agent_core::{AgentCommand, Answer};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_server::Agent;
 use bellwether_types::ClusterId;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -113,7 +113,7 @@ impl Agent for AgentService {
     async fn inspect(&self, request: Request<v1::InspectRequest>) -> Answered<v1::InspectReply> {
         let v1::InspectRequest { spec, storage, is_readiness_test } = request.into_inner();
         let spec = spec.ok_or_else(|| Status::invalid_argument("the field `spec` is missing"))?;
-        let spec = VmSpec::try_from(spec)?;
+        let spec = Spec::try_from(spec)?;
         let root = PathBuf::from(&storage);
         let (cluster, own) = (self.registry.cluster(), self.registry.node().own_files.clone());
         let timed_out = format!(
@@ -151,7 +151,7 @@ impl Agent for AgentService {
         let arbiter = wire::arbiter(&request.arbiter)?;
         let spec = request.spec.ok_or_else(|| Status::invalid_argument("`spec` is missing"))?;
         // Validate it here, so that no VMM is started for an invalid specification.
-        VmSpec::try_from(spec.clone())?;
+        Spec::try_from(spec.clone())?;
         let (storage, state_key) = (request.storage.into(), Secret(request.state_key));
         let (processor, fill_bytes_per_s_max) = (request.processor, request.fill_bytes_per_s_max);
         let has_shut_out = Arc::new(AtomicBool::new(false));
@@ -333,7 +333,8 @@ impl Agent for AgentService {
         request: Request<v1::AdjustVmRequest>,
     ) -> Answered<v1::AdjustVmReply> {
         let v1::AdjustVmRequest { order, spec, disk } = request.into_inner();
-        let details = Details::Adjust(Box::new(v1::AdjustRequest { spec, disk }));
+        let details =
+            Details::Adjust(Box::new(v1::AdjustRequest { spec, disk, ..Default::default() }));
         self.order(order, AgentCommand::Adjust, details).await?;
         Ok(Response::new(v1::AdjustVmReply {}))
     }

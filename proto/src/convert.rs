@@ -14,8 +14,11 @@ use bellwether_types::{
 
 use crate::v1;
 
+mod extensions;
 mod first_release;
 mod hardware;
+
+pub use extensions::machine_revision;
 
 /// Why a message is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -49,6 +52,7 @@ impl From<&DiskSpec> for v1::Disk {
             burst_ms: disk.options.limits.burst_ms,
             slot: disk.options.slot.map(u32::from),
             bus: unless_default(disk.options.bus),
+            sector_bytes: 0,
         }
     }
 }
@@ -200,6 +204,7 @@ impl From<&VmSpec> for v1::VmSpec {
             memory_target_mib: spec.options.memory_target_mib.unwrap_or(0),
             hardware: (spec.options.hardware != Hardware::default())
                 .then(|| (&spec.options.hardware).into()),
+            ..Self::default()
         }
     }
 }

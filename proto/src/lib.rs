@@ -8,7 +8,7 @@ mod progress;
 mod rpc;
 pub mod rules;
 
-pub use convert::{ConvertError, cpu_model, restart_policy};
+pub use convert::{ConvertError, cpu_model, machine_revision, restart_policy};
 pub use progress::ProgressReply;
 
 /// The gRPC metadata key under which a recovered controller sends the Raft term of its recovery. It lets members that

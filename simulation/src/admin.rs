@@ -6,7 +6,7 @@ use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::state::{Member, Node};
 use bellwether_core::vm::profile::Profile;
 use bellwether_core::{Outcome, Place, TaskKind, Vm, version};
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec, VmSpec};
 use bellwether_types::{
     Arbiter, ClusterId, ClusterPatch, MemberRole, NodeId, Ports, RestartPolicy, VmId, VmRules,
 };
@@ -177,7 +177,7 @@ async fn insist(world: &Shared, change: Change) {
 async fn create(world: &Shared, setup: &VmSetup) -> AdminReply {
     let id = VmId::from_uuid(world.shared_rng.borrow_mut().uuid());
     let patch = setup.rules.patch(|name| world.find_vm(name));
-    let mut spec = VmSpec {
+    let mut spec = Spec::from(VmSpec {
         name: setup.name.clone(),
         vcpus: setup.vcpus,
         memory_mib: setup.memory_mib,
@@ -190,7 +190,7 @@ async fn create(world: &Shared, setup: &VmSetup) -> AdminReply {
         priority: patch.priority.unwrap_or(0),
         restart: patch.restart.unwrap_or(RestartPolicy::Restart),
         options: Default::default(),
-    };
+    });
     crate::pc::equip(world, &mut spec).await;
     let mut rules = VmRules::default();
     rules.change(patch);

@@ -136,6 +136,7 @@ fn restore(
     let files = [(path.clone(), "disk-0".to_owned())].into();
     let old = vm.spec.disks.first().filter(|_| is_by_id).map(|it| it.path.display().to_string());
     let replacement = Replacement {
+        ext: <_>::default(),
         predecessors: old.into_iter().map(|old| (path.clone(), old)).collect(),
         disks: vec![DiskSpec::raw(&path)],
         kernel: None,

@@ -12,7 +12,7 @@ use bellwether_core::storage::catalog::{
 use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::vm::profile::{DiskCheckpoint, Profile, ProfileChange};
 use bellwether_core::{Outcome, State, TaskKind, Vm, version};
-use bellwether_types::vm::{DiskSpec, NicSpec, VmOptions, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, Spec, VmOptions, VmSpec};
 use bellwether_types::{Arbiter, RestartPolicy, VmId, VmRules};
 
 use crate::admin::{self, AdminReply, HOST};
@@ -145,7 +145,7 @@ fn new_volume(rng: &mut Rng) -> CatalogChange {
 }
 
 fn provision(rng: &mut Rng, network: &Network, path: String, source: Option<&Vm>) -> Change {
-    let spec = VmSpec {
+    let spec = Spec::from(VmSpec {
         name: format!("{PREFIX}{:x}", rng.next()),
         vcpus: 1,
         memory_mib: 64,
@@ -158,7 +158,7 @@ fn provision(rng: &mut Rng, network: &Network, path: String, source: Option<&Vm>
         priority: 0,
         restart: RestartPolicy::Restart,
         options: VmOptions::default(),
-    };
+    });
     Change::Provision {
         id: VmId::from_uuid(rng.uuid()),
         spec,

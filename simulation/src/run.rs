@@ -147,6 +147,10 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
     // version and no recovery will truncate the log. The checks of those requests need the whole log.
     let is_busy = scenario.cluster.installs.is_empty() && !world.recovery.borrow().is_planned;
     if scenario.settle_ms_max.is_some() {
+        if scenario.cluster.tpm_nodes > 0 {
+            let (there, until_ms) = (Rc::clone(world), scenario.heal_at_ms);
+            spawn_admin(world, provisioning::send(there, until_ms, "machines", crate::pc::request));
+        }
         if crate::disk_move::takes_part(scenario.seed) && is_busy {
             spawn_admin(world, crate::disk_move::run(Rc::clone(world), scenario.heal_at_ms));
         }

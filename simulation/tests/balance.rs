@@ -14,7 +14,7 @@ use bellwether_core::{
     Command, Member, Observed, Outcome, State, StepEvent, TaskKind, Timing, Vm, reconcile, version,
 };
 use bellwether_encoding::{decode_state, encode_state};
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{Spec, VmSpec};
 use bellwether_types::{
     Arbiter, BootId, ClusterId, Failback, MemberRole, NodeId, Ports, RestartPolicy, StateFileRef,
     Strength, VmId, VmRules,
@@ -111,7 +111,7 @@ impl Cluster {
 
     /// Creates a VM with placement rules. [`Self::check_rules`] checks each of those rules.
     fn create(&mut self, vm: u64) {
-        let mut spec = VmSpec {
+        let mut spec = Spec::from(VmSpec {
             name: format!("vm-{vm}"),
             vcpus: 2,
             memory_mib: 2_048,
@@ -124,7 +124,7 @@ impl Cluster {
             priority: 0,
             restart: RestartPolicy::Restart,
             options: Default::default(),
-        };
+        });
         let mut rules = VmRules::default();
         match vm {
             0..=2 => rules.anti_affinity = [("db".into(), Strength::Hard)].into(),

@@ -46,11 +46,14 @@ fn vm_on_an_upgraded_node_cannot_migrate_to_an_older_release() {
 }
 
 #[test]
-fn under_any_faults_a_vm_with_a_tpm_runs_only_on_nodes_that_have_one() {
+fn under_any_faults_a_vm_with_a_tpm_grows_and_runs_only_on_nodes_that_have_one() {
+    let mut missed = vec!["grow", "monitor", "verdict", "clock"];
     for seed in 1..=8 {
         let mut scenario = Scenario::random(seed);
         (scenario.cluster.is_latest, scenario.cluster.tpm_nodes) = (true, 2);
         let result = run(&scenario);
         assert_eq!(result.verdict, RunResult::Held, "seed {seed}");
+        missed.retain(|name| result.coverage.count("machines", name) == 0);
     }
+    assert!(missed.is_empty(), "{missed:?}");
 }

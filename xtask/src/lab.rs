@@ -24,7 +24,7 @@ const HELP: &str = "\
 Runs a cluster of emulated hosts on this machine. Each host is a QEMU machine with Debian's kernel and
 KVM, under software emulation, so this machine needs neither /dev/kvm nor root.
 
-Usage: cargo xtask lab [--profile PROFILE] <command> [options]
+Usage: cargo xtask lab [--profile PROFILE] [--hosts SYSTEM] <command> [options]
 
 Commands:
   up         Boot the hosts, form a cluster, and open a prompt
@@ -55,6 +55,8 @@ With a lab that is up (another terminal, or `up --keep`):
 Options, before the command:
   --profile PROFILE  How our programs are built: `lab` (the default), `release`, or `dev`, which takes
                      what `cargo xtask test` has built and is slower in the hosts
+  --hosts SYSTEM     What the hosts run: `debian-12` (the default), `debian-13` with the newest kernel
+                     of its backports, or `mixed`, in which the odd nodes run Debian 13
 
 Example:
   cargo xtask lab up --keep
@@ -127,6 +129,13 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         }
         rest => (Profile::Lab, rest),
     };
+    let (suites, arguments): (&[&str], _) = match arguments {
+        ["--hosts", "debian-12", rest @ ..] => (&["bookworm"], rest),
+        ["--hosts", "debian-13", rest @ ..] => (&["trixie"], rest),
+        ["--hosts", "mixed", rest @ ..] => (&["bookworm", "trixie"], rest),
+        ["--hosts", ..] => bail!("`--hosts` takes debian-12, debian-13 or mixed"),
+        rest => (&["bookworm"], rest),
+    };
     let command = match arguments.first() {
         None => bail!("a command is required\n\n{HELP}"),
         Some(&"-h" | &"--help" | &"help") => {
@@ -146,7 +155,8 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         if arguments.iter().any(|word| matches!(*word, "ceph" | "--storage=ceph")) {
             setup::ensure(&CEPH_PACKAGES)?;
         }
-        let image = ensure_image(&place)?;
+        let images = suites.iter().map(|suite| ensure_image(&place, suite));
+        let image = std::env::join_paths(images.collect::<Result<Vec<_>>>()?)?;
         make_layer(&place, profile, released)?;
         if arguments == ["image"] {
             println!("{}", image.display());
@@ -190,8 +200,8 @@ fn build_lab(profile: Profile) -> Result<()> {
 }
 
 /// Builds the Debian base image of the hosts, if it is missing or its recipe has changed.
-fn ensure_image(place: &Path) -> Result<PathBuf> {
-    let image = place.join(format!("image-{:016x}", recipe()?));
+fn ensure_image(place: &Path, suite: &str) -> Result<PathBuf> {
+    let image = place.join(format!("image-{suite}-{:016x}", recipe()?));
     if image.join("root.ext4").is_file() {
         return Ok(image);
     }
@@ -200,7 +210,7 @@ fn ensure_image(place: &Path) -> Result<PathBuf> {
         fs::remove_dir_all(&making)?;
     }
     fs::create_dir_all(&making)?;
-    run(Command::new(root().join(RECIPE).join("image.sh")).arg(&making))?;
+    run(Command::new(root().join(RECIPE).join("image.sh")).arg(&making).arg(suite))?;
     // Rename atomically, so that an existing image is always complete.
     fs::rename(&making, &image).with_context(|| format!("make {}", image.display()))?;
     Ok(image)

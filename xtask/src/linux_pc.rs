@@ -9,10 +9,12 @@ use anyhow::{Context, Result};
 use crate::command::{cargo, root, run};
 use crate::{qemu, setup, web};
 
-pub const JOBS: [&str; 13] = [
+pub const JOBS: [&str; 15] = [
     "chipset",
     "chipset-firmware",
     "uefi",
+    "secure-boot",
+    "revision",
     "netboot",
     "cd-bios",
     "cd-uefi",

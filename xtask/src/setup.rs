@@ -62,7 +62,7 @@ const TEST_PACKAGES: [(&str, &[&str]); 19] = [
 /// This is a file rather than a program, so it is looked up by its path.
 const SEABIOS: (&str, &[&str]) = ("/usr/share/seabios/bios-256k.bin", &["seabios"]);
 /// The packages that only the lab needs.
-const LAB_PACKAGES: [(&str, &[&str]); 12] = [
+const LAB_PACKAGES: [(&str, &[&str]); 13] = [
     ("grub-mkimage", &["grub-common"]),
     ("/usr/lib/grub/x86_64-efi/kernel.img", &["grub-efi-amd64-bin"]),
     ("/sbin/sfdisk", &["fdisk"]),
@@ -72,6 +72,7 @@ const LAB_PACKAGES: [(&str, &[&str]); 12] = [
     ("busybox", &["busybox-static"]),
     ("mke2fs", &["e2fsprogs"]),
     ("xz", &["xz-utils"]),
+    ("zstd", &["zstd"]),
     ("setpriv", &["util-linux"]),
     ("qemu-img", &["qemu-utils"]),
     SEABIOS,

@@ -4,7 +4,7 @@ use bellwether_core::command::{Change, Registration};
 use bellwether_core::observe::{NodeReport, VmReport};
 use bellwether_core::tasks::task::{Measures, StepEvent};
 use bellwether_core::{Command, Observed, Outcome, Place, State, TaskKind, Timing, reconcile};
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec, VmSpec};
 use bellwether_types::{
     Arbiter, BootId, ClusterId, MemberRole, NodeId, Ports, RestartPolicy, VmId, VmRules, VmState,
 };
@@ -146,7 +146,7 @@ impl Cluster {
         let id = VmId::from_uuid(Uuid::from_u128(u128::from(number) + 1));
         let name = format!("vm-{number:06}");
         let disk = DiskSpec::raw(format!("/srv/bellwether/disks/{name}.raw"));
-        let spec = VmSpec {
+        let spec = Spec::from(VmSpec {
             vcpus,
             memory_mib,
             kernel: Some("/srv/bellwether/kernel.elf".into()),
@@ -159,7 +159,7 @@ impl Cluster {
             restart: RestartPolicy::Restart,
             options: Default::default(),
             name,
-        };
+        });
         self.apply(Change::CreateVm {
             id,
             spec,

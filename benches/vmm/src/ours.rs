@@ -16,7 +16,7 @@ use bellwether_jailer::Plan;
 use bellwether_lease::LeasePage;
 use bellwether_proto::v1::{self, vmm_client::VmmClient};
 use bellwether_test_support::wait::retry_every;
-use bellwether_types::vm::{DiskSpec, NicOptions, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicOptions, NicSpec, Spec, VmSpec};
 use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use uuid::Uuid;
@@ -115,13 +115,13 @@ pub fn standalone(host: &Host) -> Command {
     command
 }
 
-fn spec(host: &Host, devices: Option<&Devices>) -> VmSpec {
+fn spec(host: &Host, devices: Option<&Devices>) -> Spec {
     let nic = |devices: &Devices| NicSpec {
         bridge: String::new(),
         mac: Some(devices.mac),
         options: NicOptions { tap: devices.tap.to_owned(), ..NicOptions::default() },
     };
-    VmSpec {
+    Spec::from(VmSpec {
         name: "bench".to_owned(),
         vcpus: 1,
         memory_mib: MEMORY_MIB,
@@ -134,7 +134,7 @@ fn spec(host: &Host, devices: Option<&Devices>) -> VmSpec {
         priority: 0,
         restart: Default::default(),
         options: Default::default(),
-    }
+    })
 }
 
 fn plan(host: &Host, vm: VmId, home: &Path) -> Result<Plan> {

@@ -113,8 +113,16 @@ pub enum ClusterCommand {
     /// for at least 90 more days. If hosts have site labels, the controllers must survive the loss of each site.
     ///
     /// No VM is affected. The exit code is 1 if any check fails.
-    #[command(after_help = "Example:\n  bell cluster validate")]
-    Validate,
+    #[command(after_help = "Examples:\n  bell cluster validate\n  bell cluster validate --live")]
+    Validate {
+        /// Then test with a real guest, and report the times
+        ///
+        /// A built-in guest of 64 MiB boots on each node, and migrates round all nodes through the storage and over the
+        /// network. Its VMM is then killed, and after the restart its disk must have every acknowledged write. The
+        /// test VM is deleted afterwards, also if you cancel. Nodes in maintenance are skipped.
+        #[arg(long)]
+        live: bool,
+    },
     #[command(flatten)]
     Recovery(super::ClusterRecoveryCommand),
     /// Save or shut down all VMs, so that the hosts can be powered off

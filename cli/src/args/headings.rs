@@ -7,7 +7,7 @@ const HEADINGS: [(&str, &[&str]); 8] = [
     ("Cluster commands", &["status", "cluster", "node", "storage", "network"]),
     ("VM commands", &["vm", "disk", "image", "apply"]),
     ("Backup and recovery commands", &["protection", "backup", "site", "replication", "dr"]),
-    ("Monitoring commands", &["task", "event", "notify", "audit"]),
+    ("Monitoring commands", &["task", "event", "notify", "audit", "support-bundle"]),
     ("Planning commands", &["what-if", "explain", "simulate"]),
     ("Access commands", &["user", "role", "token", "certificate", "directory", "pool"]),
     ("Client commands", &["login", "logout", "whoami", "context", "completions", "help"]),
@@ -16,7 +16,7 @@ const HEADINGS: [(&str, &[&str]); 8] = [
 /// clap does not wrap the text of a template, so the list is made to fit a narrow terminal.
 const LINE_WIDTH: usize = 80;
 /// The width of the longest name.
-const NAME_WIDTH: usize = 11;
+const NAME_WIDTH: usize = 14;
 const DESCRIPTION_COLUMN: usize = NAME_WIDTH + 4;
 
 /// Replaces the list of commands in the help of `bell`.

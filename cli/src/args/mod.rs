@@ -166,6 +166,19 @@ pub enum Command {
         #[arg(value_name = "VM")]
         vms: Vec<String>,
     },
+    /// Collect versions, settings, logs and test results from all hosts into one file
+    ///
+    /// The file has no keys, passwords, tokens, kernel command lines or guest data. It does have the names and addresses
+    /// of hosts, VMs and users, so look through it before you publish it. Its missing.txt names the hosts that did not
+    /// answer. The cluster must have a leader.
+    #[command(
+        after_help = "Examples:\n  bell support-bundle\n  bell support-bundle --to case-17.tar.gz"
+    )]
+    SupportBundle {
+        /// The file to create [default: bellwether-support-TIME.tar.gz]
+        #[arg(long, value_name = "FILE")]
+        to: Option<std::path::PathBuf>,
+    },
     /// Manage nodes, the hosts that run VMs: list, drain for maintenance, remove
     #[command(subcommand, visible_alias = "host")]
     Node(NodeCommand),

@@ -119,12 +119,19 @@ pub struct SetArgs {
     next_help_heading = "Hardware (applied after the next stop, or immediately if the VM is stopped)"
 )]
 pub struct HardwareArgs {
-    /// Memory size, such as 256M or 1.5G; a number without a unit is MiB
+    /// Memory size, such as 256M or 1.5G; a number without a unit is MiB. A running VM gets more at once, up to its
+    /// --max-memory
     #[arg(long, value_name = "SIZE", value_parser = parse::memory_mib)]
     pub memory: Option<u64>,
-    /// Number of vCPUs
+    /// Number of vCPUs; a running VM gets more at once, up to its --max-vcpus
     #[arg(long, value_name = "N")]
     pub vcpus: Option<u32>,
+    /// The number of vCPUs to which `bell vm set --vcpus` can raise the running VM, or `none`
+    #[arg(long, value_name = "N", value_parser = parse::max_vcpus)]
+    pub max_vcpus: Option<u32>,
+    /// The size to which `bell vm set --memory` can raise the running VM, or `none`; it is not reserved
+    #[arg(long, value_name = "SIZE", value_parser = parse::max_memory)]
+    pub max_memory: Option<u64>,
     /// Kernel to boot directly, as an absolute path on the shared storage; `none` boots from disk
     #[arg(long, value_name = "PATH")]
     pub kernel: Option<String>,
@@ -143,6 +150,20 @@ pub struct HardwareArgs {
     /// Split-brain protection when the VM's node loses its lease: storage or lease; see `bell vm create --help`
     #[arg(long, value_name = "ARBITER", value_parser = parse::arbiter)]
     pub arbiter: Option<Arbiter>,
+    /// Machine type: virt-1 or pc-1 in its newest revision, or a revision such as pc-1.1
+    ///
+    /// The guest sees other hardware, and its disks get other PCI addresses when the type changes. Any VM gets a screen
+    /// with --machine pc-1 --display vga.
+    #[arg(long, value_name = "TYPE")]
+    pub machine: Option<bellwether_types::vm::MachineName>,
+    /// Whether the UEFI firmware starts only signed boot loaders; a change replaces the firmware and its keys
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off, num_args = 0..=1, default_missing_value = "on")]
+    pub secure_boot: Option<bool>,
+    /// Replace the UEFI firmware that the VM keeps with its node's
+    ///
+    /// This changes the TPM's measurements, so suspend BitLocker first.
+    #[arg(long)]
+    pub update_firmware: bool,
     #[command(flatten)]
     pub pc: PcSettings,
 }
@@ -155,6 +176,12 @@ impl HardwareArgs {
         v1::HardwareChanges {
             memory_mib: self.memory,
             vcpus: self.vcpus,
+            max_vcpus: self.max_vcpus,
+            max_memory_mib: self.max_memory,
+            machine: self.machine.map(|it| it.machine.to_string()).unwrap_or_default(),
+            machine_revision: self.machine.and_then(|it| it.revision).map_or(0, |it| it.number()),
+            secure_boot: self.secure_boot,
+            update_firmware: self.update_firmware,
             kernel: text(&self.kernel),
             initrd: text(&self.initrd),
             cmdline: text(&self.cmdline),

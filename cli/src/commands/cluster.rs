@@ -42,7 +42,7 @@ pub async fn run(session: &Session<'_>, command: ClusterCommand) -> Result<(), F
         ClusterCommand::Balance(args) => super::availability::balance(session, &args).await,
         ClusterCommand::Maintain(args) => super::maintain::run(session, args).await,
         ClusterCommand::RotateCa(args) => super::rotate_ca::run(session, &args).await,
-        ClusterCommand::Validate => validate(session).await,
+        ClusterCommand::Validate { live } => validate(session, live).await,
         ClusterCommand::Recovery(command) => super::recovery::run(session, command).await,
         ClusterCommand::Shutdown(args) => super::shutdown::shut_down(session, args).await,
         ClusterCommand::Start(args) => super::shutdown::start(session, args).await,
@@ -284,7 +284,13 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
 }
 
 /// Prints a line as each check finishes, or all results as one JSON object.
-async fn validate(session: &Session<'_>) -> Result<(), Failure> {
+async fn validate(session: &Session<'_>, live: bool) -> Result<(), Failure> {
+    if live {
+        session.refuse_detach(
+            "this command reports its results when it ends",
+            "leave the option out",
+        )?;
+    }
     let cluster = session.cluster()?;
     let (mut findings, mut shown) = (Vec::new(), Ok(()));
     match before(cluster.deadline(), find(session, &cluster, &mut findings, &mut shown)).await {
@@ -295,8 +301,20 @@ async fn validate(session: &Session<'_>) -> Result<(), Failure> {
                 .remedy("increase --timeout; validation waits for hosts that do not respond"));
         }
     }
+    let checks =
+        if live { super::diagnostics::validate_live(session, &cluster).await? } else { Vec::new() };
+    for finding in checks.iter().map(super::diagnostics::finding) {
+        if !session.output.is_json() {
+            let finding = v1::Finding { check: format!("{:15}", finding.check), ..finding.clone() };
+            shown = shown.and_then(|()| session.output.line(&finding_line(&finding)));
+        }
+        findings.push(finding);
+    }
     let bad = findings.iter().filter(|finding| finding.verdict == "failed").count();
-    let all = json!({ "ok": bad == 0, "findings": findings.to_json() });
+    let mut all = json!({ "ok": bad == 0, "findings": findings.to_json() });
+    if live {
+        all["live"] = checks.to_json();
+    }
     let shown = shown.and_then(|()| session.output.result(&all, String::new));
     match bad {
         0 => shown,

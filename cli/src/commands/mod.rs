@@ -9,6 +9,7 @@ mod checkpoint;
 mod cluster;
 mod context;
 mod demo;
+mod diagnostics;
 mod directory;
 mod disk;
 mod dr;
@@ -182,6 +183,7 @@ async fn dispatch(session: Session<'_>, command: Command) -> Result<(), Failure>
         Command::Dr(command) => dr::run(&session, command).await,
         Command::Cluster(command) => cluster::run(&session, command).await,
         Command::Status => cluster::run(&session, ClusterCommand::Status).await,
+        Command::SupportBundle { to } => diagnostics::support_bundle(&session, to).await,
         Command::Protection { vms } => protection::run(&session, vms).await,
         Command::Node(command) => node::run(&session, command).await,
         Command::Vm(command) => vm::run(&session, command).await,

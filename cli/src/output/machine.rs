@@ -67,6 +67,9 @@ fn note(vm: &v1::Vm) -> String {
         ("", 0, "") if vm.guest.as_ref().is_some_and(|guest| guest.heartbeat == "lost") => {
             "heartbeat lost".to_owned()
         }
+        ("", 0, "") if vm.guest.as_ref().is_some_and(|guest| guest.application == "failed") => {
+            "application failed".to_owned()
+        }
         ("", 0, "administrator") => "paused by an administrator".to_owned(),
         ("", 0, reason) => reason.to_owned(),
         ("", task, _) => format!("task {task}"),
@@ -131,6 +134,9 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node], tasks: &[v1::Task]) -> String {
 
 fn hardware(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     sheet.add("Memory", memory(spec.memory_mib));
+    if spec.max_memory_mib > 0 {
+        sheet.add("Max memory", memory(spec.max_memory_mib));
+    }
     if spec.memory_target_mib > 0 {
         sheet.add("Memory target", memory(spec.memory_target_mib));
     }
@@ -138,6 +144,9 @@ fn hardware(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
         sheet.add("Ballooned", ballooned(balloon)).add("Free in guest", free_in_guest(balloon));
     }
     sheet.add("vCPUs", spec.vcpus.to_string());
+    if spec.max_vcpus > 0 {
+        sheet.add("Max vCPUs", spec.max_vcpus.to_string());
+    }
     if vm.cpu_weight > 0 {
         sheet.add("CPU weight", vm.cpu_weight.to_string());
     }
@@ -152,16 +161,28 @@ fn hardware(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     for text in &spec.oem_strings {
         sheet.add("OEM string", text.clone());
     }
+    let machine = spec.hardware.as_ref().map(|it| it.machine.as_str());
+    sheet.add(
+        "Machine type",
+        match spec.machine_revision {
+            // A leader of release 0.2 knows no revisions.
+            0 => machine.unwrap_or_default().to_owned(),
+            revision => format!("{}.{revision}", machine.unwrap_or("virt-1")),
+        },
+    );
     if let Some(hardware) = &spec.hardware {
-        pc_hardware(sheet, hardware, spec.kernel.is_empty());
+        pc_hardware(sheet, hardware, spec);
     }
 }
 
-fn pc_hardware(sheet: &mut Sheet, hardware: &v1::Hardware, has_firmware: bool) {
+fn pc_hardware(sheet: &mut Sheet, hardware: &v1::Hardware, spec: &v1::VmSpec) {
+    let kept = if spec.keeps_firmware { ", kept with the VM" } else { "" };
+    let minutes = spec.clock_offset_minutes;
     let only = |is_shown: bool, text: &str| if is_shown { text.to_owned() } else { String::new() };
     sheet
-        .add("Machine type", hardware.machine.clone())
-        .add("Firmware", only(has_firmware, &hardware.firmware))
+        .add("Firmware", only(spec.kernel.is_empty(), &format!("{}{kept}", hardware.firmware)))
+        .add("Secure Boot", only(hardware.secure_boot, "on"))
+        .add("Clock", only(minutes != 0, &format!("UTC {minutes:+} min")))
         .add("Boot order", hardware.boot_order.join(", "))
         .add("Display", hardware.display.clone())
         .add("TPM", only(hardware.tpm, "2.0"))
@@ -172,9 +193,21 @@ fn devices(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     for disk in &spec.disks {
         let (path, notes) = (&disk.path, disk_notes(disk));
         match vm.managed_disks.get(path) {
-            _ if disk.bus == "cdrom" && vm.cdrom_image.is_empty() => sheet.add("CD", path.clone()),
             _ if disk.bus == "cdrom" => {
-                sheet.add("CD", format!("image {} at {path}", vm.cdrom_image))
+                let is_second = disk.serial == bellwether_types::vm::SECOND_CD_SERIAL;
+                let (label, image) = if is_second {
+                    ("CD 2", &vm.second_cdrom_image)
+                } else {
+                    ("CD", &vm.cdrom_image)
+                };
+                sheet.add(
+                    label,
+                    if image.is_empty() {
+                        path.clone()
+                    } else {
+                        format!("image {image} at {path}")
+                    },
+                )
             }
             _ if disk.bus == "nvram" => sheet.add("NVRAM", path.clone()),
             Some(name) => sheet.add("Disk", format!("{name} at {path} ({notes})")),
@@ -213,6 +246,27 @@ fn guest_services(sheet: &mut Sheet, vm: &v1::Vm) {
     }
     if vm.heartbeat_restart_s > 0 {
         sheet.add("Heartbeat restart", format!("after {} s of silence", vm.heartbeat_restart_s));
+    }
+    if let Some((has, spec)) = guest.machine.zip(vm.spec.as_ref())
+        && (has.vcpus < spec.vcpus || has.memory_mib < spec.memory_mib)
+    {
+        let size = format!("{} vCPUs and {}", has.vcpus, memory(has.memory_mib));
+        sheet.add("Growth", format!("not done yet: it has {size}; the leader's log says why"));
+    }
+    if let Some(it) = &vm.monitor {
+        let action = if it.restart() { "a restart" } else { "an event" };
+        let delay = if it.delays_dependents() { "; dependent VMs wait for it" } else { "" };
+        let policy = format!(
+            "every {} s; {action} after {} failed; start period {} s{delay}",
+            it.interval_s(),
+            it.failures(),
+            it.start_period_s()
+        );
+        let state = format!("{}: {}", guest.application, guest.application_detail);
+        sheet
+            .add("Monitor", it.command().to_owned())
+            .add("Monitor policy", policy)
+            .add("Application", guest_text(state.trim_end_matches(": ")));
     }
     for (key, value) in &vm.values {
         sheet.add("Value for guest", format!("{key}={value}"));
@@ -317,6 +371,7 @@ fn disk_notes(disk: &v1::Disk) -> String {
     let notes = [
         Some(disk.format.clone()),
         note(disk.bus == "sata", "SATA".into()),
+        note(disk.sector_bytes > 512, format!("{}-byte sectors", disk.sector_bytes)),
         note(disk.read_only, "read-only".into()),
         note(!disk.serial.is_empty(), format!("serial {}", disk.serial)),
         note(disk.on_error == "report", "reports errors".into()),

@@ -28,6 +28,10 @@ pub struct DiskArg {
     pub source: DiskSource,
     /// The disk's specification. Its path is empty for a managed disk.
     pub spec: DiskSpec,
+    /// 0 if it was not given.
+    pub sector_bytes: u32,
+    /// Whether the bus was given. Otherwise `--os` decides it.
+    pub has_bus: bool,
 }
 
 /// The properties that only a managed disk has.
@@ -62,7 +66,11 @@ impl DiskArg {
                 ..Default::default()
             }),
         };
-        Ok(Self { source, spec })
+        Ok(Self::of(source, spec))
+    }
+
+    pub fn of(source: DiskSource, spec: DiskSpec) -> Self {
+        Self { source, spec, sector_bytes: 0, has_bus: false }
     }
 
     /// The name of the managed disk, if one was given.
@@ -76,12 +84,19 @@ impl DiskArg {
 
     /// The disk for a request, once its path is known.
     pub fn at(&self, path: String) -> v1::Disk {
-        v1::Disk { path, ..v1::Disk::from(&self.spec) }
+        v1::Disk { path, sector_bytes: self.sector_bytes, ..v1::Disk::from(&self.spec) }
     }
 }
 
 /// A disk from `size=20G`, `name=data` or `path=/srv/web.raw,format=raw`, with further options.
 pub fn disk(text: &str) -> Result<DiskArg, String> {
+    let (text, are_large) = DiskSpec::take_sector_size(text)?;
+    let sector_bytes = are_large.map_or(0, |it| if it { 4096 } else { 512 });
+    let has_bus = text.split(',').any(|part| key_of(part) == "bus");
+    Ok(DiskArg { sector_bytes, has_bus, ..plain_disk(&text)? })
+}
+
+fn plain_disk(text: &str) -> Result<DiskArg, String> {
     let (managed, mut others): (Vec<&str>, Vec<&str>) =
         text.split(',').partition(|part| MANAGED_KEYS.contains(&key_of(part)));
     if others.iter().any(|part| key_of(part) == "path") {
@@ -127,7 +142,7 @@ fn managed_disk(parts: &[&str]) -> Result<ManagedDisk, String> {
 fn disk_at_path(text: &str) -> Result<DiskArg, String> {
     let spec: DiskSpec = text.parse()?;
     if spec.path.is_absolute() {
-        Ok(DiskArg { source: DiskSource::Path, spec })
+        Ok(DiskArg::of(DiskSource::Path, spec))
     } else {
         Err(format!(
             "the path `{}` is not absolute; use the path at which every node sees the disk",
@@ -141,6 +156,8 @@ pub struct NicArg {
     /// The named network that decides the bridge and VLAN.
     pub network: Option<String>,
     pub spec: NicSpec,
+    /// Whether the model was given. Otherwise `--os` decides it.
+    pub has_model: bool,
 }
 
 impl NicArg {
@@ -153,11 +170,12 @@ impl NicArg {
 /// A NIC from `network=NAME`, `bridge=NAME` or `tap=NAME`, with further options.
 pub fn nic(text: &str) -> Result<NicArg, String> {
     let mut parts: Vec<&str> = text.split(',').collect();
+    let has_model = parts.iter().any(|part| key_of(part) == "model");
     let Some(index) = parts.iter().position(|part| part.starts_with("network=")) else {
         let is_connected = parts.iter().any(|part| ["bridge", "tap"].contains(&key_of(part)));
         let advice = if is_connected { "" } else { "; for a named network, write network=NAME" };
         let spec = text.parse().map_err(|error| format!("{error}{advice}"))?;
-        return Ok(NicArg { network: None, spec });
+        return Ok(NicArg { has_model, network: None, spec });
     };
     let network = name(&parts.remove(index)["network=".len()..])?;
     if parts.iter().any(|part| ["network", "bridge", "tap", "vlan"].contains(&key_of(part))) {
@@ -165,7 +183,7 @@ pub fn nic(text: &str) -> Result<NicArg, String> {
     }
     let bridge = format!("bridge={}", NicArg::UNRESOLVED_BRIDGE);
     parts.push(&bridge);
-    Ok(NicArg { network: Some(network), spec: parts.join(",").parse()? })
+    Ok(NicArg { has_model, network: Some(network), spec: parts.join(",").parse()? })
 }
 
 #[cfg(test)]
@@ -221,7 +239,10 @@ mod tests {
     fn the_nic_option_network_conflicts_with_bridge_and_vlan() {
         let named = nic("mbit-s=10,network=lan").unwrap();
         assert_eq!((named.network.as_deref(), named.spec.options.mbit_s), (Some("lan"), 10));
-        assert_eq!(nic("bridge=br0"), Ok(NicArg { network: None, spec: NicSpec::on("br0") }));
+        assert_eq!(
+            nic("bridge=br0"),
+            Ok(NicArg { has_model: false, network: None, spec: NicSpec::on("br0") })
+        );
         for bad in ["network=a,vlan=7", "network=a,bridge=br0", "network=a,network=b", "network="] {
             assert!(nic(bad).is_err(), "{bad}");
         }

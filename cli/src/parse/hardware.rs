@@ -2,7 +2,7 @@
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::{BootDevice, DiskBus, Display, Firmware, MachineType, NicModel};
+use bellwether_types::vm::{BootDevice, DiskBus, Display, Firmware, MachineType, NicModel, Os};
 
 fn one_of<T>(value: Option<T>, word: &str, choices: &str) -> Result<T, String> {
     value.ok_or_else(|| format!("`{}` is not known; use {choices}", excerpt(word)))
@@ -10,6 +10,20 @@ fn one_of<T>(value: Option<T>, word: &str, choices: &str) -> Result<T, String> {
 
 pub fn machine(word: &str) -> Result<MachineType, String> {
     one_of(MachineType::from_word(word), word, "virt-1 or pc-1")
+}
+
+pub fn os(word: &str) -> Result<Os, String> {
+    one_of(Os::from_word(word), word, "windows, linux or other")
+}
+
+/// A number of vCPUs; `none` gives 0.
+pub fn max_vcpus(word: &str) -> Result<u32, String> {
+    if word == "none" { Ok(0) } else { one_of(word.parse().ok(), word, "a number or none") }
+}
+
+/// A memory size in MiB; `none` gives 0.
+pub fn max_memory(word: &str) -> Result<u64, String> {
+    if word == "none" { Ok(0) } else { super::memory_mib(word) }
 }
 
 pub fn firmware(word: &str) -> Result<Firmware, String> {

@@ -17,7 +17,8 @@ pub use self::backup::{backup_id, first_instant_ms, instant_ms, time_zone};
 pub use self::devices::{DiskArg, DiskSource, ManagedDisk, NicArg, disk, nic};
 pub use self::dr::{bytes_or_none, mapping, seconds, seconds_or_off};
 pub use self::hardware::{
-    BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, nic_model,
+    BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, max_memory, max_vcpus,
+    nic_model, os,
 };
 
 /// The length limit for names. It is that of a host name; the cluster's own names have lower limits.
@@ -128,7 +129,15 @@ pub fn heartbeat_s(text: &str) -> Result<u32, String> {
     if text == "off" {
         return Ok(0);
     }
-    let time = duration(text).map_err(|error| format!("{error}; `off` disables the restart"))?;
+    duration(text).map_err(|error| format!("{error}; `off` disables the restart"))?;
+    whole_seconds(text)
+}
+
+pub fn whole_seconds(text: &str) -> Result<u32, String> {
+    if matches!(text, "0" | "0s") {
+        return Ok(0);
+    }
+    let time = duration(text)?;
     let whole = u32::try_from(time.as_secs()).ok().filter(|_| time.subsec_millis() == 0);
     whole.ok_or_else(|| format!("`{}` is not a whole number of seconds", excerpt(text)))
 }

@@ -55,6 +55,19 @@ pub struct SpecFile {
     pub disk_size: Option<NumberOrText>,
     pub disk_bus: Option<String>,
     pub cdrom: Option<String>,
+    pub cdrom2: Option<String>,
+    pub os: Option<String>,
+    pub machine_revision: u32,
+    pub max_vcpus: u32,
+    pub max_memory: Option<NumberOrText>,
+    pub max_memory_mib: u64,
+    pub clock_offset_minutes: i32,
+    /// `bell vm show -o json` prints these two. They mean nothing for a new VM.
+    #[serde(rename = "added_memory_mib")]
+    _added_memory_mib: u64,
+    #[serde(rename = "keeps_firmware")]
+    _keeps_firmware: bool,
+    pub monitor: MonitorEntry,
     pub hardware: Option<HardwareEntry>,
     pub storage: Option<String>,
     pub pool: Option<String>,
@@ -97,6 +110,7 @@ pub struct DiskEntry {
     burst_ms: u32,
     slot: Option<u32>,
     bus: String,
+    sector_bytes: u32,
 }
 
 impl DiskEntry {
@@ -127,8 +141,13 @@ impl DiskEntry {
             burst_ms: self.burst_ms,
             slot: self.slot,
             bus: self.bus,
+            sector_bytes: self.sector_bytes,
         };
-        DiskArg::new(managed, DiskSpec::try_from(disk).map_err(invalid)?).map_err(invalid)
+        disk.has_large_sectors().map_err(invalid)?;
+        let (sector_bytes, has_bus) = (disk.sector_bytes, !disk.bus.is_empty());
+        let arg =
+            DiskArg::new(managed, DiskSpec::try_from(disk).map_err(invalid)?).map_err(invalid)?;
+        Ok(DiskArg { sector_bytes, has_bus, ..arg })
     }
 }
 
@@ -173,7 +192,36 @@ impl NicEntry {
             model,
             network: String::new(),
         };
-        Ok(NicArg { network, spec: NicSpec::try_from(nic).map_err(invalid)? })
+        Ok(NicArg {
+            network,
+            has_model: !nic.model.is_empty(),
+            spec: NicSpec::try_from(nic).map_err(invalid)?,
+        })
+    }
+}
+
+/// The table `monitor`.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct MonitorEntry {
+    command: Option<String>,
+    interval: Option<String>,
+    failures: Option<u32>,
+    start_period: Option<String>,
+    restart: Option<bool>,
+    delays_dependents: Option<bool>,
+}
+
+impl MonitorEntry {
+    pub fn message(&self) -> Result<v1::ApplicationMonitor, Failure> {
+        Ok(v1::ApplicationMonitor {
+            command: self.command.clone(),
+            interval_s: word(self.interval.as_deref(), parse::whole_seconds)?,
+            failures: self.failures,
+            start_period_s: word(self.start_period.as_deref(), parse::whole_seconds)?,
+            restart: self.restart,
+            delays_dependents: self.delays_dependents,
+        })
     }
 }
 

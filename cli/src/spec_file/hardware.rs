@@ -1,12 +1,15 @@
-//! The machine type, firmware and CD of a new VM.
+//! The machine type, firmware and CDs of a new VM.
 
-use bellwether_proto::v1;
+use bellwether_proto::{machine_revision, v1};
 use bellwether_types::DISKS_MAX;
-use bellwether_types::vm::{DiskBus, DiskSpec, Hardware, MachineType};
+use bellwether_types::vm::{
+    DiskBus, DiskSpec, Firmware, Hardware, MachineName, MachineType, Os, Revision, SECOND_CD_SERIAL,
+};
 use serde::Deserialize;
 
-use super::{Draft, invalid, word};
-use crate::args::PcArgs;
+use super::file::NumberOrText;
+use super::{Draft, SpecFile, invalid, word};
+use crate::args::CreateArgs;
 use crate::exit::Failure;
 use crate::parse;
 
@@ -14,44 +17,84 @@ use crate::parse;
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct HardwareEntry {
-    machine: String,
-    firmware: String,
-    display: String,
-    tpm: bool,
-    hyperv: bool,
+    machine: Option<String>,
+    firmware: Option<String>,
+    display: Option<String>,
+    tpm: Option<bool>,
+    hyperv: Option<bool>,
+    secure_boot: Option<bool>,
     boot_order: Vec<String>,
 }
 
-impl HardwareEntry {
-    /// Merges these settings with the options, which take precedence. Also returns the machine type if either names it.
-    pub fn under(self, args: &PcArgs) -> Result<(Hardware, Option<MachineType>), Failure> {
-        let Self { machine, firmware, display, tpm, hyperv, boot_order } = self;
-        let named = args.machine.or(word(Some(machine.as_str()), parse::machine)?);
-        let file = v1::Hardware { machine, firmware, display, tpm, hyperv, boot_order };
-        let file = Hardware::try_from(file).map_err(invalid)?;
-        let hardware = Hardware {
-            machine: named.unwrap_or_default(),
-            firmware: args.firmware.unwrap_or(file.firmware),
-            display: args.display.unwrap_or(file.display),
-            tpm: args.tpm || file.tpm,
-            hyperv: args.hyperv || file.hyperv,
-            boot_order: args.boot_order.clone().map_or(file.boot_order, |order| order.0),
-        };
-        Ok((hardware, named))
-    }
-}
-
 impl Draft {
-    /// The CD drive as a disk specification, placed after the VM's other disks.
-    pub fn cd_at(&self, path: String) -> DiskSpec {
-        let disks = self.disks.iter().enumerate();
-        let taken = Vec::from_iter(disks.map(|(index, disk)| disk.spec.slot_at(index)));
-        let mut cd = DiskSpec { read_only: true, ..DiskSpec::raw(path) };
-        cd.options.bus = DiskBus::Cdrom;
-        if taken.contains(&taken.len()) {
-            let free = (0..DISKS_MAX).find(|slot| !taken.contains(slot));
-            cd.options.slot = free.and_then(|slot| u8::try_from(slot).ok());
+    /// Sets the hardware from the options, then the file, then the operating system. The devices must be there already.
+    pub(super) fn equip(&mut self, args: &CreateArgs, file: &mut SpecFile) -> Result<(), Failure> {
+        let (pc, entry) = (&args.pc, file.hardware.take().unwrap_or_default());
+        let named = pc.machine.or(word(entry.machine.as_deref(), str::parse::<MachineName>)?);
+        self.machine = named.map(|it| it.machine);
+        self.revision = named
+            .and_then(|it| it.revision)
+            .or(machine_revision(file.machine_revision).map_err(invalid)?);
+        let preset = self.os.map(Os::hardware).unwrap_or_default();
+        let secure_boot = pc.secure_boot.or(entry.secure_boot);
+        let firmware = pc.firmware.or(word(entry.firmware.as_deref(), parse::firmware)?);
+        let firmware = firmware.unwrap_or(if secure_boot == Some(true) {
+            Firmware::Uefi
+        } else {
+            preset.firmware
+        });
+        let order =
+            pc.boot_order.clone().or(word(Some(&entry.boot_order.join(",")), parse::boot_order)?);
+        self.spec.options.hardware = Hardware {
+            machine: self.machine.unwrap_or(preset.machine),
+            firmware,
+            display: pc
+                .display
+                .or(word(entry.display.as_deref(), parse::display)?)
+                .unwrap_or(preset.display),
+            tpm: pc.tpm || entry.tpm.unwrap_or(preset.tpm),
+            hyperv: pc.hyperv || entry.hyperv.unwrap_or(preset.hyperv),
+            boot_order: order.map(|it| it.0).unwrap_or_default(),
+        };
+        let max_memory =
+            word(file.max_memory.as_ref().map(NumberOrText::word).as_deref(), parse::max_memory)?;
+        let ext = &mut self.spec.ext;
+        ext.secure_boot = secure_boot
+            .unwrap_or(self.os.is_some_and(Os::has_secure_boot) && firmware == Firmware::Uefi);
+        ext.max_vcpus = args.max_vcpus.unwrap_or(file.max_vcpus);
+        ext.max_memory_mib = args.max_memory.or(max_memory).unwrap_or(file.max_memory_mib);
+        ext.clock_offset_minutes = file.clock_offset_minutes;
+        if let Some((bus, model)) = self.os.map(Os::devices) {
+            self.disks.iter_mut().filter(|it| !it.has_bus).for_each(|it| it.spec.options.bus = bus);
+            self.nics
+                .iter_mut()
+                .filter(|it| !it.has_model)
+                .for_each(|it| it.spec.options.model = model);
         }
-        cd
+        let whole = self.with_stand_ins();
+        if self.machine.is_none() && whole.pc_feature().is_some() {
+            self.spec.options.hardware.machine = MachineType::Pc1;
+        }
+        self.spec.ext.revision =
+            self.revision.or(whole.revised_feature().map(|_| Revision::Second)).unwrap_or_default();
+        Ok(())
+    }
+
+    /// Each CD, and its disk specification for a place after the VM's other disks. The path is empty for an image.
+    pub fn cds(&self) -> Vec<(&v1::Cdrom, DiskSpec)> {
+        let disks = self.disks.iter().enumerate();
+        let mut taken = Vec::from_iter(disks.map(|(index, disk)| disk.spec.slot_at(index)));
+        let cds = self.cdroms.iter().zip(["", SECOND_CD_SERIAL]).filter_map(|(cdrom, serial)| {
+            let cdrom = cdrom.as_ref()?;
+            let mut cd = DiskSpec { read_only: true, ..DiskSpec::raw(&cdrom.path) };
+            (cd.options.bus, cd.options.serial) = (DiskBus::Cdrom, serial.into());
+            if taken.contains(&taken.len()) {
+                let free = (0..DISKS_MAX).find(|slot| !taken.contains(slot));
+                cd.options.slot = free.and_then(|slot| u8::try_from(slot).ok());
+            }
+            taken.push(cd.slot_at(taken.len()));
+            Some((cdrom, cd))
+        });
+        cds.collect()
     }
 }

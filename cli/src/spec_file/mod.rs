@@ -15,7 +15,9 @@ use std::path::{Path, PathBuf};
 use bellwether_proto::v1;
 use bellwether_types::Arbiter;
 use bellwether_types::text::{excerpt, shorten};
-use bellwether_types::vm::{DiskSpec, Hardware, MachineType, VmOptions, VmSpec};
+use bellwether_types::vm::{
+    DiskSpec, Hardware, MachineType, Os, Revision, Spec, VmOptions, VmSpec,
+};
 
 pub use self::cloud_init::{seed_warning, static_network};
 use self::file::{DiskEntry, NicEntry, NumberOrText};
@@ -35,11 +37,14 @@ const IMAGE_MEMORY_MIB: u64 = 1024;
 #[derive(Clone, PartialEq, Debug)]
 pub struct Draft {
     /// The specification, without `possible_owners`, `disks` and `nics`.
-    pub spec: VmSpec,
+    pub spec: Spec,
     pub disks: Vec<DiskArg>,
-    pub cdrom: Option<v1::Cdrom>,
+    pub cdroms: [Option<v1::Cdrom>; 2],
+    pub os: Option<Os>,
     /// The machine type if the user named it, or `None` if it follows from other settings.
     pub machine: Option<MachineType>,
+    /// The revision if the user named it. Otherwise `spec` has the lowest that suffices, and the cluster chooses.
+    pub revision: Option<Revision>,
     pub nics: Vec<NicArg>,
     /// Whether the VM gets a NIC on the network `default`, if that network exists.
     pub wants_default_nic: bool,
@@ -76,20 +81,19 @@ impl Draft {
     }
 
     /// The specification with all its devices, with placeholder paths for managed disks.
-    fn with_stand_ins(&self) -> VmSpec {
-        let stand_in = |(index, disk): (usize, &DiskArg)| match disk.source {
-            DiskSource::Path => disk.spec.clone(),
-            _ => DiskSpec { path: stand_in_path(index).into(), ..disk.spec.clone() },
-        };
-        let cd = self.cdrom.as_ref().map(|cd| match cd.path.as_str() {
-            "" => self.cd_at(stand_in_path(self.disks.len())),
-            path => self.cd_at(path.into()),
-        });
-        VmSpec {
-            disks: self.disks.iter().enumerate().map(stand_in).chain(cd).collect(),
-            nics: self.nics.iter().map(|nic| nic.spec.clone()).collect(),
-            ..self.spec.clone()
+    fn with_stand_ins(&self) -> Spec {
+        let mut spec = self.spec.clone();
+        let disks = self.disks.iter().map(|it| (it.spec.clone(), it.sector_bytes));
+        let cds = self.cds().into_iter().map(|(_, cd)| (cd, 0));
+        for (mut disk, sector_bytes) in disks.chain(cds) {
+            if disk.path.as_os_str().is_empty() {
+                disk.path = stand_in_path(spec.disks.len()).into();
+            }
+            spec.disks.push(disk.clone());
+            spec.set_large_sectors(&disk.path, sector_bytes > 512);
         }
+        spec.nics = self.nics.iter().map(|nic| nic.spec.clone()).collect();
+        spec
     }
 }
 
@@ -117,11 +121,15 @@ pub fn draft_from(
     let image_disk = image_disk(args, &file)?;
     let has_image = image_disk.is_some();
     let first_boot = file.cloud_init.under(&args.cloud_init, directory)?;
-    let (hardware, machine) = file.hardware.take().unwrap_or_default().under(&args.pc)?;
     let mut draft = Draft {
-        spec: base_spec(args, &file, has_image, hardware)?,
-        cdrom: args.pc.cdrom.clone().or(word(file.cdrom.as_deref(), parse::cdrom)?),
-        machine,
+        spec: base_spec(args, &file, has_image)?,
+        cdroms: [
+            args.pc.cdrom.clone().or(word(file.cdrom.as_deref(), parse::cdrom)?),
+            args.pc.cdrom2.clone().or(word(file.cdrom2.as_deref(), parse::cdrom)?),
+        ],
+        os: args.pc.os.or(word(file.os.as_deref(), parse::os)?),
+        machine: None,
+        revision: None,
         wants_default_nic: has_image && !args.no_nic && args.nics.is_empty() && file.nics.is_none(),
         disks: disks(args, &mut file, image_disk)?,
         nics: if args.nics.is_empty() && !args.no_nic {
@@ -144,19 +152,12 @@ pub fn draft_from(
         cloud_init: cloud_init::settings(&first_boot, has_image)?,
         edit: edit(args, &file)?,
     };
-    if machine.is_none() && draft.with_stand_ins().pc_feature().is_some() {
-        draft.spec.options.hardware.machine = MachineType::Pc1;
-    }
+    draft.equip(args, &mut file)?;
     draft.check()?;
     Ok(draft)
 }
 
-fn base_spec(
-    args: &CreateArgs,
-    file: &SpecFile,
-    has_image: bool,
-    hardware: Hardware,
-) -> Result<VmSpec, Failure> {
+fn base_spec(args: &CreateArgs, file: &SpecFile, has_image: bool) -> Result<Spec, Failure> {
     let missing = |what| move || Failure::usage(format!("the VM's {what} is missing"));
     let memory_mib = match (args.memory, &file.memory, file.memory_mib) {
         (Some(mib), _, _) => mib,
@@ -168,7 +169,7 @@ fn base_spec(
             mib.or(has_image.then_some(IMAGE_MEMORY_MIB)).ok_or_else(missing("memory"))?
         }
     };
-    Ok(VmSpec {
+    Ok(Spec::from(VmSpec {
         name: args.name.clone().or(file.name.clone()).ok_or_else(missing("name"))?,
         vcpus: args.vcpus.or(file.vcpus).unwrap_or(1),
         memory_mib,
@@ -184,9 +185,9 @@ fn base_spec(
             cpu: args.cpu.or(word(file.cpu.as_deref(), parse::cpu)?).unwrap_or_default(),
             oem_strings: given_or(args.oem_strings.clone(), file.oem_strings.clone()),
             memory_target_mib: args.memory_target.or(file.memory_target_mib).filter(|mib| *mib > 0),
-            hardware,
+            hardware: Hardware::default(),
         },
-    })
+    }))
 }
 
 /// The disk that `--image` asks for.
@@ -208,7 +209,7 @@ fn image_disk(args: &CreateArgs, file: &SpecFile) -> Result<Option<DiskArg>, Fai
             let new = v1::NewDisk { image, bytes: bytes.unwrap_or(0), ..v1::NewDisk::default() };
             let mut spec = DiskSpec::raw("");
             spec.options.bus = bus.unwrap_or_default();
-            Ok(Some(DiskArg { source: DiskSource::New(new), spec }))
+            Ok(Some(DiskArg { has_bus: bus.is_some(), ..DiskArg::of(DiskSource::New(new), spec) }))
         }
     }
 }
@@ -251,6 +252,7 @@ fn edit(args: &CreateArgs, file: &SpecFile) -> Result<Option<v1::EditVmRequest>,
         set_tags: file.tags.clone().into_iter().chain(given.set_tags).collect(),
         description: given.description.or(file.description.clone()),
         heartbeat_restart_s: given.heartbeat_restart_s.or(heartbeat_s),
+        monitor: args.profile.application.over(file.monitor.message()?),
         cpu_weight: given.cpu_weight.or(cpu_weight),
         cpu_limit_percent: given.cpu_limit_percent.or(cpu_limit),
         ..v1::EditVmRequest::default()

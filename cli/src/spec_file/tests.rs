@@ -57,7 +57,7 @@ fn every_setting_of_a_pc_selects_that_machine_type() {
 #[test]
 fn cd_avoids_a_slot_that_a_disk_names() {
     let line = "bell vm create web --memory 512M --disk size=1G,slot=1 --cdrom /a.iso";
-    assert_eq!(draft(&create(line)).unwrap().cd_at("/a.iso".into()).options.slot, Some(0));
+    assert_eq!(draft(&create(line)).unwrap().cds()[0].1.options.slot, Some(0));
 }
 
 #[test]

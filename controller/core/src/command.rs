@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{
     Arbiter, BootId, ClusterId, ClusterPatch, LinkState, Mac, MemberRole, NodeId, Ports, Processor,
     TaskId, VmId, VmPatch, VmRules,
@@ -99,7 +99,7 @@ pub enum Change {
     },
     CreateVm {
         id: VmId,
-        spec: VmSpec,
+        spec: Spec,
         rules: VmRules,
         arbiter: Arbiter,
     },
@@ -235,7 +235,7 @@ pub enum Change {
     /// `CreateVm` with a profile and the VM's new volumes, which may be copies of a stopped VM's disks.
     Provision {
         id: VmId,
-        spec: VmSpec,
+        spec: Spec,
         rules: VmRules,
         arbiter: Arbiter,
         profile: Profile,

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
 //! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
-//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure |
+//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -15,12 +15,15 @@
 use std::collections::BTreeMap;
 
 use crate::access::auth::AuthChange;
+use crate::backup::BackupChange;
 use crate::command::{Change, Rejection};
 use crate::notifications::NotificationChange;
+use crate::placement::returns::PlacementChange;
 use crate::state::State;
 use crate::storage::catalog::CatalogChange;
 use crate::tasks::task::StepEvent;
 use crate::vm::hardware::HardwareChange;
+use crate::vm::profile::ProfileChange;
 
 /// The cluster version of the first release, whose controllers report no version. A new cluster also begins at this
 /// version.
@@ -63,6 +66,8 @@ pub const KEPT_CHANGES: u32 = 3;
 /// From this version on, a VM has a lasting generation ID, its guest's own reboot is no failure, and it sees the
 /// IA32_ARCH_CAPABILITIES that its possible owners have in common.
 pub const GUESTS: u32 = 3;
+/// From this version on, machine types have revisions and can be changed, and applications can be monitored.
+pub const REVISIONS: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -70,9 +75,31 @@ pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 pub type Support = BTreeMap<u64, u32>;
 
 impl Change {
+    fn needs_revisions(&self) -> bool {
+        match self {
+            Self::CreateVm { spec, .. } => spec.is_revised(),
+            Self::Provision { spec, profile, .. } => spec.is_revised() || profile.monitor.is_some(),
+            Self::Reconfigure { hardware, .. }
+            | Self::ReconfigureNow { hardware, .. }
+            | Self::Placement(PlacementChange::Reconfigure { hardware, .. }) => {
+                hardware.iter().any(HardwareChange::is_about_revisions)
+            }
+            Self::Profile { change: ProfileChange::Edit(edit), .. } => edit.monitor.is_some(),
+            Self::Profile { change, .. } => matches!(
+                change,
+                ProfileChange::NoteApplication { .. } | ProfileChange::NoteMachine { .. }
+            ),
+            Self::Backup(BackupChange::ReplaceDisks { replacement, .. }) => {
+                replacement.ext != Default::default()
+            }
+            _ => false,
+        }
+    }
+
     /// The lowest cluster version at which this change may be proposed.
     pub fn min_version(&self) -> u32 {
         match self {
+            _ if self.needs_revisions() => REVISIONS,
             Self::NoteCapabilities { .. } | Self::Topology(_) => 2,
             Self::Catalog(CatalogChange::RenameDisk { .. }) => BY_ID,
             Self::Backup(change) if change.is_by_id() => BY_ID,
@@ -102,6 +129,7 @@ impl Change {
             Self::Ha(_) => MAINTENANCE,
             Self::Readiness(_) | Self::Auth(AuthChange::AnnounceExpiry) => READINESS,
             Self::Advance { event: StepEvent::ShutOut, .. } => STORAGE_FENCING,
+            Self::Auth(AuthChange::SetRole { role, .. }) => role.min_version(),
             Self::Auth(_)
             | Self::Directory(_)
             | Self::Pool(_)

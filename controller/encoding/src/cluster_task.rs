@@ -23,6 +23,7 @@ enumeration!(Operation {
     Reboot,
     Import,
     Export,
+    Validate,
     DeleteVm,
     RestoreBackup,
     Upload,

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use bellwether_core::Actor;
 use bellwether_core::command::Change;
 use bellwether_types::network::{Cidr, FirewallRule};
+use bellwether_types::vm::Revision;
 use bellwether_types::{Epoch, Features, Id, Mac, NodeId, TaskId, VmmReason};
 use uuid::Uuid;
 
@@ -170,6 +171,8 @@ scalars! {
     u16 => u32: |it| (*it).into(), |it| it.try_into().ok();
     u32 => u32: Clone::clone, Some;
     u64 => u64: Clone::clone, Some;
+    i32 => i32: Clone::clone, Some;
+    Revision => u32: |it| it.number(), Revision::from_number;
     String => String: Clone::clone, Some;
     // Paths come from the API and from settings, so they are UTF-8.
     PathBuf => String: |it| it.to_string_lossy().into_owned(), |it| Some(it.into());

@@ -1,6 +1,8 @@
 //! Maps a VM's hardware to its protobuf messages.
 
-use bellwether_types::vm::{BootDevice, Display, Firmware, Hardware, MachineType};
+use bellwether_types::vm::{
+    BootDevice, Display, Extensions, Firmware, Hardware, MachineType, Spec,
+};
 
 use crate::{Convert, DecodeError, pb};
 
@@ -34,5 +36,47 @@ impl Convert<Option<pb::Hardware>> for Hardware {
             hyperv: wire.hyperv,
             boot_order: Convert::from_wire(wire.boot_order)?,
         })
+    }
+}
+
+required!(Spec => pb::VmSpec);
+
+impl Convert<pb::VmSpec> for Spec {
+    fn to_wire(&self) -> pb::VmSpec {
+        pb::VmSpec { ext: self.ext.to_wire(), ..self.base.to_wire() }
+    }
+
+    fn from_wire(mut wire: pb::VmSpec) -> Result<Self, DecodeError> {
+        let ext = Convert::from_wire(wire.ext.take())?;
+        Ok(Self::new(Convert::from_wire(wire)?, ext))
+    }
+}
+
+impl Convert<Option<pb::Extensions>> for Extensions {
+    fn to_wire(&self) -> Option<pb::Extensions> {
+        (*self != Self::default()).then(|| pb::Extensions {
+            revision: self.revision.to_wire(),
+            secure_boot: self.secure_boot,
+            keeps_firmware: self.keeps_firmware,
+            max_vcpus: self.max_vcpus,
+            max_memory_mib: self.max_memory_mib,
+            added_memory_mib: self.added_memory_mib,
+            large_sectors: self.large_sectors.to_wire(),
+            clock_offset_minutes: self.clock_offset_minutes,
+        })
+    }
+
+    fn from_wire(wire: Option<pb::Extensions>) -> Result<Self, DecodeError> {
+        let mut ext = Self::default();
+        let Some(wire) = wire else { return Ok(ext) };
+        ext.revision = Convert::from_wire(wire.revision)?;
+        ext.secure_boot = wire.secure_boot;
+        ext.keeps_firmware = wire.keeps_firmware;
+        ext.max_vcpus = wire.max_vcpus;
+        ext.max_memory_mib = wire.max_memory_mib;
+        ext.added_memory_mib = wire.added_memory_mib;
+        ext.large_sectors = Convert::from_wire(wire.large_sectors)?;
+        ext.clock_offset_minutes = wire.clock_offset_minutes;
+        Ok(ext)
     }
 }

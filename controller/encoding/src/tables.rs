@@ -18,6 +18,7 @@ use bellwether_core::storage::catalog::{
 use bellwether_core::tasks::task::{LogLine, Retry, TaskRequest, Then};
 use bellwether_core::vm::checkpoint::Taken;
 use bellwether_core::vm::hardware::Plugged;
+use bellwether_core::vm::monitor::{Monitor, Verdict};
 use bellwether_core::vm::profile::{
     Attachment, DiskCheckpoint, Edit, Profile, ProfileChange, Quarantine,
 };
@@ -70,7 +71,8 @@ oneof!(HardwareChange => HardwareChange in hardware_change {
     MemoryMib(mib), Vcpus(count), Kernel(path), Initrd(path), Cmdline(text), AddDisk(disk),
     SetDisk(disk), RemoveDisk(path), AddNic(nic), SetNic(nic), RemoveNic(mac), Arbiter(arbiter),
     Cpu(model), OemStrings(strings), MemoryTarget(mib), Firmware(firmware), Display(display), Tpm(has),
-    Hyperv(has), BootOrder(order),
+    Hyperv(has), BootOrder(order), Machine(machine), Revision(revision), SecureBoot(is_on), UpdateFirmware,
+    MaxVcpus(count), MaxMemoryMib(mib), AddLargeDisk(disk),
 });
 oneof!(Failback => Failback in failback { Never, Immediately, Within { from, to } });
 enumeration!(Strength { Soft, Hard });
@@ -132,7 +134,7 @@ message!(LastBackup => LastBackup { id, at, consistency });
 message!(Correction => Correction { vm, from, to });
 message!(Restoring => Restoring { repository, backup, files, error });
 message!(Replacement => Replacement {
-    disks, kernel, initrd, cmdline, hardware, volumes, restoring, source, predecessors,
+    disks, kernel, initrd, cmdline, hardware, ext, volumes, restoring, source, predecessors,
 });
 oneof!(BackupChange => BackupChange in backup_change {
     AddRepository { name, repository },
@@ -186,7 +188,7 @@ oneof!(CatalogChange => CatalogChange in catalog_change {
 message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
-    cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed, seed_before_revert,
+    cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed, seed_before_revert, monitor, application,
 });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });
@@ -194,10 +196,15 @@ message!(Quarantine => Quarantine { allow });
 message!(DiskCheckpoint => DiskCheckpoint { name, at, by, copies });
 message!(Edit => Edit {
     set_tags, remove_tags, description, set_values, remove_values, heartbeat_restart_s, cpu_weight, cpu_limit_percent,
+    monitor,
 });
+message!(Monitor => Monitor { command, interval_s, failures, start_period_s, restart, delays_dependents });
+message!(Verdict => Verdict { epoch, is_healthy });
 oneof!(ProfileChange => ProfileChange in profile_change {
     Edit(edit),
     NoteHeartbeat { lost },
+    NoteApplication { verdict, detail },
+    NoteMachine { epoch, keeps_firmware, clock_offset_minutes },
     SetFirewall { mac, rules },
     SetQuarantine { quarantine, by },
     AddCheckpoint { checkpoint, epoch, volumes },

@@ -7,7 +7,7 @@ use bellwether_core::placement::topology::{DomainKind, TopologyChange};
 use bellwether_core::tasks::task::{Measures, StepEvent, TaskRequest};
 use bellwether_core::{Command, Member, State, TaskKind, version};
 use bellwether_encoding::{Convert, DecodeError, Encoding, decode, decode_state, encode_state, pb};
-use bellwether_types::vm::{DiskSpec, VmOptions, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec, VmOptions, VmSpec};
 use bellwether_types::{
     Arbiter, BootId, ClusterId, MemberRole, NodeId, Ports, RestartPolicy, TaskId, VmId, VmRules,
 };
@@ -49,7 +49,7 @@ fn commands() -> Vec<Command> {
         }),
         Change::CreateVm {
             id: vm,
-            spec: VmSpec {
+            spec: Spec::from(VmSpec {
                 name: "web".into(),
                 vcpus: 2,
                 memory_mib: 512,
@@ -62,7 +62,7 @@ fn commands() -> Vec<Command> {
                 priority: 3,
                 restart: RestartPolicy::Restart,
                 options: VmOptions::default(),
-            },
+            }),
             rules: VmRules::default(),
             arbiter: Arbiter::Storage,
         },
@@ -164,7 +164,7 @@ fn labels_and_the_reserve_are_kept_in_commands_and_snapshots() {
 /// The types crate still exposes this serde encoding of `VmSpec`, although replicated data no longer uses it.
 #[test]
 fn vm_spec_without_newer_fields_keeps_its_postcard_bytes() {
-    let mut spec = state_of(STATE_1).unwrap().vms.into_values().next().unwrap().spec;
+    let mut spec = state_of(STATE_1).unwrap().vms.into_values().next().unwrap().spec.base;
     spec.options.oem_strings = vec!["a".into()];
     let bytes = postcard::to_stdvec(&spec).unwrap();
     // The tail is enum variant 2, the default restart policy, the `common` CPU model, and a list of one string.

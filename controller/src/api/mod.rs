@@ -10,6 +10,7 @@ use bellwether_pki::{RequireRole, Role};
 use bellwether_proto::v1::admin_server::AdminServer;
 use bellwether_proto::v1::availability_server::AvailabilityServer;
 use bellwether_proto::v1::backups_server::BackupsServer;
+use bellwether_proto::v1::diagnostics_server::DiagnosticsServer;
 use bellwether_proto::v1::join_server::JoinServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::maintenance_server::MaintenanceServer;
@@ -46,6 +47,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
     let routes = Routes::new(AdminServer::new(api.clone()))
         .add_service(AvailabilityServer::new(api.clone()))
         .add_service(BackupsServer::new(api.clone()))
+        .add_service(DiagnosticsServer::new(api.clone()))
         .add_service(MachinesServer::new(api.clone()))
         .add_service(MaintenanceServer::new(api.clone()))
         .add_service(NetworksServer::new(api.clone()))

@@ -2,6 +2,7 @@
 
 use bellwether_proto::v1;
 use bellwether_proto::v1::admin_server::Admin;
+use bellwether_proto::v1::diagnostics_server::Diagnostics;
 use bellwether_proto::v1::machines_server::Machines;
 use bellwether_proto::v1::networks_server::Networks;
 use bellwether_proto::v1::storages_server::Storages;
@@ -131,5 +132,15 @@ serve_scoped! {
         fn plan_import(v1::PlanImportRequest) -> v1::ImportPlan;
         fn export_vm(v1::ExportRequest) -> Work;
         fn download_export(v1::DownloadExportRequest) -> BoxStream<v1::DataFrame>;
+    }
+}
+
+serve_scoped! {
+    impl Diagnostics for AdminApi {
+        type ValidateLiveStream = Work;
+        type GetSupportBundleStream = BoxStream<v1::DataFrame>;
+
+        fn validate_live(v1::ValidateLiveRequest) -> Work;
+        fn get_support_bundle(v1::SupportBundleRequest) -> BoxStream<v1::DataFrame>;
     }
 }

@@ -10,7 +10,7 @@ use bellwether_member::{CallFailure, reason_of};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_backups_client::HostBackupsClient;
 use bellwether_types::capability::BACKUPS;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -221,7 +221,7 @@ pub fn nodes(state: &State) -> Vec<Node> {
 }
 
 /// A node that runs movers, may run this VM, and sees the storages of its disks.
-pub async fn node_for(controller: &Controller, spec: &VmSpec) -> Result<Node, Status> {
+pub async fn node_for(controller: &Controller, spec: &Spec) -> Result<Node, Status> {
     let names: Vec<String> = {
         let state = controller.state();
         spec.disks.iter().map(|it| state.storage_of(&it.path).to_owned()).collect()

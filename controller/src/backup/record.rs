@@ -15,7 +15,7 @@ use bellwether_core::vm::profile::Quarantine;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec};
 use tonic::Status;
 
 use crate::base::files::file_ref;
@@ -40,7 +40,8 @@ pub fn cluster_id(state: &State) -> String {
 }
 
 /// The paths of the VM's kernel, initrd and disks. The CD is left out.
-pub fn paths(spec: &mut VmSpec) -> Vec<&mut PathBuf> {
+pub fn paths(spec: &mut Spec) -> Vec<&mut PathBuf> {
+    let spec = &mut spec.base;
     let disks = spec.disks.iter_mut().filter(|disk| !is_cd(disk)).map(|disk| &mut disk.path);
     disks.chain(&mut spec.kernel).chain(&mut spec.initrd).collect()
 }
@@ -66,14 +67,15 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     #[rustfmt::skip]
     let Definition {
         mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-        cpu_limit_percent, nics, forwards, quarantine, generation_seed,
+        cpu_limit_percent, nics, forwards, quarantine, generation_seed, monitor,
         // A VM that is created from a backup or replica does not inherit the pool.
         pool: _,
     } = Definition::of(state, vm);
-    let cdrom = drives::take_cd(&mut spec).map(|cd| {
+    let [cdrom, second_cdrom] = [false, true].map(|is_second| {
+        let cd = drives::take_cd(&mut spec, is_second)?;
         let image = state.volume_at(&cd.path).filter(|it| it.kind == VolumeKind::Image);
         let (image, bytes) = image.map(|it| (it.name.clone(), it.bytes)).unwrap_or_default();
-        v1::BackedUpCd { disk: Some((&cd).into()), image, bytes }
+        Some(v1::BackedUpCd { disk: Some((&cd).into()), image, bytes })
     });
     let disks = spec.disks.iter().enumerate().map(|(index, disk)| {
         let volume = state.volume_at(&disk.path);
@@ -84,7 +86,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
             name: volume.map(|it| it.name.clone()).unwrap_or_default(),
         }
     });
-    let (pending, other_pending) = pending::encode(changes);
+    let (pending, other_pending) = pending::encode(changes, spec.ext.revision);
     let peer = state.replication_of(vm.id).map(|replication| replication.peer);
     let mut record = v1::BackedUpVm {
         spec: Some((&spec).into()),
@@ -100,6 +102,8 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         disks: disks.collect(),
         cluster_id: cluster_id(state),
         cdrom,
+        second_cdrom,
+        monitor: monitor.as_ref().map(crate::vms::monitor::message),
         is_complete: true,
         quarantined: false,
         quarantine_allow: Vec::new(),
@@ -147,15 +151,19 @@ pub fn volume_kind(disk: &DiskSpec, was: &v1::BackedUpDisk) -> VolumeKind {
     if is_seed { VolumeKind::Seed } else { VolumeKind::for_copy_of(disk) }
 }
 
-/// Inserts the recorded CD into the VM's drive. That needs an image of the same name and size in this cluster, or a
+/// The recorded CDs, each with whether it is in the second drive.
+pub fn cds(record: &v1::BackedUpVm) -> impl Iterator<Item = (&v1::BackedUpCd, bool)> {
+    record.cdrom.iter().zip([false]).chain(record.second_cdrom.iter().zip([true]))
+}
+
+/// Inserts a recorded CD into the VM's drive. That needs an image of the same name and size in this cluster, or a
 /// file that `may_use` accepts. Otherwise the drive stays empty, and this returns a note that says so.
 pub fn insert_cd(
     state: &State,
-    spec: &mut VmSpec,
-    record: &v1::BackedUpVm,
+    spec: &mut Spec,
+    cd: &v1::BackedUpCd,
     may_use: impl FnOnce(&Path) -> bool,
 ) -> Option<String> {
-    let cd = record.cdrom.as_ref()?;
     let disk = cd.disk.clone().and_then(|disk| DiskSpec::try_from(disk).ok()).filter(is_cd);
     let found = disk.and_then(|disk| match cd.image.as_str() {
         "" => may_use(&disk.path).then_some(disk),
@@ -170,7 +178,7 @@ pub fn insert_cd(
         drives::append(&mut with_cd, disk);
         with_cd
     });
-    let is_valid = |it: &VmSpec| it.disks.len() > spec.disks.len() && it.validate().is_ok();
+    let is_valid = |it: &Spec| it.disks.len() > spec.disks.len() && it.validate().is_ok();
     match inserted.filter(is_valid) {
         Some(with_cd) => *spec = with_cd,
         None => return Some(missing_cd(&spec.name, cd)),

@@ -11,7 +11,7 @@ use bellwether_core::{Place, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_proto::v1::host_recovery_client::HostRecoveryClient;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId, VmId};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -32,7 +32,7 @@ const SELFTEST_TIMEOUT: Duration = Duration::from_secs(120);
 pub async fn inspect(
     controller: &Controller,
     node: &Node,
-    spec: &VmSpec,
+    spec: &Spec,
 ) -> Result<Vec<String>, Status> {
     Ok(ask_inspect(controller, node, spec, false).await?.problems)
 }
@@ -41,7 +41,7 @@ pub async fn inspect(
 pub async fn inspect_in_detail(
     controller: &Controller,
     node: &Node,
-    spec: &VmSpec,
+    spec: &Spec,
 ) -> Result<Vec<v1::InspectProblem>, Status> {
     let v1::InspectReply { problems, details } = ask_inspect(controller, node, spec, false).await?;
     if details.is_empty() {
@@ -54,7 +54,7 @@ pub async fn inspect_in_detail(
 pub async fn test_start(
     controller: &Controller,
     node: &Node,
-    spec: &VmSpec,
+    spec: &Spec,
 ) -> Result<Vec<String>, Status> {
     Ok(ask_inspect(controller, node, spec, true).await?.problems)
 }
@@ -62,7 +62,7 @@ pub async fn test_start(
 async fn ask_inspect(
     controller: &Controller,
     node: &Node,
-    spec: &VmSpec,
+    spec: &Spec,
     is_readiness_test: bool,
 ) -> Result<v1::InspectReply, Status> {
     let storage = storage(&controller.state());

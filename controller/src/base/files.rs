@@ -10,7 +10,7 @@ use bellwether_member::reason_of;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_files_client::HostFilesClient;
 use bellwether_types::capability::{RESUMABLE_FILES, VOLUMES};
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -45,7 +45,7 @@ impl Worker {
     pub async fn find(
         controller: &Controller,
         storage: &Storage,
-        vm: Option<&VmSpec>,
+        vm: Option<&Spec>,
     ) -> Result<Self, Status> {
         let mut nodes = workers(&controller.state());
         nodes.retain(|node| vm.is_none_or(|spec| spec.may_run_on(node.id)));

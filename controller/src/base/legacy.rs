@@ -2,13 +2,13 @@
 //! `bellwether_core::legacy` reads what they have stored.
 
 use bellwether_proto::v1;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 
 /// The error for Raft calls from a removed controller. Older releases recognize it by this exact text.
 pub const REMOVED: &str = "the calling controller was removed from the cluster";
 
 /// Infers from its text what an `Agent.Inspect` problem is about, such as which file.
-pub fn inspect_problem(spec: &VmSpec, text: String) -> v1::InspectProblem {
+pub fn inspect_problem(spec: &Spec, text: String) -> v1::InspectProblem {
     let files = spec.kernel.iter().chain(&spec.initrd).chain(spec.disks.iter().map(|it| &it.path));
     let path =
         files.map(|it| it.display().to_string()).find(|it| text.contains(&format!("`{it}`")));
@@ -25,7 +25,7 @@ mod tests {
     fn a_name_in_a_legacy_problem_is_not_mistaken_for_a_nic() {
         let (name, kernel) = ("bridge".into(), "/bridge".into());
         let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
-        let spec = VmSpec::try_from(spec).unwrap();
+        let spec = Spec::try_from(spec).unwrap();
         let read = |text: &str| {
             let problem = inspect_problem(&spec, format!("VM bridge: {text}"));
             (problem.path, problem.is_about_nic)

@@ -55,6 +55,11 @@ const CONVERSION: Feature = Feature {
     version: version::TASKS,
     instead: "upload a raw file without a checksum",
 };
+const REVISIONS: Feature = Feature {
+    what: "a setting of machine revision 2, a change of the machine type, or a monitor",
+    version: version::REVISIONS,
+    instead: "leave it out",
+};
 const RESUMPTION: Feature = Feature {
     what: "continuing an upload",
     version: version::TASKS,
@@ -70,17 +75,31 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
     if request.extensions().get::<ConnectInfo>().is_none() {
         WEB_CLIENT.check(cluster_version)?;
     }
-    let is_upload = match request.uri().path() {
-        UPLOAD => true,
-        CREATE_NETWORK => false,
+    let feature_of: fn(&[u8]) -> Option<Feature> = match request.uri().path() {
+        UPLOAD => of_upload,
+        CREATE_NETWORK => of_new_network,
+        "/bellwether.v1.Admin/CreateVm" => |it| of_new_vm(&Message::decode(it).ok()?),
+        "/bellwether.v1.Admin/SetVm" => {
+            |it| v1::SetVmRequest::decode(it).ok()?.hardware?.needs_revisions().then_some(REVISIONS)
+        }
+        "/bellwether.v1.Machines/EditVm" => {
+            |it| v1::EditVmRequest::decode(it).ok()?.monitor.map(|_| REVISIONS)
+        }
+        "/bellwether.v1.Machines/ProvisionVm" => |it| {
+            let v1::ProvisionRequest { vm, edit, .. } = Message::decode(it).ok()?;
+            of_new_vm(&vm?).or_else(|| edit?.monitor.map(|_| REVISIONS))
+        },
         _ => return Ok(()),
     };
     let body = std::mem::replace(request.body_mut(), Body::empty());
     let (first, body) = wire::first_message(body, wire::MESSAGE_BYTES_MAX).await?;
     *request.body_mut() = body;
     // A message that cannot be decoded passes this check, because the leader will refuse it anyway.
-    let feature = if is_upload { of_upload(&first) } else { of_new_network(&first) };
-    feature.map_or(Ok(()), |it| it.check(cluster_version))
+    feature_of(&first).map_or(Ok(()), |it| it.check(cluster_version))
+}
+
+fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Feature> {
+    request.needs_revisions().then_some(REVISIONS)
 }
 
 fn of_new_network(message: &[u8]) -> Option<Feature> {

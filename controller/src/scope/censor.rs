@@ -28,6 +28,7 @@ impl Scope {
     pub fn censor_vm(&self, state: &State, mut vm: v1::Vm) -> v1::Vm {
         if !self.has(Permission::VmEdit, &vm.pool) {
             vm.values.clear();
+            vm.monitor.iter_mut().for_each(|it| it.command = Some(HIDDEN.into()));
             vm.guest.iter_mut().for_each(|guest| guest.values.clear());
             vm.spec.iter_mut().chain(&mut vm.next_spec).for_each(|spec| spec.oem_strings.clear());
             for shown in vm.checkpoints.iter_mut().filter(|it| !it.disks_only) {

@@ -76,8 +76,10 @@ impl Scope {
     pub fn check_clone_source(&self, source: &Vm) -> Result<(), Status> {
         use HardwareChange as To;
         let is_pending = source.changes.iter().any(|change| {
-            matches!(change, To::AddDisk(_) | To::SetDisk(_) | To::RemoveDisk(_))
-                || matches!(change, To::AddNic(_) | To::SetNic(_) | To::RemoveNic(_))
+            matches!(
+                change,
+                To::AddDisk(_) | To::AddLargeDisk(_) | To::SetDisk(_) | To::RemoveDisk(_)
+            ) || matches!(change, To::AddNic(_) | To::SetNic(_) | To::RemoveNic(_))
                 || matches!(change, To::Kernel(_) | To::Initrd(_))
         });
         if is_pending && !self.may_use_host_paths() {

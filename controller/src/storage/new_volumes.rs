@@ -12,7 +12,7 @@ use bellwether_core::{Outcome, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::size::SECTOR_BYTES;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use tonic::{Response, Status, Streaming};
 use uuid::Uuid;
 
@@ -100,7 +100,7 @@ impl NewVolumes {
         &mut self,
         role: &str,
         volume: Volume,
-        vm: Option<&VmSpec>,
+        vm: Option<&Spec>,
     ) -> Result<Target, Status> {
         self.add_as((role, &volume.name.clone()), volume, vm).await
     }
@@ -110,7 +110,7 @@ impl NewVolumes {
         &mut self,
         (role, stem): (&str, &str),
         volume: Volume,
-        vm: Option<&VmSpec>,
+        vm: Option<&Spec>,
     ) -> Result<Target, Status> {
         let known = self.task.as_ref().and_then(|task| Self::recall(task, role));
         let name = known.as_ref().map_or(volume.storage.clone(), |path| {

@@ -11,7 +11,7 @@ use bellwether_core::{Place, State, Vm, check_size};
 use bellwether_proto::v1;
 use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use prost::Message;
 use tonic::Status;
 
@@ -181,7 +181,7 @@ impl AdminApi {
         &self,
         new: &mut NewVolumes,
         (place, disk): (usize, &v1::NewDisk),
-        vm: Option<&VmSpec>,
+        vm: Option<&Spec>,
     ) -> Result<String, Status> {
         let image = self.check_new_disk(disk)?;
         let bytes = disk.bytes.max(image.as_ref().map_or(0, |image| image.bytes));
@@ -275,7 +275,7 @@ impl AdminApi {
         }
     }
 
-    pub async fn grow_file(&self, disk: &v1::DiskSize, vm: Option<&VmSpec>) -> Result<(), Status> {
+    pub async fn grow_file(&self, disk: &v1::DiskSize, vm: Option<&Spec>) -> Result<(), Status> {
         check_size(disk.bytes).map_err(refusal)?;
         let (worker, file) = self.worker_for(&disk.path, vm).await?;
         let request =
@@ -305,7 +305,7 @@ impl AdminApi {
     pub async fn worker_for(
         &self,
         path: &str,
-        vm: Option<&VmSpec>,
+        vm: Option<&Spec>,
     ) -> Result<(Worker, v1::FileRef), Status> {
         let (storage, file) = {
             let state = self.controller.state();

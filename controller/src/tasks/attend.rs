@@ -85,6 +85,10 @@ impl Task {
             Ok(message) => {
                 let report = message.recovery.as_ref().and_then(|it| it.report.as_ref());
                 let error = report.map(|it| it.error.clone()).filter(|it| !it.is_empty());
+                let mut checks = message.work.iter().flat_map(|it| &it.checks);
+                let failed = checks.find(|it| it.verdict == "failed");
+                let error = error
+                    .or(failed.map(|it| format!("check {} {}: {}", it.check, it.node, it.text)));
                 (error.map_or(Ok(()), Err), shortened(message.clone()))
             }
             Err(status) => {

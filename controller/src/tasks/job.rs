@@ -86,6 +86,13 @@ long_requests!(VerifyBackupsRequest, PruneBackupsRequest, BackupChoice, RestoreB
 long_requests!(ImportRequest, ExportRequest);
 long_requests!(SwitchoverRequest, FailoverRequest, RecoveryTestRequest, RunRecoveryPlanRequest);
 
+/// A validation always outlives its leader, because someone must delete its VM.
+impl LongRequest for v1::ValidateLiveRequest {
+    fn mode(&self) -> Mode {
+        if self.detach { Mode::Detach } else { Mode::KeepRunning }
+    }
+}
+
 impl LongRequest for v1::CreateBackupRequest {
     fn mode(&self) -> Mode {
         match (self.detach, self.keep_running) {

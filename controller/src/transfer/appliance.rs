@@ -300,6 +300,7 @@ fn choose_within(
         firmware: or(&options.firmware, old.firmware),
         display: or(&options.display, old.display),
         tpm: options.tpm.unwrap_or(old.tpm),
+        secure_boot: false,
         // Drop the Hyper-V enlightenments if no node supports them, because a guest also runs without them.
         hyperv: options.hyperv.unwrap_or(old.hyperv && has(HYPERV)),
         boot_order: options.boot_order.clone().map_or(old.boot_order, |it| it.devices),

@@ -10,7 +10,7 @@ use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_proto::v1;
 use bellwether_types::DiskFormat;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -87,7 +87,7 @@ impl AdminApi {
         path: &str,
         (offset, version): (u64, String),
         begin: Begin,
-        of_vm: Option<(&VmSpec, CopiedAt)>,
+        of_vm: Option<(&Spec, CopiedAt)>,
     ) -> Result<BoxStream<v1::DataFrame>, Status> {
         let (spec, copied) = of_vm.unzip();
         let (worker, file) = self.worker_for(path, spec).await?;

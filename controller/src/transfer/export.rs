@@ -173,7 +173,7 @@ fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
         // Settings of this cluster, which an OVA has no place for.
         rules: _, arbiter: _, tags: _, description: _, values: _, heartbeat_restart_s: _, cpu_weight: _,
         cpu_limit_percent: _, quarantine_allow: _, pool: _, next_spec: _, next_changes: _, next_arbiter: _,
-        cdrom_image: _,
+        cdrom_image: _, second_cdrom_image: _, monitor: _,
         // Status fields, not settings.
         id: _, desired: _, state: _, reason: _, epoch: _, node: _, task: _, fence_proof: _, pending: _, guest_agent: _,
         checkpoints: _, balloon: _, addresses: _, guest: _, managed_disks: _, last_backup_ms: _,
@@ -186,6 +186,12 @@ fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
     }
     if spec.disks.iter().any(|disk| disk.bus == DiskBus::Nvram.as_str()) {
         warn("UEFI variables or TPM state: the guest loses its boot entries and sealed keys");
+    }
+    if spec.hardware.as_ref().is_some_and(|it| it.secure_boot) {
+        warn("the setting Secure Boot: turn it on again after the import");
+    }
+    if spec.disks.iter().any(|disk| disk.has_large_sectors() == Ok(true)) {
+        warn("a sector size of 4096: the guest finds no partitions on such a disk");
     }
     if !spec.kernel.is_empty() {
         warn(&format!(
@@ -205,7 +211,8 @@ fn appliance(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::Appliance {
         name, vcpus, memory_mib, nics, hardware, disks: _,
         // An OVA cannot represent these settings.
         kernel: _, initrd: _, cmdline: _, possible_owners: _, priority: _, restart: _, cpu: _, oem_strings: _,
-        memory_target_mib: _,
+        memory_target_mib: _, machine_revision: _, max_vcpus: _, max_memory_mib: _, added_memory_mib: _,
+        keeps_firmware: _, clock_offset_minutes: _,
     } = spec;
     let network = |nic: &v1::Nic| {
         let named = vm.networks.iter().find(|it| it.mac == nic.mac).map(|it| &it.network);

@@ -3,7 +3,7 @@
 use bellwether_core::{Node, State, version};
 use bellwether_proto::v1;
 use bellwether_types::capability::IMPORTS;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use tonic::Status;
 
 use crate::backup::mover::{self, Job, Mover, Output};
@@ -39,7 +39,7 @@ impl AdminApi {
 /// owners. Returns the VM that an OVA describes (the appliance), if the job reports one.
 pub async fn run(
     task: &Task,
-    (storages, vm): (&[&str], Option<&VmSpec>),
+    (storages, vm): (&[&str], Option<&Spec>),
     job: Job,
 ) -> Result<Option<v1::Appliance>, Status> {
     let is_suitable =

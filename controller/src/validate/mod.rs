@@ -4,8 +4,11 @@
 //! that every node's writes and locks are visible to another node, and that all nodes mount the same storage, not
 //! copies of it.
 
+pub mod bundle;
 mod ceph;
 mod hosts;
+mod journal;
+pub mod live;
 mod ownership;
 mod sites;
 mod vms;

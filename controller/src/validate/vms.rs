@@ -4,7 +4,7 @@
 use bellwether_core::state::Node;
 use bellwether_core::vm::hardware::sharing::{DiskUse, conflicts};
 use bellwether_types::VmmReason;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 
 use super::{Fault, Validation};
 use crate::base::agents;
@@ -74,8 +74,8 @@ impl Validation {
     /// reservation would cover the whole LUN. Adding such a disk is normally refused, but that check is skipped if no
     /// node is reachable.
     async fn check_block_devices(&self) {
-        let has_device = |spec: &&VmSpec| spec.disks.iter().any(|it| it.path.starts_with("/dev"));
-        let specs: Vec<VmSpec> = {
+        let has_device = |spec: &&Spec| spec.disks.iter().any(|it| it.path.starts_with("/dev"));
+        let specs: Vec<Spec> = {
             let state = self.controller.state();
             state.vms.values().map(|vm| &vm.spec).filter(has_device).cloned().collect()
         };

@@ -5,7 +5,7 @@ use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::vm::hardware::changed;
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use tonic::Status;
 
 use crate::base::commit::commit;
@@ -69,7 +69,7 @@ impl AdminApi {
 
     /// The specification that the VM would have after restoring a checkpoint. It can include a disk or a NIC that has
     /// since been given to another VM.
-    fn reverted_spec(&self, vm: &Vm, checkpoint: &str) -> Option<VmSpec> {
+    fn reverted_spec(&self, vm: &Vm, checkpoint: &str) -> Option<Spec> {
         let checkpoint = vm.checkpoints.iter().find(|it| it.name == checkpoint)?;
         Some(vm.spec_of(&checkpoint.taken.as_ref()?.spec))
     }

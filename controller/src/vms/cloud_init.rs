@@ -182,7 +182,7 @@ fn check(config: &v1::CloudInit) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::vm::{NicSpec, VmSpec};
+    use bellwether_types::vm::{NicSpec, Spec, VmSpec};
     use bellwether_types::{VmId, VmRules};
 
     use super::*;
@@ -195,8 +195,9 @@ mod tests {
             kernel: "/k".into(),
             ..Default::default()
         };
-        let spec =
-            VmSpec { nics: vec![NicSpec::on("br0"); nics], ..VmSpec::try_from(spec).unwrap() };
+        let spec = Spec::try_from(spec)
+            .unwrap()
+            .map(|it| VmSpec { nics: vec![NicSpec::on("br0"); nics], ..it });
         Vm::new(VmId::from_uuid(uuid::Uuid::from_u128(7)), spec, VmRules::default(), 0)
     }
 

@@ -7,7 +7,7 @@ use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::{Outcome, Place, Vm};
 use bellwether_proto::v1;
 use bellwether_types::LinkState;
-use bellwether_types::vm::DiskBus;
+use bellwether_types::vm::{DiskBus, LARGE_SECTOR_BYTES};
 use tonic::Status;
 
 use super::lifecycle::possible_node;
@@ -51,6 +51,14 @@ impl AdminApi {
             return Err(Status::failed_precondition(format!(
                 "{} is the NVRAM disk of VM {}, which has a fixed size",
                 disk.path, vm.spec.name
+            )));
+        }
+        if vm.spec.has_large_sectors(Path::new(&disk.path))
+            && !disk.bytes.is_multiple_of(LARGE_SECTOR_BYTES)
+        {
+            return Err(Status::invalid_argument(format!(
+                "{} has sectors of {LARGE_SECTOR_BYTES} bytes; give a multiple of that",
+                disk.path
             )));
         }
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;

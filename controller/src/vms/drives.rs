@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use bellwether_core::Vm;
 use bellwether_core::storage::catalog::VolumeKind;
-use bellwether_core::vm::hardware::drives::{append, disk_on, lacks_nvram};
-use bellwether_core::{HardwareChange, Vm};
+use bellwether_core::vm::hardware::drives::{append, disk_on, has_drive_for, lacks_nvram};
 use bellwether_proto::v1;
-use bellwether_types::vm::{DiskBus, NVRAM_BYTES, VmSpec};
+use bellwether_types::vm::{DiskBus, NVRAM_BYTES, Spec};
 use tonic::Status;
 
 use super::provision::placeholder;
@@ -14,10 +14,22 @@ use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
 
 /// Adds an NVRAM disk with a placeholder for its path if the VM lacks one, and returns its position.
-pub fn plan_nvram(spec: &mut VmSpec) -> Option<usize> {
+pub fn plan_nvram(spec: &mut Spec) -> Option<usize> {
     let place = lacks_nvram(spec).then_some(spec.disks.len())?;
     append(spec, disk_on(DiskBus::Nvram, placeholder(place)));
     Some(place)
+}
+
+pub fn check_drive(spec: &Spec, is_second: bool) -> Result<(), Status> {
+    if has_drive_for(spec, is_second) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "VM {0} has the machine type {1}, which has no {2}CD drive; change that with `bell vm set {0} --machine pc-1`",
+        spec.name,
+        spec.machine_name(),
+        if is_second { "second " } else { "" }
+    )))
 }
 
 impl AdminApi {
@@ -39,19 +51,8 @@ impl AdminApi {
         Ok(new.fill(target, ("", NVRAM_BYTES), "").await?.into())
     }
 
-    /// The changes that insert or eject a CD.
-    pub fn cd_changes(
-        &self,
-        vm: &Vm,
-        v1::Cdrom { path, image }: v1::Cdrom,
-    ) -> Result<Vec<HardwareChange>, Status> {
-        if !vm.spec.options.hardware.is_pc() {
-            return Err(Status::failed_precondition(format!(
-                "VM {} has the machine type {}, which has no CD drive; the type pc-1 has one, and is chosen when \
-                 a VM is created",
-                vm.spec.name, vm.spec.options.hardware.machine
-            )));
-        }
+    /// The file of a CD; `None` for an empty drive.
+    pub fn cd_path(&self, v1::Cdrom { path, image }: v1::Cdrom) -> Result<Option<PathBuf>, Status> {
         let path = match (path.is_empty(), image.is_empty()) {
             (true, true) => None,
             (false, true) => Some(path),
@@ -60,6 +61,6 @@ impl AdminApi {
                 return Err(Status::invalid_argument("a CD is a file or an image; give only one"));
             }
         };
-        Ok(vm.cd_changes(path.map(PathBuf::from).as_deref()))
+        Ok(path.map(PathBuf::from))
     }
 }

@@ -74,7 +74,7 @@ impl AdminApi {
             ([], [_, ..], None, false) => Ok((Scenario::Drain(self.node_set(&drain)?), None)),
             ([], [], None, true) => self.domain_down(&site_down, &rack_down),
             ([], [], Some(new), false) => {
-                let mut spec = self.spec(new.spec)?;
+                let mut spec = self.spec(new.spec, &new.os)?;
                 super::drives::plan_nvram(&mut spec);
                 let mut changes = new.rules.unwrap_or_default();
                 let affinity = self.affinity(&mut changes)?.unwrap_or_default();

@@ -1,21 +1,24 @@
 //! Sends each running VM its guest settings and its CPU weight and limit, collects what the guests report, and logs
-//! lost heartbeats and overdue thaws.
+//! lost heartbeats and overdue thaws. It also records what a VMM says of its application and its machine, and tells a
+//! VMM that is smaller than its specification to grow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
+use bellwether_core::vm::monitor::Verdict;
 use bellwether_core::vm::profile::ProfileChange;
 use bellwether_core::{Node, State, Vm, version};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_guests_client::HostGuestsClient;
 use bellwether_types::capability::GUEST_SERVICES;
-use bellwether_types::{Epoch, NodeId, VmId};
+use bellwether_types::text::shorten;
+use bellwether_types::{Epoch, NodeId, RestartPolicy, VmId};
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-use crate::base::agents::within;
+use crate::base::agents::{self, within};
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
@@ -90,17 +93,61 @@ async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result
             cpu: batch.iter().map(|(vm, _, _, cpu)| (vm.to_string(), *cpu)).collect(),
         };
         let reply = client.sync_guests(within(TIMEOUT, request)).await?.into_inner();
+        let small = too_small(&controller.state(), &reply.guests);
         for change in note(controller, batch, reply.guests) {
             commit(controller, change).await?;
+        }
+        for vm in small {
+            if let Err(status) = agents::adjust(controller, &vm, None).await {
+                tracing::warn!(vm_id = %vm.id, error = status.message(), "cannot add vCPUs or memory yet");
+            }
         }
     }
     Ok(())
 }
 
+fn too_small(state: &State, answers: &BTreeMap<String, v1::GuestInfo>) -> Vec<Vm> {
+    let check = |(id, info): (&String, &v1::GuestInfo)| {
+        let (vm, has) = (state.vms.get(&id.parse().ok()?)?, info.machine?);
+        let is_small = has.vcpus < vm.spec.vcpus || has.memory_mib < vm.spec.memory_mib;
+        (is_small && vm.task.is_none()).then(|| vm.clone())
+    };
+    answers.iter().filter_map(check).collect()
+}
+
+fn application_news(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<ProfileChange> {
+    let verdict = Verdict { epoch, is_healthy: info.application == "ok" };
+    let detail = match &*info.application {
+        "" => {
+            "its VMM or agent is too old to run checks; upgrade the node, and migrate or restart the VM"
+        }
+        _ => &info.application_detail,
+    };
+    let is_new = info.application != "starting" && vm.profile.application != Some(verdict);
+    is_new.then(|| ProfileChange::NoteApplication { verdict, detail: shorten(detail, 200) })
+}
+
+fn machine_news(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<ProfileChange> {
+    let (has, ext) =
+        (info.machine.filter(|_| vm.task.is_none() && vm.spec.is_revised())?, &vm.spec.ext);
+    let keeps_firmware = has.keeps_firmware || ext.keeps_firmware;
+    let clock_offset_minutes = has.clock_offset_minutes.unwrap_or(ext.clock_offset_minutes);
+    let is_new =
+        (keeps_firmware, clock_offset_minutes) != (ext.keeps_firmware, ext.clock_offset_minutes);
+    is_new.then_some(ProfileChange::NoteMachine { epoch, keeps_firmware, clock_offset_minutes })
+}
+
 type Asked = (VmId, Epoch, v1::GuestSettings, v1::CpuShare);
 
 fn settings(state: &State, vm: &Vm, now: u64) -> Option<Asked> {
+    let may_restart =
+        vm.spec.restart == RestartPolicy::Restart && !state.failover_suspended(vm.id, now);
+    let monitor = vm.profile.monitor.as_ref().map(|it| v1::ApplicationMonitor {
+        restart: Some(it.restart && may_restart),
+        ..super::monitor::message(it)
+    });
     let settings = v1::GuestSettings {
+        monitor,
         vm_id: vm.id.to_string(),
         values: vm.profile.values.clone(),
         heartbeat_restart_s: state.heartbeat_restart_s(vm, now),
@@ -129,6 +176,16 @@ fn note(
             let change = ProfileChange::NoteThaw { overdue: info.thaw_overdue };
             changes.push(Change::Profile { vm: *id, change });
         }
+        // A verdict on a command that was replaced meanwhile does not count.
+        let command = settings.monitor.as_ref().map(|it| it.command());
+        let is_current =
+            vm.profile.monitor.as_ref().is_some_and(|it| Some(&*it.command) == command);
+        let news = [
+            application_news(vm, *epoch, &info).filter(|_| is_current),
+            machine_news(vm, *epoch, &info),
+        ];
+        changes
+            .extend(news.into_iter().flatten().map(|change| Change::Profile { vm: *id, change }));
         let before = controller.inventory.lock().guests.insert(*id, (*epoch, info.clone()));
         if before.is_none_or(|(_, before)| before != info) {
             controller.note_volatile_change();

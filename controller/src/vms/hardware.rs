@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use bellwether_core::HardwareChange;
-use bellwether_proto::{cpu_model, v1};
+use bellwether_proto::{cpu_model, machine_revision, v1};
 use bellwether_types::Arbiter;
 use bellwether_types::vm::{DiskSpec, Hardware, NicSpec};
 use tonic::Status;
@@ -29,7 +29,10 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Statu
     let devices = [
         each(wanted.remove_disks, |disk| Ok(To::RemoveDisk(disk.into())))?,
         each(wanted.set_disks, |disk| Ok(To::SetDisk(DiskSpec::try_from(disk)?)))?,
-        each(wanted.add_disks, |disk| Ok(To::AddDisk(DiskSpec::try_from(disk)?)))?,
+        each(wanted.add_disks, |disk| {
+            let add = if disk.has_large_sectors()? { To::AddLargeDisk } else { To::AddDisk };
+            Ok(add(DiskSpec::try_from(disk)?))
+        })?,
         each(wanted.remove_nics, |nic| Ok(To::RemoveNic(address(&nic)?)))?,
         each(wanted.set_nics, |nic| Ok(To::SetNic(NicSpec::try_from(nic)?)))?,
         each(wanted.add_nics, |nic| Ok(To::AddNic(NicSpec::try_from(nic)?)))?,
@@ -37,6 +40,8 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Statu
     let others = [
         wanted.memory_mib.map(To::MemoryMib),
         wanted.vcpus.map(To::Vcpus),
+        wanted.max_memory_mib.map(To::MaxMemoryMib),
+        wanted.max_vcpus.map(To::MaxVcpus),
         wanted.kernel.map(|kernel| To::Kernel(path(kernel))),
         wanted.initrd.map(|initrd| To::Initrd(path(initrd))),
         wanted.cmdline.map(To::Cmdline),
@@ -47,16 +52,24 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Statu
     Ok(others.into_iter().chain(pc).flatten().chain(devices.into_iter().flatten()).collect())
 }
 
-/// The changes to the settings of the machine type `pc-1`.
-fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 5], Status> {
+/// The changes to the machine type, and to the settings of `pc-1`.
+fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 9], Status> {
     use HardwareChange as To;
-    let Hardware { firmware, display, boot_order, .. } = Hardware::try_from(v1::Hardware {
-        firmware: wanted.firmware.clone(),
-        display: wanted.display.clone(),
-        boot_order: wanted.boot_order.clone().unwrap_or_default().devices,
-        ..Default::default()
-    })?;
+    let Hardware { machine, firmware, display, boot_order, .. } =
+        Hardware::try_from(v1::Hardware {
+            machine: wanted.machine.clone(),
+            firmware: wanted.firmware.clone(),
+            display: wanted.display.clone(),
+            boot_order: wanted.boot_order.clone().unwrap_or_default().devices,
+            ..Default::default()
+        })?;
+    let machine = (!wanted.machine.is_empty()).then_some(machine);
+    let revision = machine_revision(wanted.machine_revision)?;
     Ok([
+        machine.map(To::Machine),
+        revision.map(To::Revision),
+        wanted.secure_boot.map(To::SecureBoot),
+        wanted.update_firmware.then_some(To::UpdateFirmware),
         (!wanted.firmware.is_empty()).then_some(To::Firmware(firmware)),
         (!wanted.display.is_empty()).then_some(To::Display(display)),
         wanted.tpm.map(To::Tpm),
@@ -80,4 +93,17 @@ pub fn arbiter(word: &str) -> Result<Option<Arbiter>, Status> {
     Arbiter::from_word(word).map(Some).ok_or_else(|| {
         Status::invalid_argument(format!("unknown arbiter `{word}`; give storage or lease"))
     })
+}
+
+/// Refuses new options for a disk if they name another sector size than it has.
+pub fn check_sector_size(spec: &bellwether_types::vm::Spec, disk: &v1::Disk) -> Result<(), Status> {
+    if disk.sector_bytes == 0
+        || disk.has_large_sectors()? == spec.has_large_sectors(disk.path.as_ref())
+    {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "the partitions on {} depend on its sector size; to change that anyway, remove the disk and add it again",
+        disk.path
+    )))
 }

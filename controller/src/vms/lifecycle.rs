@@ -7,7 +7,7 @@ use bellwether_core::vm::hardware::drives::lacks_nvram;
 use bellwether_core::vm::hardware::needs::unmet;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{NodeId, VmmReason};
 use tonic::Status;
 
@@ -99,7 +99,7 @@ impl AdminApi {
     /// not in the middle of a failover.
     ///
     /// Problems that the previous specification `before` already had are ignored, so that they do not block a change.
-    pub async fn inspect(&self, spec: &VmSpec, before: Option<&VmSpec>) -> Result<(), Status> {
+    pub async fn inspect(&self, spec: &Spec, before: Option<&Spec>) -> Result<(), Status> {
         let mut problems = self.problems_of(spec).await;
         if let Some(before) = before.filter(|_| !problems.is_empty()) {
             let known = self.problems_of(before).await;
@@ -108,7 +108,7 @@ impl AdminApi {
         if problems.is_empty() { Ok(()) } else { Err(crate::base::rpc::invalid(&problems)) }
     }
 
-    async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
+    async fn problems_of(&self, spec: &Spec) -> Vec<String> {
         let Some(node) = possible_node(&self.controller, spec) else { return Vec::new() };
         // If the inspection itself fails, that says nothing about the VM, so report no problems.
         agents::inspect(&self.controller, &node, spec).await.unwrap_or_else(|error| {
@@ -276,7 +276,7 @@ impl AdminApi {
 }
 
 /// An online node that may run the VM; if possible, one that supports its hardware.
-pub fn possible_node(controller: &Controller, spec: &VmSpec) -> Option<Node> {
+pub fn possible_node(controller: &Controller, spec: &Spec) -> Option<Node> {
     let state = controller.state();
     let mut nodes =
         state.nodes.values().filter(|node| node.is_online() && spec.may_run_on(node.id));

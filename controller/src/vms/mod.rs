@@ -15,6 +15,8 @@ pub mod hardware;
 pub mod lifecycle;
 pub mod listing;
 pub mod migration_plan;
+pub mod monitor;
+mod os;
 pub mod placement;
 pub mod profile;
 pub mod provision;

@@ -1,5 +1,6 @@
 //! Edits the tags and guest settings of VMs, and builds the API's description of a VM.
 
+use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::vm::profile::{DiskCheckpoint, Edit, ProfileChange};
@@ -7,11 +8,11 @@ use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
 use tonic::Status;
 
-use super::guests;
+use super::{guests, monitor};
 use crate::base::view;
 use crate::scope::handler::AdminApi;
 
-pub fn edit(request: v1::EditVmRequest) -> Edit {
+fn edit(request: v1::EditVmRequest) -> Edit {
     let v1::EditVmRequest {
         set_tags,
         remove_tags,
@@ -32,17 +33,34 @@ pub fn edit(request: v1::EditVmRequest) -> Edit {
         heartbeat_restart_s,
         cpu_weight,
         cpu_limit_percent,
+        monitor: None,
     }
 }
 
 impl AdminApi {
+    /// Parses an edit, and checks that the caller may make it.
+    pub fn checked_edit(&self, vm: &Vm, mut request: v1::EditVmRequest) -> Result<Edit, Status> {
+        let old = vm.profile.monitor.as_ref();
+        let new = request.monitor.take().map(|it| monitor::merged(old, it)).transpose()?;
+        let monitor = new.filter(|new| Some(new).filter(|it| !it.command.is_empty()) != old);
+        if monitor.is_some() {
+            self.scope.require(
+                Permission::VmMonitor,
+                &vm.profile.pool,
+                "changing an application monitor",
+            )?;
+        }
+        let edit = Edit { monitor, ..edit(request) };
+        self.scope.check_cpu(&vm.profile, &edit).map(|()| edit)
+    }
+
     pub async fn edit_vm(&self, request: v1::EditVmRequest) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
-        let changes_cpu = request.cpu_weight.or(request.cpu_limit_percent).is_some();
-        let edit = edit(request);
-        self.scope.check_cpu(&vm.profile, &edit)?;
+        let edit = self.checked_edit(&vm, request)?;
+        let is_urgent =
+            edit.cpu_weight.or(edit.cpu_limit_percent).is_some() || edit.monitor.is_some();
         self.change_profile(&vm, ProfileChange::Edit(edit)).await?;
-        if changes_cpu {
+        if is_urgent {
             guests::sync_now(&self.controller, vm.id).await;
         }
         self.vm_reply(&vm, 0)
@@ -79,6 +97,7 @@ impl AdminApi {
             last_backup_repository: last_backup.map(|(name, _)| name.clone()).unwrap_or_default(),
             restoring_backup: profile.restoring.iter().map(|it| it.backup.as_str()).collect(),
             pool: profile.pool.clone(),
+            monitor: profile.monitor.as_ref().map(monitor::message),
             cpu_weight: profile.cpu_weight,
             cpu_limit_percent: profile.cpu_limit_percent,
             violations: self.violations(state, vm),
@@ -92,6 +111,9 @@ impl AdminApi {
                     drop(shown.managed_disks.insert(path(), it.name.clone()))
                 }
                 Some(it) if it.kind == VolumeKind::Seed => shown.seed = path(),
+                Some(it) if it.kind == VolumeKind::Image && disk.is_second_cd() => {
+                    shown.second_cdrom_image.clone_from(&it.name);
+                }
                 Some(it) if it.kind == VolumeKind::Image && is_cd(disk) => {
                     shown.cdrom_image.clone_from(&it.name);
                 }

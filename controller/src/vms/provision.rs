@@ -11,7 +11,7 @@ use bellwether_core::tasks::work;
 use bellwether_core::vm::hardware::drives::{disk_on, is_hard_disk};
 use bellwether_core::vm::profile::Profile;
 use bellwether_proto::v1;
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec};
 use bellwether_types::{Arbiter, VmId};
 use prost::Message;
 use tonic::Status;
@@ -19,8 +19,8 @@ use uuid::Uuid;
 
 use super::cloud_init::{self, SeedFiles};
 use super::drives::plan_nvram;
+use super::hardware;
 use super::start::created;
-use super::{hardware, profile};
 use crate::base::agents::within;
 use crate::base::commit::refusal;
 use crate::base::files::CALL_TIMEOUT;
@@ -60,7 +60,7 @@ pub fn make_room(
 
 /// Adds the disk for a cloud-init seed, and returns its position. The seed uses the same bus as the first disk, because
 /// the guest has a driver for that bus.
-fn plan_seed(spec: &mut VmSpec) -> usize {
+fn plan_seed(spec: &mut Spec) -> usize {
     let first = spec.disks.iter().find(|disk| is_hard_disk(disk));
     let (bus, place) = (first.map(|disk| disk.options.bus).unwrap_or_default(), spec.disks.len());
     spec.disks.push(DiskSpec { read_only: true, ..disk_on(bus, placeholder(place)) });
@@ -117,8 +117,7 @@ impl AdminApi {
         let places = make_room(&mut request, new_disks.len())?;
         let mut vm = self.draft(task.new_vm_id(0), request, &places)?;
         self.scope.check_start(start, &vm.profile.pool)?;
-        let edit = profile::edit(edit.unwrap_or_default());
-        self.scope.check_cpu(&vm.profile, &edit)?;
+        let edit = self.checked_edit(&vm, edit.unwrap_or_default())?;
         vm.profile = vm.profile.edited(edit).map_err(refusal)?;
         let mut growth = vm.share();
         for disk in &mut new_disks {
@@ -168,7 +167,7 @@ impl AdminApi {
         request: v1::CreateVmRequest,
         new_places: &[usize],
     ) -> Result<Vm, Status> {
-        let spec = self.spec(request.spec)?;
+        let spec = self.spec(request.spec, &request.os)?;
         let mut changes = request.rules.unwrap_or_default();
         let affinity = self.affinity(&mut changes)?.unwrap_or_default();
         let rules = self.rules(changes)?;
@@ -185,10 +184,10 @@ impl AdminApi {
     }
 
     /// Parses a request's VM specification, and resolves each NIC's network name to a bridge and a VLAN.
-    pub fn spec(&self, spec: Option<v1::VmSpec>) -> Result<VmSpec, Status> {
+    pub fn spec(&self, spec: Option<v1::VmSpec>, os: &str) -> Result<Spec, Status> {
         let mut spec = spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
         self.scope.resolve_networks(&self.controller.state(), &mut spec.nics)?;
-        Ok(VmSpec::try_from(spec)?)
+        super::os::completed(spec, os, self.controller.state().newest_revision())
     }
 
     /// Adds a cloud-init seed disk for these settings, and the NVRAM disk if the VM needs one.
@@ -234,7 +233,7 @@ impl AdminApi {
     pub async fn write_seed(
         &self,
         new: &mut NewVolumes,
-        vm: &VmSpec,
+        vm: &Spec,
         files: SeedFiles,
         copy_from: &str,
     ) -> Result<String, Status> {

@@ -86,6 +86,10 @@ impl AdminApi {
             Outcome::Task(task) => task.0,
             _ => 0,
         };
+        let size = |vm: &Vm| (vm.spec.vcpus, vm.spec.memory_mib);
+        if runs && self.controller.state().vms.get(&id).map(size) != Some(size(&vm)) {
+            super::guests::sync_now(&self.controller, id).await;
+        }
         self.vm_reply(&vm, task)
     }
 
@@ -94,11 +98,27 @@ impl AdminApi {
         vm: &Vm,
         mut wanted: v1::HardwareChanges,
     ) -> Result<Vec<HardwareChange>, Status> {
-        let cd = wanted.cdrom.take().map(|cdrom| self.cd_changes(vm, cdrom)).transpose()?;
+        let cds = [(wanted.cdrom.take(), false), (wanted.second_cdrom.take(), true)];
+        let next = changed(vm, &vm.changes);
+        wanted
+            .set_disks
+            .iter()
+            .try_for_each(|it| super::hardware::check_sector_size(&next.spec, it))?;
         let state = self.controller.state();
+        if !wanted.machine.is_empty() && wanted.machine_revision == 0 {
+            wanted.machine_revision = next.spec.ext.revision.max(state.newest_revision()).number();
+        }
         self.scope.resolve_networks(&state, &mut wanted.add_nics)?;
         self.scope.resolve_networks(&state, &mut wanted.set_nics)?;
-        Ok([super::hardware::changes(wanted)?, cd.unwrap_or_default()].concat())
+        let mut changes = super::hardware::changes(wanted)?;
+        let machine = changed(&next, &changes).spec;
+        for (cd, is_second) in cds {
+            if let Some(cd) = cd {
+                super::drives::check_drive(&machine, is_second)?;
+                changes.extend(vm.cd_changes(self.cd_path(cd)?.as_deref(), is_second));
+            }
+        }
+        Ok(changes)
     }
 
     /// Checks that the caller may make these changes, before any node is asked about the files that they name.

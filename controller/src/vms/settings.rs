@@ -52,6 +52,7 @@ impl AdminApi {
         };
         let edit = v1::EditVmRequest {
             set_tags: shown.tags,
+            monitor: shown.monitor,
             description: Some(shown.description),
             set_values: shown.values,
             heartbeat_restart_s: Some(shown.heartbeat_restart_s),
@@ -62,7 +63,8 @@ impl AdminApi {
         let arbiter =
             if shown.next_arbiter.is_empty() { shown.arbiter } else { shown.next_arbiter };
         let (spec, rules, pool) = (Some(spec), Some(rules), shown.pool);
-        let vm = v1::CreateVmRequest { spec, start: false, rules, arbiter, pool };
+        let vm =
+            v1::CreateVmRequest { spec, start: false, rules, arbiter, pool, os: String::new() };
         Ok(v1::VmSettings { vm: Some(vm), edit: Some(edit) })
     }
 }

@@ -9,7 +9,7 @@ use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::shell_word;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use tonic::{Code, Status};
 
 use super::lifecycle::possible_node;
@@ -30,22 +30,22 @@ const START_CHECK_MAX: Duration = Duration::from_secs(3);
 /// The specifications that have been requested and not committed yet. A request is checked against the
 /// earlier ones too, so that two concurrent requests cannot take the same address or disk.
 #[derive(Default)]
-pub struct Requests(Mutex<Vec<Arc<(VmId, VmSpec)>>>);
+pub struct Requests(Mutex<Vec<Arc<(VmId, Spec)>>>);
 
 /// Keeps a specification registered in [`Requests`] until this guard is dropped.
 pub struct Requested<'a> {
     requests: &'a Requests,
-    entry: Arc<(VmId, VmSpec)>,
+    entry: Arc<(VmId, Spec)>,
 }
 
 impl Requests {
-    fn lock(&self) -> MutexGuard<'_, Vec<Arc<(VmId, VmSpec)>>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Arc<(VmId, Spec)>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a request in progress that gives VM `id` the specification `spec`. Returns a guard that removes the
     /// record when dropped, and the earlier requests in progress for other VMs.
-    fn add(&self, id: VmId, spec: &VmSpec) -> (Requested<'_>, Vec<Arc<(VmId, VmSpec)>>) {
+    fn add(&self, id: VmId, spec: &Spec) -> (Requested<'_>, Vec<Arc<(VmId, Spec)>>) {
         let entry = Arc::new((id, spec.clone()));
         let mut all = self.lock();
         let earlier = all.iter().filter(|other| other.0 != id).cloned().collect();
@@ -63,13 +63,13 @@ impl Drop for Requested<'_> {
 impl AdminApi {
     /// Checks that `spec`, the new specification of VM `id`, shares no MAC address or writable disk with another VM.
     /// Hold the returned guard until the change is committed.
-    pub async fn check_unshared(&self, id: VmId, spec: &VmSpec) -> Result<Requested<'_>, Status> {
+    pub async fn check_unshared(&self, id: VmId, spec: &Spec) -> Result<Requested<'_>, Status> {
         // Add this request to `Requests` before reading the state. An earlier request that is no longer in `Requests`
         // has then either been committed to the state or been refused, so none is missed.
         let (requested, earlier) = self.controller.part::<Requests>().add(id, spec);
         let known: Vec<DiskUse> = {
             let state = self.controller.state();
-            let specs: Vec<&VmSpec> = earlier.iter().map(|it| &it.1).collect();
+            let specs: Vec<&Spec> = earlier.iter().map(|it| &it.1).collect();
             state.check_macs_free(id, spec, &specs).map_err(|refusal| rejected(&refusal))?;
             state.vms.get(&id).map(|vm| state.disk_uses(vm).collect()).unwrap_or_default()
         };
@@ -90,7 +90,7 @@ impl AdminApi {
     async fn refuse_conflict(
         &self,
         id: VmId,
-        spec: &VmSpec,
+        spec: &Spec,
         new: Vec<DiskUse>,
         others: Vec<DiskUse>,
     ) -> Result<(), Status> {
@@ -139,7 +139,7 @@ impl AdminApi {
     /// both.
     async fn first_conflict(
         &self,
-        spec: &VmSpec,
+        spec: &Spec,
         new: Vec<DiskUse>,
         mut others: Vec<DiskUse>,
         in_state: impl Fn(&State) -> Vec<DiskUse>,

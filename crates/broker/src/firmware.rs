@@ -11,6 +11,16 @@ use crate::fs::stat;
 pub const VGA_BIOS_PATHS: [&str; 2] =
     ["/usr/share/seabios/vgabios-stdvga.bin", "/usr/share/qemu/vgabios-stdvga.bin"];
 
+/// Where to find OVMF for Secure Boot: its code, and a variable store with Microsoft's keys. Each is taken from the
+/// first place that has it.
+pub const SECURE_OVMF_PATHS: [[&str; 2]; 2] = [
+    [
+        "/usr/local/share/bellwether/OVMF/OVMF_CODE_4M.fd",
+        "/usr/local/share/bellwether/OVMF/OVMF_VARS_4M.ms.fd",
+    ],
+    ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.ms.fd"],
+];
+
 const NIC_MODELS: [NicModel; 2] = [NicModel::Virtio, NicModel::E1000];
 
 /// Where distributions install iPXE's option ROM for a NIC.
@@ -24,7 +34,8 @@ pub fn network_rom_paths(model: NicModel) -> [&'static str; 2] {
 /// Every firmware file that a VMM may read.
 pub fn paths() -> impl Iterator<Item = &'static Path> {
     let roms = NIC_MODELS.into_iter().flat_map(network_rom_paths);
-    let firmware = BIOS_PATHS.into_iter().chain(OVMF_PATHS.into_iter().flatten());
+    let firmware =
+        BIOS_PATHS.into_iter().chain(OVMF_PATHS.into_iter().chain(SECURE_OVMF_PATHS).flatten());
     firmware.chain(VGA_BIOS_PATHS).chain(roms).map(Path::new)
 }
 
@@ -34,7 +45,11 @@ pub fn installed(paths: &[&'static str]) -> Option<&'static Path> {
 }
 
 /// OVMF's code and the template of its variable store.
-pub fn installed_ovmf() -> Option<[&'static Path; 2]> {
+pub fn installed_ovmf(secure_boot: bool) -> Option<[&'static Path; 2]> {
+    if secure_boot {
+        let [code, keys] = [0, 1].map(|at| installed(&SECURE_OVMF_PATHS.map(|pair| pair[at])));
+        return Some([code?, keys?]);
+    }
     let mut pairs = OVMF_PATHS.into_iter().map(|pair| pair.map(Path::new));
     pairs.find(|pair| pair.iter().all(|path| is_file(path)))
 }
@@ -43,7 +58,7 @@ pub fn installed_ovmf() -> Option<[&'static Path; 2]> {
 pub fn capabilities() -> Vec<&'static str> {
     let has_rom = |model| installed(&network_rom_paths(model)).is_some();
     let found = [
-        (capability::UEFI, installed_ovmf().is_some()),
+        (capability::UEFI, installed_ovmf(false).is_some()),
         (capability::VGA_BIOS, installed(&VGA_BIOS_PATHS).is_some()),
         (capability::NETWORK_BOOT, NIC_MODELS.into_iter().all(has_rom)),
     ];

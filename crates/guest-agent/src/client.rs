@@ -75,9 +75,10 @@ impl GuestAgent {
         })
     }
 
-    /// Asks the guest to shut down. An agent that accepts the command does not answer.
-    pub async fn shut_down(&self) -> Result<(), AgentError> {
-        let mode = json!({ "mode": "powerdown" });
+    /// Asks the guest to shut down, with the mode `powerdown` or `reboot`. An agent that accepts the command does
+    /// not answer.
+    pub async fn shut_down(&self, mode: &str) -> Result<(), AgentError> {
+        let mode = json!({ "mode": mode });
         match self.call_urgently("guest-shutdown", mode, REFUSAL_MAX).await? {
             Ok(_) | Err(AgentError::Silent(_)) => Ok(()),
             Err(error) => Err(error),

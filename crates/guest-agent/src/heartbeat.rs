@@ -72,6 +72,10 @@ impl Heartbeat {
         self.shutting_down = Some(Duration::ZERO);
     }
 
+    pub fn is_shutting_down(&self) -> bool {
+        self.shutting_down.is_some()
+    }
+
     /// Records a new sample. `ran` is how long the guest has run since the last one.
     pub fn observe(&mut self, now: Sample, ran: Duration) {
         let has_answered = now.answers != self.last.answers;

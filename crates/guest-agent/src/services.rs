@@ -11,6 +11,7 @@ use crate::client::{AgentInfo, GuestAgent};
 use crate::facts::Facts;
 use crate::freeze::Freeze;
 use crate::heartbeat::{Health, Heartbeat, Sample};
+use crate::monitor::Application;
 use crate::pipe::Pipe;
 use crate::poller::Poller;
 use crate::values::{self, InvalidValue, Values};
@@ -64,7 +65,8 @@ pub(crate) struct State {
     pub facts: Facts,
     pub freeze: Freeze,
     restart_after: Option<Duration>,
-    heartbeat: Heartbeat,
+    pub heartbeat: Heartbeat,
+    pub application: Application,
 }
 
 /// The integration services of one VM.
@@ -73,6 +75,7 @@ pub struct GuestServices {
     pub(crate) agent: GuestAgent,
     /// Wakes the task that thaws the guest.
     pub(crate) thaw_wanted: Notify,
+    pub(crate) monitor_changed: Notify,
     /// Held while the guest is being thawed or frozen.
     pub(crate) thawing: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -85,6 +88,7 @@ impl GuestServices {
             agent,
             pipe,
             thaw_wanted: Notify::new(),
+            monitor_changed: Notify::new(),
             thawing: Default::default(),
             state: Mutex::default(),
         }
@@ -132,20 +136,21 @@ impl GuestServices {
     /// Asks the agent to shut the guest down.
     pub async fn shut_down(&self) -> Result<(), AgentError> {
         self.expect_shutdown();
-        self.agent.shut_down().await
+        self.agent.shut_down("powerdown").await
     }
 
     pub async fn agent_info(&self) -> Result<AgentInfo, AgentError> {
         self.agent.info().await
     }
 
-    /// Polls the guest agent and watches its heartbeat. Returns only after an expired heartbeat has terminated the VM.
+    /// Polls the guest agent and watches its heartbeat and the application. Returns only after it has ended the VM.
     /// While no process in the guest has the guest agent's port open, this sleeps without periodic wake-ups.
     pub async fn run(&self, vm: &impl Vm) {
         tokio::select! {
             () = Poller::new(self, vm).run() => {}
             () = self.watch(vm) => {}
             () = self.keep_thawed(vm) => {}
+            () = self.watch_application(vm) => {}
         }
     }
 

@@ -25,7 +25,10 @@ impl SyntaxError {
         // serde quotes the offending key or value in full, and then lists what it expected.
         let (found, expected) =
             message.split_at(message.rfind(", expected ").unwrap_or(message.len()));
-        let message = shorten(found, FOUND_CHARS_MAX) + &shorten(expected, EXPECTED_CHARS_MAX);
+        // A long list of keys fits without its quotes.
+        let is_long = expected.len() > EXPECTED_CHARS_MAX;
+        let expected = if is_long { expected.replace('`', "") } else { expected.into() };
+        let message = shorten(found, FOUND_CHARS_MAX) + &shorten(&expected, EXPECTED_CHARS_MAX);
         let line = position.and_then(|(line, _)| text.lines().nth(line.checked_sub(1)?));
         // Text copied from a web page can have no-break spaces, which look like spaces and are invalid.
         let line = line.unwrap_or_default().replace('\u{a0}', r"\u00a0");

@@ -4,6 +4,10 @@
 //! break in one of them would forge a log entry, and an escape sequence would reach the terminal.
 #![forbid(unsafe_code)]
 
+mod recent;
+
+pub use recent::{Stderr, recent};
+
 use std::fmt;
 
 use bellwether_types::text::Escaped;

@@ -28,6 +28,7 @@ mod live;
 mod restore;
 mod runtime;
 mod storage;
+pub mod support;
 mod wire;
 
 pub use address::ControllerAddress;

@@ -30,10 +30,14 @@ fn fields_with(option: &str) -> HashSet<String> {
 
 /// The JSON form of a generated message.
 pub fn to_json<M: prost::Message + prost::Name>(message: &M) -> serde_json::Value {
+    dynamic_to_json(&to_dynamic(message))
+}
+
+pub fn to_dynamic<M: prost::Message + prost::Name>(message: &M) -> DynamicMessage {
     let descriptor = pool().get_message_by_name(&M::full_name());
     let descriptor = descriptor.expect("the message is one of ours");
     let dynamic = DynamicMessage::decode(descriptor, message.encode_to_vec().as_slice());
-    dynamic_to_json(&dynamic.expect("a message decodes with its own descriptor"))
+    dynamic.expect("a message decodes with its own descriptor")
 }
 
 /// The JSON form of any message.

@@ -20,7 +20,9 @@ pub use prost_reflect::{self, DynamicMessage, MessageDescriptor, MethodDescripto
 pub use codes::{ErrorCode, split_remedy};
 pub use constraints::{field_named, values};
 pub use decode::{JsonError, from_json, set_from_text};
-pub use encode::{FieldJson, Json, dynamic_to_json, hide_url_password, redacted, to_json};
+pub use encode::{
+    FieldJson, Json, dynamic_to_json, hide_url_password, redacted, to_dynamic, to_json,
+};
 pub use etag::etag_of_bytes;
 pub use openapi::openapi;
 pub use operation::{Operation, PAGE_SIZE_MAX, field_at, operation, operations, value_at};

@@ -21,6 +21,8 @@ const INTERNAL: &[&str] = &[
     "HostReplicas",
     "HostScreens",
     "HostUsage",
+    "HostFaults",
+    "MemberDiagnostics",
     "Join",
     "MemberIdentity",
     "Nodes",

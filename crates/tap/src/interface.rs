@@ -35,14 +35,18 @@ pub fn set_port_mac(name: &str) -> io::Result<()> {
     ask(libc::SIOCSIFHWADDR as _, request).map(drop)
 }
 
+/// An interface's MTU, or a tap's largest if that is less.
+pub fn mtu(name: &str) -> io::Result<u16> {
+    let answer = ask(libc::SIOCGIFMTU as _, named(name))?;
+    // SAFETY: the call has set this member of the union.
+    Ok(unsafe { answer.ifr_ifru.ifru_mtu }.min(MTU_MAX) as u16)
+}
+
 /// Gives a tap the MTU of its bridge. If the tap's MTU were smaller, it would lower the whole bridge's MTU, and the
 /// bridge would drop larger frames for this port.
 pub fn copy_mtu(bridge: &str, name: &str) -> io::Result<()> {
-    let answer = ask(libc::SIOCGIFMTU as _, named(bridge))?;
-    // SAFETY: the call has set this member of the union.
-    let mtu = unsafe { answer.ifr_ifru.ifru_mtu };
     let mut request = named(name);
-    request.ifr_ifru.ifru_mtu = mtu.clamp(MTU_MIN, MTU_MAX);
+    request.ifr_ifru.ifru_mtu = c_int::from(mtu(bridge)?).max(MTU_MIN);
     ask(libc::SIOCSIFMTU as _, request).map(drop)
 }
 

@@ -15,7 +15,7 @@ mod service;
 mod tap;
 
 pub use attachment::reattach;
-pub use service::TapService;
+pub use service::{TapService, mtu};
 pub use tap::Tap;
 
 use std::io;

@@ -19,12 +19,16 @@ pub enum Request {
     Link {
         up: Option<bool>,
     },
+    Mtu {
+        nic: NicGrant,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
     Opened { name: String, runs_stp: bool },
     Link { is_forwarding: bool },
+    Mtu(u16),
 }
 
 /// Has the jailer open a NIC's tap. Returns its queues, and whether the bridge runs STP.
@@ -42,8 +46,24 @@ pub(crate) fn open(nic: &NicSpec, ends: usize) -> io::Result<(Vec<Tap>, bool)> {
 pub(crate) fn link(tap: &Tap, up: Option<bool>) -> io::Result<bool> {
     match call(Service::Taps, &Request::Link { up }, &[tap.as_fd()])?.0 {
         Reply::Link { is_forwarding } => Ok(is_forwarding),
-        Reply::Opened { .. } => Err(io::Error::other("the jailer sent no link state")),
+        _ => Err(io::Error::other("the jailer sent no link state")),
     }
+}
+
+/// The MTU of a NIC's bridge, or of its existing tap.
+pub fn mtu(nic: &NicSpec) -> io::Result<u16> {
+    let nic = NicGrant::of(nic);
+    if !bellwether_broker::is_jailed() {
+        return mtu_here(&nic);
+    }
+    match call(Service::Taps, &Request::Mtu { nic }, &[])?.0 {
+        Reply::Mtu(mtu) => Ok(mtu),
+        _ => Err(io::Error::other("the jailer sent no MTU")),
+    }
+}
+
+fn mtu_here(nic: &NicGrant) -> io::Result<u16> {
+    crate::interface::mtu(if nic.tap.is_empty() { &nic.bridge } else { &nic.tap })
 }
 
 /// Creates the taps of granted NICs. It keeps no descriptor, so a tap disappears with its VMM.
@@ -61,7 +81,7 @@ impl Serve for TapService {
     ) -> io::Result<(Reply, Vec<OwnedFd>)> {
         let failed = |error: TapError| io::Error::new(error.kind(), error.to_string());
         match request {
-            Request::Open { nic, .. } if !grants.nics.contains(&nic) => {
+            Request::Open { nic, .. } | Request::Mtu { nic } if !grants.nics.contains(&nic) => {
                 Err(refused(format_args!("this NIC on `{}{}`", nic.bridge, nic.tap)))
             }
             Request::Open { nic: NicGrant { bridge, tap, mac, vlan, isolated }, ends } => {
@@ -71,6 +91,7 @@ impl Serve for TapService {
                 let reply = Reply::Opened { name: taps[0].name.clone(), runs_stp };
                 Ok((reply, taps.into_iter().map(|tap| tap.file.into()).collect()))
             }
+            Request::Mtu { nic } => Ok((Reply::Mtu(mtu_here(&nic)?), Vec::new())),
             Request::Link { up } => {
                 let tap = Tap::identify(fds.pop().ok_or(io::ErrorKind::InvalidInput)?.into())?;
                 let is_forwarding = match up {

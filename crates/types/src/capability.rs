@@ -32,6 +32,9 @@ pub const ARCH_CAPABILITIES: &str = "arch-capabilities";
 /// The VMM has the machine type `pc-1`, with all its devices.
 pub const MACHINE_PC_1: &str = "machine:pc-1";
 
+/// The VMM has revision 2 of the machine types.
+pub const MACHINE_REVISION_2: &str = "machine-revision:2";
+
 /// The capabilities of the VMM of this release.
 pub const OF_VMM: &[&str] = &[
     STATE_DISK_FILES,
@@ -42,10 +45,15 @@ pub const OF_VMM: &[&str] = &[
     MACHINE_PC_1,
     MOVED_CHECKPOINT,
     ARCH_CAPABILITIES,
+    MACHINE_REVISION_2,
 ];
 
 /// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
 pub const PC_HARDWARE: &str = "pc-hardware";
+/// The agent passes the settings of revision 2 on to its VMM.
+pub const REVISED_HARDWARE: &str = "revised-hardware";
+/// The host has an OVMF that enforces Secure Boot without SMM, and Microsoft's keys for it.
+pub const SECURE_BOOT: &str = "secure-boot";
 /// The host has OVMF.
 pub const UEFI: &str = "uefi";
 /// The host has the BIOS of the VGA adapter.

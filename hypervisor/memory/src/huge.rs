@@ -60,13 +60,13 @@ pub(crate) fn are_enabled() -> bool {
 /// Whether `SEEK_DATA` can miss data of a guest. Before Linux 6.4, it skips a block that khugepaged is collapsing.
 pub(crate) fn khugepaged_hides_data() -> bool {
     // The file stays open, because the setting can change and a jailed VMM cannot open it again.
-    static SETTING: LazyLock<Option<File>> = LazyLock::new(|| {
+    static SETTING: LazyLock<Option<std::io::Result<File>>> = LazyLock::new(|| {
         let kernel = rustix::system::uname();
-        File::open(SHMEM_POLICY).ok().filter(|_| is_before_6_4(&kernel.release().to_string_lossy()))
+        is_before_6_4(&kernel.release().to_string_lossy()).then(|| File::open(SHMEM_POLICY))
     });
     // A collapse may still be under way after the setting was turned off.
     static WAS_ON: AtomicBool = AtomicBool::new(false);
-    let Some(file) = &*SETTING else { return false };
+    let Some(Ok(file)) = &*SETTING else { return SETTING.is_some() };
     let mut text = [0; 128];
     let length = file.read_at(&mut text, 0).unwrap_or(0);
     let text = String::from_utf8_lossy(&text[..length]);

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_statefile::chunk::is_zero;
@@ -79,6 +79,8 @@ pub struct GuestRam {
     regions: Vec<MappedRegion>,
     content: AtomicU8,
     is_huge_forbidden: AtomicBool,
+    /// How much at the end is not yet added to the guest, and so holds no data.
+    spare_bytes: AtomicU64,
     blocks: Mutex<Vec<Block>>,
 }
 
@@ -129,6 +131,7 @@ impl GuestRam {
             regions: places,
             content,
             is_huge_forbidden: false.into(),
+            spare_bytes: 0.into(),
             blocks,
         })
     }
@@ -146,6 +149,16 @@ impl GuestRam {
     /// The total size in bytes.
     pub fn size(&self) -> u64 {
         self.regions.iter().map(|region| region.guest.length).sum()
+    }
+
+    /// The size without the memory that can still be added.
+    pub fn present_size(&self) -> u64 {
+        self.size() - self.spare_bytes.load(Ordering::Acquire)
+    }
+
+    /// Call this before the guest gets more of the memory.
+    pub fn set_spare(&self, bytes: u64) {
+        self.spare_bytes.store(bytes, Ordering::Release);
     }
 
     /// Where the first byte of a region is in this process; `None` if there is no such region.
@@ -201,7 +214,9 @@ impl GuestRam {
         let mut data = self.seek_data(range.start)?.min(range.end);
         drop(no_collapse_of_ours);
         if data > range.start && khugepaged_hides_data() {
-            data = self.first_nonzero_page(range.start..data)?.unwrap_or(data);
+            data = self
+                .first_nonzero_page(range.start..data.min(self.present_size()))?
+                .unwrap_or(data);
         }
         Ok(range.contains(&data).then_some(data))
     }

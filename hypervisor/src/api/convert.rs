@@ -6,7 +6,7 @@ use std::time::Duration;
 use bellwether_memory::Progress;
 use bellwether_proto::v1;
 use bellwether_statefile::StateKey;
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, Spec};
 use bellwether_types::{BootId, Mac, NodeId, Processor};
 use tonic::Status;
 
@@ -65,7 +65,7 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
     };
     Ok(CreateConfig {
         vm_id,
-        spec: VmSpec::try_from(spec)?,
+        spec: Spec::try_from(spec)?,
         firmware: None,
         claim_path: path(request.claim_path),
         claim_lease,
@@ -158,7 +158,7 @@ fn to_balloon(balloon: &Balloon) -> v1::BalloonStatus {
 fn loaded_and_total(view: &View, progress: Option<Progress>) -> (u64, u64) {
     match (progress, &view.machine) {
         (Some(progress), _) => (progress.loaded_bytes, progress.total_bytes),
-        (None, Some(machine)) => (machine.ram.size(), machine.ram.size()),
+        (None, Some(machine)) => (machine.ram.present_size(), machine.ram.present_size()),
         (None, None) => (0, 0),
     }
 }

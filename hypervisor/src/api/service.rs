@@ -19,7 +19,7 @@ use bellwether_proto::v1::{
     ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply, StopRequest,
     TakeCheckpointRequest, VmmStatus,
 };
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Epoch, StateFileRef};
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -216,7 +216,7 @@ impl Vmm for Service {
         request: Request<SetBalloonRequest>,
     ) -> Result<Response<VmmStatus>, Status> {
         let machine = self.machine()?;
-        let (mib, all) = (request.into_inner().memory_mib, machine.spec.memory_mib);
+        let (mib, all) = (request.into_inner().memory_mib, machine.growth.size().memory_mib);
         if !(1..=all).contains(&mib) {
             let text =
                 format!("invalid balloon target {mib} MiB: the guest has {all} MiB of memory");
@@ -227,11 +227,17 @@ impl Vmm for Service {
     }
 
     async fn adjust(&self, request: Request<AdjustRequest>) -> Result<Response<VmmStatus>, Status> {
-        let AdjustRequest { spec, disk } = request.into_inner();
+        let AdjustRequest { spec, disk, mut vcpus, mut memory_mib } = request.into_inner();
         if let Some(spec) = spec {
             let vm_id = self.status().vm_id.parse().map_err(|_| Status::internal("no VM id"))?;
-            self.machine()?.adjust(&with_names(VmSpec::try_from(spec)?, vm_id));
+            let (machine, spec) = (self.machine()?, with_names(Spec::try_from(spec)?, vm_id));
+            machine.adjust(&spec);
+            if machine.spec.is_revised() {
+                (vcpus, memory_mib) = (spec.vcpus, spec.memory_mib);
+            }
         }
+        let grown = self.machine()?.growth.grow(vcpus, memory_mib);
+        grown.map_err(|error| Status::failed_precondition(error.to_string()))?;
         if let Some(DiskSize { path, bytes }) = disk {
             self.handle.call(move |driver| driver.resize(path.as_ref(), bytes)).await?;
         }

@@ -43,7 +43,7 @@ pub(super) fn build(platform: &Platform, base: u64) -> Vec<u8> {
     };
     let facs = place(facs());
     let dsdt = place(dsdt(platform));
-    let tables = [fadt(is_pc, dsdt, facs), madt(is_pc, platform.vcpus), mcfg()];
+    let tables = [fadt(is_pc, dsdt, facs), madt(platform), mcfg()];
     let listed: Vec<u64> =
         tables.into_iter().chain(optional_tables(platform, base)).map(&mut place).collect();
     let entries = |bytes: usize| -> Vec<u8> {
@@ -61,6 +61,9 @@ fn optional_tables(platform: &Platform, base: u64) -> Vec<Vec<u8>> {
     let mut tables = Vec::new();
     if platform.hardware.is_pc() {
         tables.push(waet());
+    }
+    if platform.room.bytes > 0 {
+        tables.push(table(b"SRAT", 1, &super::growth::affinities(platform)));
     }
     if platform.hardware.tpm {
         // `base` is 0 only if firmware will place the tables.
@@ -154,12 +157,13 @@ fn fadt(is_pc: bool, dsdt: u64, facs: u64) -> Vec<u8> {
     raw
 }
 
-fn madt(is_pc: bool, vcpus: u8) -> Vec<u8> {
+fn madt(platform: &Platform) -> Vec<u8> {
     const PCAT_COMPATIBLE: u32 = 1;
     const LEVEL_ACTIVE_HIGH: u16 = 0b1101;
     let mut body = [LOCAL_APIC.to_le_bytes(), PCAT_COMPATIBLE.to_le_bytes()].concat();
-    for id in 0..vcpus {
-        body.extend([0, 8, id, id, 1, 0, 0, 0]);
+    let is_pc = platform.hardware.is_pc();
+    for id in 0..platform.vcpus + platform.room.vcpus {
+        body.extend(local_apic(id, id < platform.vcpus));
     }
     body.extend([1, 12, 0, 0]);
     body.extend(IOAPIC.to_le_bytes());
@@ -172,6 +176,11 @@ fn madt(is_pc: bool, vcpus: u8) -> Vec<u8> {
     // LINT1 of every processor is the NMI.
     body.extend([4, 6, 0xff, 0, 0, 1]);
     table(b"APIC", 4, &body)
+}
+
+/// A processor's entry in the MADT.
+pub(super) fn local_apic(id: u8, is_enabled: bool) -> [u8; 8] {
+    [0, 8, id, id, is_enabled.into(), 0, 0, 0]
 }
 
 /// The MCFG table, which gives the address of the memory-mapped configuration space of PCI bus 0 (PCI Firmware
@@ -246,7 +255,7 @@ mod tests {
                 ("facs", facs.clone()),
                 ("dsdt", dsdt(&Platform::example(vcpus, &hardware))),
                 ("facp", fadt(hardware.is_pc(), 0xe_0100, 0xe_0040)),
-                ("apic", madt(hardware.is_pc(), vcpus)),
+                ("apic", madt(&Platform::example(vcpus, &hardware))),
                 ("waet", waet()),
                 ("tpm2", table(tpm::SIGNATURE, tpm::REVISION, &tpm::table_body(true))),
                 ("mcfg", mcfg()),

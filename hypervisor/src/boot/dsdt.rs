@@ -49,7 +49,7 @@ pub(super) fn device(path: &str, body: &[&dyn Aml]) -> Code {
     Code::of(&Device::new(path.into(), body.to_vec()))
 }
 
-fn resources(descriptors: &[&dyn Aml]) -> Name {
+pub(super) fn resources(descriptors: &[&dyn Aml]) -> Name {
     name("_CRS", &ResourceTemplate::new(descriptors.to_vec()))
 }
 
@@ -64,10 +64,19 @@ fn irq(number: u32) -> Code {
 }
 
 pub(super) fn code(platform: &Platform) -> Vec<u8> {
-    match platform.hardware.machine {
-        MachineType::Virt1 => virt().0,
-        MachineType::Pc1 => pc::code(platform).0,
-    }
+    let fixed = match platform.hardware.machine {
+        MachineType::Virt1 => virt(),
+        MachineType::Pc1 => pc::code(platform),
+    };
+    Code::from_iter([fixed, super::growth::code(platform)]).0
+}
+
+/// A `Processor` object, which the `acpi_tables` crate lacks. It is encoded like a device with six more bytes.
+pub(super) fn processor(id: u8, body: &dyn Aml) -> Code {
+    const OPCODE: u8 = 0x83;
+    let mut code = device(&format!("C{id:03X}"), &[&Code(vec![id, 0, 0, 0, 0, 0]), body]);
+    code.0[1] = OPCODE;
+    code
 }
 
 fn virt() -> Code {

@@ -29,25 +29,24 @@ impl Range {
     }
 }
 
-/// Conventional memory, the ACPI tables, and all the rest of RAM.
-pub fn map(memory: &GuestMemory) -> Vec<Range> {
-    map_of(&ram(memory))
-}
-
 /// The memory map for a firmware boot: all RAM, and the reserved ranges. The firmware builds the guest's map from it.
-pub fn map_for_firmware(memory: &GuestMemory) -> Vec<Range> {
-    let ram = ram(memory).into_iter().map(|(start, bytes)| Range::new(start, bytes, Kind::Ram));
+pub fn map_for_firmware(memory: &GuestMemory, ram: &[(u64, u64)]) -> Vec<Range> {
+    let ram = ram.iter().map(|&(start, bytes)| Range::new(start, bytes, Kind::Ram));
     let kvm_pages = Range::new(layout::kvm_pages(memory), layout::KVM_PAGES_BYTES, Kind::Reserved);
     ram.chain([PCI_CONFIG, kvm_pages]).collect()
 }
 
-/// Start and length of each region that is RAM.
-pub fn ram(memory: &GuestMemory) -> Vec<(u64, u64)> {
+/// Start and length of each region that is RAM, without what is still to be added.
+pub fn ram(memory: &GuestMemory, room: layout::Room) -> Vec<(u64, u64)> {
     let regions = memory.iter().map(|region| (region.start_addr().0, region.len()));
-    regions.filter(|(start, _)| layout::is_ram(*start)).collect()
+    let ram = regions.filter(|(start, _)| layout::is_ram(*start));
+    let present =
+        ram.map(|(start, bytes)| (start, if start > 0 { bytes - room.bytes } else { bytes }));
+    present.filter(|(_, bytes)| *bytes > 0).collect()
 }
 
-fn map_of(regions: &[(u64, u64)]) -> Vec<Range> {
+/// Conventional memory, the ACPI tables, and all the rest of RAM.
+pub fn map_of(regions: &[(u64, u64)]) -> Vec<Range> {
     let mut map = vec![
         Range::new(0, layout::LOW_END, Kind::Ram),
         Range::new(layout::ACPI_START, layout::BIOS_AREA_END - layout::ACPI_START, Kind::Reserved),

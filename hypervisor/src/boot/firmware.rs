@@ -31,6 +31,7 @@ const FW_CFG_MAX_CPUS: u16 = 0x0f;
 pub struct Described {
     pub vm_id: VmId,
     pub vcpus: u8,
+    pub room: layout::Room,
     pub hardware: Hardware,
     /// The content of the `bootorder` file. If it is `None`, OVMF follows the boot order in its UEFI variables.
     pub boot_order: Option<Vec<u8>>,
@@ -73,8 +74,9 @@ pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
     const NO_BOOT_RETRY: u32 = u32::MAX;
     let vcpus = u16::from(machine.vcpus).to_le_bytes();
     let Described { vm_id, hardware, oem_strings, .. } = machine;
-    let ram = e820::ram(memory);
-    let platform = Platform { vm_id: *vm_id, vcpus: machine.vcpus, oem_strings, hardware, ram };
+    let (ram, room) = (e820::ram(memory, machine.room), machine.room);
+    let platform =
+        Platform { vm_id: *vm_id, vcpus: machine.vcpus, oem_strings, hardware, ram, room };
     let mut acpi = tables(&platform);
     let is_uefi = machine.hardware.firmware == Firmware::Uefi;
     // Enable SeaBIOS's serial console only on VMs without a display. It hooks the VGA BIOS's entry point, which breaks
@@ -87,7 +89,7 @@ pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
     Items::default()
         .item(FW_CFG_NB_CPUS, &vcpus)
         .item(FW_CFG_MAX_CPUS, &vcpus)
-        .file("etc/e820", encode_map(&e820::map_for_firmware(memory)))
+        .file("etc/e820", encode_map(&e820::map_for_firmware(memory, &platform.ram)))
         .optional("bootorder", machine.boot_order.clone())
         .optional(
             "etc/sercon-port",

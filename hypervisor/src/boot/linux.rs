@@ -27,6 +27,7 @@ const DIRECTORIES: u64 = 4;
 /// address. It does not write the kernel, the initrd or the command line.
 pub fn write(
     memory: &GuestMemory,
+    ram: &[(u64, u64)],
     image: &Image,
     initrd: Option<&Initrd>,
     rsdp: u64,
@@ -36,7 +37,7 @@ pub fn write(
             .write_slice(bytes, GuestAddress(address))
             .map_err(|source| BootError::Memory { what, source })
     };
-    let map = e820::map(memory);
+    let map = e820::map_of(ram);
     put("the boot parameters", &boot_params(image, initrd, rsdp, &map), layout::BOOT_PARAMS)?;
     put("the descriptor table", &little_endian(&GDT), layout::GDT)?;
     put("the page tables", &little_endian(&identity_map()), layout::PAGE_TABLES)?;

@@ -8,6 +8,7 @@ mod dsdt;
 mod e820;
 mod elf;
 pub mod firmware;
+mod growth;
 mod initrd;
 mod kernel;
 mod linux;
@@ -82,6 +83,11 @@ pub enum BootError {
     NotInstalled { what: &'static str, path: &'static str, package: &'static str },
     #[error("firmware {path} has the wrong size or content; reinstall the package `{package}`")]
     BadPackage { path: PathBuf, package: &'static str },
+    #[error(
+        "cannot use Secure Boot: {0}; install ovmf, and copy OVMF_CODE_4M.fd from Debian 12's package ovmf to \
+         /usr/local/share/bellwether/OVMF"
+    )]
+    NoSecureBoot(String),
     #[error(transparent)]
     Variables(std::io::Error),
     #[error("write {what} to guest memory: {source}")]
@@ -95,6 +101,7 @@ pub struct Boot<'a> {
     pub initrd: Option<&'a Path>,
     pub cmdline: &'a str,
     pub vcpus: u8,
+    pub room: layout::Room,
     pub vm_id: VmId,
     pub oem_strings: &'a [String],
     pub hardware: &'a Hardware,
@@ -120,18 +127,18 @@ pub fn load(memory: &GuestMemory, boot: &Boot) -> Result<Entry, BootError> {
     if let Some(initrd) = &initrd {
         initrd.load(memory)?;
     }
-    let Boot { vm_id, vcpus, oem_strings, hardware, .. } = *boot;
-    let platform = Platform { vm_id, vcpus, oem_strings, hardware, ram: ram(memory) };
+    let Boot { vm_id, vcpus, oem_strings, hardware, room, .. } = *boot;
+    let platform = Platform { vm_id, vcpus, oem_strings, hardware, room, ram: ram(memory, room) };
     let rsdp = acpi::write(memory, &platform)?;
     smbios::write(memory, &platform)?;
     write_cmdline(memory, boot.cmdline)?;
     match kernel {
         Kernel::Elf(image) => {
-            let start_info = pvh::write(memory, initrd.as_ref(), rsdp)?;
+            let start_info = pvh::write(memory, &platform.ram, initrd.as_ref(), rsdp)?;
             Ok(Entry::Pvh { address: image.entry(), start_info })
         }
         Kernel::BzImage(image) => {
-            let boot_params = linux::write(memory, &image, initrd.as_ref(), rsdp)?;
+            let boot_params = linux::write(memory, &platform.ram, &image, initrd.as_ref(), rsdp)?;
             Ok(Entry::Linux { address: image.entry(), boot_params })
         }
     }

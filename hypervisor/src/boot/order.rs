@@ -84,9 +84,9 @@ pub fn is_bootable(disk: &Disk, firmware: Firmware) -> Result<bool, DiskError> {
 /// Whether the MBR or the GPT has an EFI system partition (UEFI 2.10, 5.2 and 5.3).
 fn has_system_partition(disk: &Disk) -> Result<bool, DiskError> {
     /// The size of the usual GPT entry array: 128 entries of 128 bytes.
-    const TABLE_SECTORS: u64 = 32;
+    const TABLE_BYTES: u64 = 128 * 128;
     let sector = |number: u64| {
-        if number < disk.sectors() {
+        if number < disk.bytes() / disk.sector_bytes() {
             disk.sector(number)
         } else {
             Ok(vec![0; SECTOR_BYTES as usize])
@@ -95,10 +95,10 @@ fn has_system_partition(disk: &Disk) -> Result<bool, DiskError> {
     let (mbr, header) = (sector(0)?, sector(1)?);
     if !header.starts_with(b"EFI PART") {
         let mut entries = mbr[446..510].chunks(16);
-        return Ok(mbr.ends_with(&[0x55, 0xaa]) && entries.any(|entry| entry[4] == 0xef));
+        return Ok(mbr[510..512] == [0x55, 0xaa] && entries.any(|entry| entry[4] == 0xef));
     }
     let table = bytes::u64_at(&header, 72);
-    for number in table..table.saturating_add(TABLE_SECTORS) {
+    for number in table..table.saturating_add(TABLE_BYTES / disk.sector_bytes()) {
         if sector(number)?.chunks(128).any(|entry| entry.starts_with(&SYSTEM_PARTITION)) {
             return Ok(true);
         }

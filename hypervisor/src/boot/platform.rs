@@ -8,6 +8,7 @@ use bellwether_types::vm::Hardware;
 pub(super) struct Platform<'a> {
     pub vm_id: VmId,
     pub vcpus: u8,
+    pub room: crate::layout::Room,
     pub oem_strings: &'a [String],
     pub hardware: &'a Hardware,
     /// The start and the length of each region of RAM, from address 0 up.
@@ -19,7 +20,14 @@ impl<'a> Platform<'a> {
     /// A machine with 1 GiB of RAM.
     pub fn example(vcpus: u8, hardware: &'a Hardware) -> Self {
         let vm_id = "00112233-4455-6677-8899-aabbccddeeff".parse().unwrap();
-        Self { vm_id, vcpus, oem_strings: &[], hardware, ram: vec![(0, 1 << 30)] }
+        Self {
+            vm_id,
+            vcpus,
+            oem_strings: &[],
+            hardware,
+            room: Default::default(),
+            ram: vec![(0, 1 << 30)],
+        }
     }
 }
 

@@ -11,13 +11,18 @@ const MAGIC: u32 = 0x336e_c578;
 const VERSION: u32 = 1;
 
 /// Writes start info, memory map and the list of modules; returns the start info's address.
-pub fn write(memory: &GuestMemory, initrd: Option<&Initrd>, rsdp: u64) -> Result<u32, BootError> {
+pub fn write(
+    memory: &GuestMemory,
+    ram: &[(u64, u64)],
+    initrd: Option<&Initrd>,
+    rsdp: u64,
+) -> Result<u32, BootError> {
     let put = |what, bytes: &[u8], address| {
         memory
             .write_slice(bytes, GuestAddress(address))
             .map_err(|source| BootError::Memory { what, source })
     };
-    let map = e820::map(memory);
+    let map = e820::map_of(ram);
     put("the memory map", &encode_map(&map), layout::MEMORY_MAP)?;
     let modules = initrd.map(|initrd| module(initrd.address, initrd.bytes()));
     if let Some(module) = &modules {

@@ -15,7 +15,7 @@ use rustix::fs::FallocateFlags;
 
 use super::background::{BackgroundCopy, Copied, Pace};
 use super::{about, disk_path};
-use crate::devices::block::{Disk, DiskError, SECTOR_BYTES, data_from, is_zero};
+use crate::devices::block::{Disk, DiskError, data_from, is_zero};
 use crate::machine::Machine;
 
 /// The amount that is read, compared and written at a time.
@@ -121,7 +121,7 @@ fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()
             return Err(io::Error::other("the copy was cancelled"));
         }
         // Direct I/O needs sector-aligned offsets.
-        offset = data - data % SECTOR_BYTES;
+        offset = data - data % disk.sector_bytes();
         let len = (bytes - offset).min(PART as u64) as usize;
         let (then, now) = (&mut then.as_mut_slice()[..len], &mut now.as_mut_slice()[..len]);
         file.read_exact_at(then, offset)?;

@@ -25,7 +25,9 @@ fn allocated(disk: &Disk) -> u64 {
 pub fn check_free_space(machine: &Machine, directory: &Path) -> io::Result<()> {
     let disks: u64 =
         machine.writable_disks().iter().map(|unit| allocated(unit.device.disk())).sum();
-    SpaceReserve::check(directory, disks + machine.ram.size()).map_err(about(directory))
+    let absent_mib = machine.spec.possible_memory_mib() - machine.growth.size().memory_mib;
+    SpaceReserve::check(directory, disks + machine.ram.size() - (absent_mib << 20))
+        .map_err(about(directory))
 }
 
 /// The checkpoint's copies of a machine's disks. Dropping this before the copies are complete removes them and the

@@ -55,6 +55,8 @@ pub enum Command {
     Processor,
     /// Print the capabilities of this VMM, as a JSON list. The agent reports them to the cluster.
     Capabilities,
+    /// Check that this host has a firmware that enforces Secure Boot. Exits with 1 and a remedy if it does not.
+    CheckSecureBoot,
     /// Check that this host can run VMs: boot a built-in guest, save and restore it, and report what
     /// the host lacks. Exits with 1 if a check failed; warnings do not count.
     Selftest(SelftestArgs),
@@ -77,7 +79,8 @@ pub struct MachineArgs {
     /// `resume` or report an I/O error to the guest), discard=unmap|ignore, cache=none|host (direct I/O or the
     /// host's page cache), the limits bandwidth=RATE (50M is 50 MiB/s), iops=N and burst-ms=N, slot=N (its position
     /// among the disk slots, from 0; by default the argument order), and bus=virtio|sata|cdrom|nvram
-    /// (nvram: a 4 MiB file of zeros at first, which holds the UEFI variables and the TPM state).
+    /// (nvram: a 4 MiB file of zeros at first, which holds the UEFI variables and the TPM state). A virtio disk can have
+    /// sector-size=4096.
     #[arg(long = "disk", value_name = "DISK")]
     pub disks: Vec<DiskArg>,
     /// Attach a NIC (repeatable): bridge=NAME for an existing Linux bridge (needs CAP_NET_ADMIN), or tap=NAME for
@@ -167,6 +170,9 @@ pub struct RestoreArgs {
     pub directory: Option<PathBuf>,
     #[command(flatten)]
     pub pre_copy: PreCopyArgs,
+    /// With --max-memory: the memory that was given to `run`.
+    #[arg(long, value_name = "SIZE", requires = "max_memory")]
+    pub memory: Option<MemoryMib>,
     /// Remove the state file when all memory has been loaded from it.
     #[arg(long)]
     pub consume: bool,
@@ -217,6 +223,8 @@ pub enum ClientCommand {
     Shutdown(SocketArg),
     /// Set the balloon target, to reclaim memory from the guest or return it. `status` shows the balloon's size.
     Balloon(BalloonArgs),
+    /// Add vCPUs or memory to a VM that was booted with --max-vcpus or --max-memory.
+    Grow(GrowArgs),
     /// Hotplug disks and NICs so that the running guest has exactly those listed. New devices are added, and
     /// unlisted ones are removed once the guest releases them.
     Plug(PlugArgs),
@@ -250,6 +258,18 @@ pub struct BalloonArgs {
     /// The memory that the guest keeps, such as 256M or 4G; a plain number is MiB.
     #[arg(long, value_name = "SIZE")]
     pub memory: MemoryMib,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct GrowArgs {
+    #[command(flatten)]
+    pub socket: SocketArg,
+    /// The new number of vCPUs.
+    #[arg(long, value_name = "N", required_unless_present = "memory")]
+    pub vcpus: Option<u32>,
+    /// The new size of the memory.
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<MemoryMib>,
 }
 
 #[derive(clap::Args, Debug)]

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use bellwether_proto::v1::vmm_client::VmmClient;
 use bellwether_proto::v1::{
-    AskAgentRequest, ConsoleInput, Devices, PauseRequest, PlugRequest, PreCopyProgress,
-    PreCopyRequest, ResumeRequest, SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest,
-    StartRequest, StatusRequest, StopRequest, VmmStatus,
+    AdjustRequest, AskAgentRequest, ConsoleInput, Devices, PauseRequest, PlugRequest,
+    PreCopyProgress, PreCopyRequest, ResumeRequest, SaveReply, SaveRequest, SetBalloonRequest,
+    ShutdownRequest, StartRequest, StatusRequest, StopRequest, VmmStatus,
 };
 use bellwether_types::hex;
 use serde_json::json;
@@ -53,6 +53,12 @@ async fn dispatch(command: ClientCommand) -> Result<()> {
         ClientCommand::Balloon(args) => {
             let request = SetBalloonRequest { memory_mib: args.memory.0 };
             let status = client(&args.socket.api_socket).await?.set_balloon(request).await;
+            print_status(&status.map_err(explain)?.into_inner())
+        }
+        ClientCommand::Grow(args) => {
+            let (vcpus, memory_mib) = (args.vcpus.unwrap_or(0), args.memory.map_or(0, |it| it.0));
+            let request = AdjustRequest { vcpus, memory_mib, ..Default::default() };
+            let status = client(&args.socket.api_socket).await?.adjust(request).await;
             print_status(&status.map_err(explain)?.into_inner())
         }
         ClientCommand::Plug(args) => plug(args).await,
@@ -141,6 +147,11 @@ async fn save(args: SaveArgs) -> Result<()> {
 
 /// Repeats the request until the guest has released the removed devices, or the timeout expires.
 async fn plug(args: PlugArgs) -> Result<()> {
+    if args.disks.iter().any(|disk| disk.1) {
+        bail!(
+            "a hotplugged disk has sectors of 512 bytes, and the others keep theirs; omit sector-size"
+        );
+    }
     let wanted = Devices {
         disks: args.disks.iter().map(|disk| (&disk.0).into()).collect(),
         nics: args.nics.iter().map(Into::into).collect(),

@@ -9,17 +9,18 @@ use bellwether_types::vm::DiskSpec;
 
 use crate::machine::SerialOutput;
 
-/// A disk whose path may be relative to where this process starts.
+/// A disk whose path may be relative to where this process starts, and whether it has sectors of 4096 bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiskArg(pub DiskSpec);
+pub struct DiskArg(pub DiskSpec, pub bool);
 
 impl FromStr for DiskArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        let (text, are_large) = DiskSpec::take_sector_size(text)?;
         let disk: DiskSpec = text.parse()?;
         let path = absolute(&disk.path.to_string_lossy())?;
-        Ok(Self(DiskSpec { path, ..disk }))
+        Ok(Self(DiskSpec { path, ..disk }, are_large == Some(true)))
     }
 }
 

@@ -6,10 +6,11 @@ use std::str::FromStr;
 
 use bellwether_types::DiskFormat;
 use bellwether_types::vm::{
-    BootDevice, DiskBus, DiskOptions, DiskSpec, Display, Firmware, Hardware, MachineType, VmSpec,
+    BootDevice, DiskBus, DiskOptions, DiskSpec, Display, Firmware, Hardware, MachineName,
+    MachineType, Revision, SECOND_CD_SERIAL, Spec,
 };
 
-use super::disk::absolute;
+use super::disk::{MemoryMib, absolute};
 
 #[derive(clap::Args, Debug, Default)]
 #[command(
@@ -17,9 +18,9 @@ use super::disk::absolute;
 )]
 pub struct HardwareArgs {
     /// The machine type: virt-1 has only virtio devices, and pc-1 adds the chipset and legacy devices of a PC.
-    /// [default: pc-1 if another setting needs it, otherwise virt-1]
-    #[arg(long = "machine", value_name = "TYPE", value_parser = machine_type)]
-    pub machine_type: Option<MachineType>,
+    /// Append .2 for revision 2. [default: virt-1 and revision 1, unless another setting needs more]
+    #[arg(long = "machine", value_name = "TYPE")]
+    pub machine_type: Option<MachineName>,
     /// What boots a VM without a kernel: bios (from the package seabios), uefi (from the package ovmf), or the
     /// path of a SeaBIOS image. [default: bios]
     #[arg(long, value_name = "bios|uefi|FILE")]
@@ -40,6 +41,21 @@ pub struct HardwareArgs {
     /// Insert this ISO image into the CD drive. It takes the first free disk slot.
     #[arg(long, value_name = "FILE", value_parser = absolute)]
     pub cdrom: Option<PathBuf>,
+    /// Insert this ISO image into the second CD drive.
+    #[arg(long, value_name = "FILE", value_parser = absolute)]
+    pub cdrom2: Option<PathBuf>,
+    /// With UEFI: start only signed programs, with Microsoft's keys.
+    #[arg(long)]
+    pub secure_boot: bool,
+    /// Replace the UEFI firmware that revision 2 keeps on the NVRAM disk with this host's.
+    #[arg(long)]
+    pub update_firmware: bool,
+    /// The number of vCPUs that `grow` can reach.
+    #[arg(long, value_name = "N")]
+    pub max_vcpus: Option<u32>,
+    /// The memory that `grow` can reach.
+    #[arg(long, value_name = "SIZE")]
+    pub max_memory: Option<MemoryMib>,
 }
 
 /// A kind of firmware, or a SeaBIOS image.
@@ -55,10 +71,6 @@ impl FromStr for FirmwareArg {
     fn from_str(text: &str) -> Result<Self, Infallible> {
         Ok(Firmware::from_word(text).map_or_else(|| Self::BiosImage(text.into()), Self::Installed))
     }
-}
-
-fn machine_type(word: &str) -> Result<MachineType, &'static str> {
-    MachineType::from_word(word).ok_or("use virt-1 or pc-1")
 }
 
 fn display(word: &str) -> Result<Display, &'static str> {
@@ -78,9 +90,10 @@ impl HardwareArgs {
     }
 
     /// Adds the hardware to a specification that already has its disks and NICs.
-    pub fn add_to(&self, mut spec: VmSpec) -> VmSpec {
-        if let Some(path) = &self.cdrom {
-            spec.disks.push(cd(path, &spec.disks));
+    pub fn add_to(&self, mut spec: Spec) -> Spec {
+        for (path, serial) in [(&self.cdrom, ""), (&self.cdrom2, SECOND_CD_SERIAL)] {
+            let cd = path.as_ref().map(|path| cd(path, serial, &spec.disks));
+            spec.disks.extend(cd);
         }
         spec.options.hardware = Hardware {
             machine: MachineType::default(),
@@ -94,15 +107,24 @@ impl HardwareArgs {
             boot_order: self.boot_order.clone(),
         };
         let implied = spec.pc_feature().map(|_| MachineType::Pc1);
-        spec.options.hardware.machine = self.machine_type.or(implied).unwrap_or_default();
+        spec.options.hardware.machine =
+            self.machine_type.map(|it| it.machine).or(implied).unwrap_or_default();
+        spec.ext.secure_boot = self.secure_boot;
+        spec.ext.max_vcpus = self.max_vcpus.unwrap_or(0);
+        spec.ext.max_memory_mib = self.max_memory.map_or(0, |mib| mib.0);
+        let implied = spec.revised_feature().map(|_| Revision::Second);
+        spec.ext.revision =
+            self.machine_type.and_then(|it| it.revision).or(implied).unwrap_or_default();
+        spec.ext.keeps_firmware = spec.is_revised() && !self.update_firmware;
         spec
     }
 }
 
-fn cd(path: &Path, others: &[DiskSpec]) -> DiskSpec {
+fn cd(path: &Path, serial: &str, others: &[DiskSpec]) -> DiskSpec {
     let taken: Vec<_> = others.iter().enumerate().map(|(at, disk)| disk.slot_at(at)).collect();
     let slot = (0..=u8::MAX).find(|slot| !taken.contains(&usize::from(*slot)));
-    let options = DiskOptions { bus: DiskBus::Cdrom, slot, ..DiskOptions::default() };
+    let options =
+        DiskOptions { bus: DiskBus::Cdrom, slot, serial: serial.into(), ..DiskOptions::default() };
     DiskSpec { path: path.to_owned(), format: DiskFormat::Raw, read_only: true, options }
 }
 
@@ -114,7 +136,7 @@ mod tests {
     use super::super::host::to_spec;
     use super::*;
 
-    fn parsed(flags: &str) -> (VmSpec, Option<PathBuf>) {
+    fn parsed(flags: &str) -> (Spec, Option<PathBuf>) {
         let line = format!("vmm run --memory 256M {flags}");
         let Command::Run(run) = Args::parse_from(line.split_whitespace()).command else { panic!() };
         let image = run.machine.hardware.bios_image().map(Path::to_owned);
@@ -134,7 +156,10 @@ mod tests {
     #[test]
     fn an_unknown_firmware_value_is_treated_as_a_bios_path() {
         let (spec, image) = parsed("--firmware ./uefi");
-        assert_eq!((spec.options.hardware, image), (Hardware::default(), Some("./uefi".into())));
+        assert_eq!(
+            (spec.base.options.hardware, image),
+            (Hardware::default(), Some("./uefi".into()))
+        );
     }
 
     #[test]

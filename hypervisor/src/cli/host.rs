@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bellwether_claim::DiskLock;
 use bellwether_schedule::{be_ordinary, be_prompt};
-use bellwether_types::vm::{VmOptions, VmSpec};
+use bellwether_types::vm::{Spec, VmOptions, VmSpec};
 use bellwether_types::{NodeId, RestartPolicy, VmId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -42,9 +42,9 @@ pub fn run(args: RunArgs) -> Result<ExitCode> {
     let kernel = absolute(&args.kernel, "--kernel")?;
     let initrd = absolute(&args.initrd, "--initrd")?;
     let firmware = absolute(&args.machine.hardware.bios_image().map(Path::to_owned), "--firmware")?;
-    let spec = to_spec(&args.machine, kernel, args.memory.0, args.cmdline);
-    let options = VmOptions { cpu: args.cpu.0, oem_strings: args.oem_strings, ..spec.options };
-    let spec = VmSpec { initrd, options, ..spec };
+    let mut spec = to_spec(&args.machine, kernel, args.memory.0, args.cmdline);
+    (spec.options.cpu, spec.options.oem_strings) = (args.cpu.0, args.oem_strings);
+    spec.initrd = initrd;
     let config = CreateConfig { firmware, ..to_config(&args.machine, vm_id, spec)? };
     let epoch = args.machine.epoch.unwrap_or(1);
     let wait = Duration::from_millis(args.machine.lock_wait_ms);
@@ -72,8 +72,8 @@ pub fn to_spec(
     kernel: Option<PathBuf>,
     memory_mib: u64,
     cmdline: String,
-) -> VmSpec {
-    args.hardware.add_to(VmSpec {
+) -> Spec {
+    let mut spec = Spec::from(VmSpec {
         name: STANDALONE_NAME.into(),
         vcpus: args.vcpus,
         memory_mib,
@@ -86,10 +86,12 @@ pub fn to_spec(
         priority: 0,
         restart: RestartPolicy::Never,
         options: VmOptions::default(),
-    })
+    });
+    args.disks.iter().for_each(|disk| spec.set_large_sectors(&disk.0.path, disk.1));
+    args.hardware.add_to(spec)
 }
 
-pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<CreateConfig> {
+pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: Spec) -> Result<CreateConfig> {
     spec.validate()?;
     let claim = args.claim.as_deref().map(std::path::absolute).transpose().context("--claim")?;
     if claim.is_some() {

@@ -34,6 +34,7 @@ pub fn main() -> ExitCode {
         Command::Restore(arguments) => restore::restore(arguments),
         Command::Processor => print_host_cpu(),
         Command::Capabilities => print_capabilities(),
+        Command::CheckSecureBoot => check_secure_boot(),
         Command::RescueDisk(arguments) => rescue::run(arguments),
         Command::Selftest(arguments) => selftest(&arguments),
         Command::Client(client) => client::call(client).map(|()| ExitCode::SUCCESS),
@@ -52,6 +53,12 @@ fn print_capabilities() -> anyhow::Result<ExitCode> {
     capabilities.extend(bellwether_jail::swtpm::find().map(|_| capability::TPM));
     capabilities.extend(crate::kvm::hyperv::check().ok().map(|()| capability::HYPERV));
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&capabilities)?)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn check_secure_boot() -> anyhow::Result<ExitCode> {
+    crate::boot::uefi::Ovmf::installed(true)?;
+    writeln!(std::io::stdout(), "the firmware enforces Secure Boot")?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -55,12 +55,15 @@ fn sealed(args: RestoreArgs, path: &Path) -> Result<ExitCode> {
 
 /// Builds the machine's configuration from the header of a state file.
 fn config_of(args: &RestoreArgs, header: &Header, path: &Path) -> Result<CreateConfig> {
-    let ram = header.regions.iter().filter(|it| !(layout::HOLE_START..1 << 32).contains(&it.start));
-    let memory_mib = ram.map(|region| region.length).sum::<u64>() >> 20;
+    if args.machine.hardware.max_memory.is_some() && args.memory.is_none() {
+        bail!("--max-memory needs --memory, as given to `run`");
+    }
+    let memory_mib = args.memory.map_or(layout::ram_bytes(&header.regions) >> 20, |it| it.0);
     let mut spec = host::to_spec(&args.machine, None, memory_mib, String::new());
-    if !spec.options.hardware.is_pc() {
-        // A `virt-1` specification without a disk must name a kernel. Any path will do, because the real kernel is
-        // already in the restored memory.
+    let has_no_boot_disk = !spec.ext.large_sectors.is_empty() && spec.validate().is_err();
+    if !spec.options.hardware.is_pc() || has_no_boot_disk {
+        // A specification with no disk that it can boot from must name a kernel. Any path will do, because the real
+        // kernel is already in the restored memory.
         spec.kernel = Some(path.to_path_buf());
     }
     host::to_config(&args.machine, header.identity.vm_id, spec)

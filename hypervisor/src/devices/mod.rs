@@ -15,6 +15,7 @@ pub mod e1000;
 pub mod flash;
 pub mod fw_cfg;
 pub mod generation;
+pub mod growth;
 mod intx;
 pub mod line;
 pub mod net;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bellwether_memory::LazyEvent;
 use bellwether_statefile::StateKey;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{BootId, NodeId, Processor, VmId};
 use tokio::sync::oneshot;
 
@@ -19,7 +19,7 @@ use crate::machine::SerialOutput;
 #[derive(Clone, Debug)]
 pub struct CreateConfig {
     pub vm_id: VmId,
-    pub spec: VmSpec,
+    pub spec: Spec,
     /// Overrides the installed firmware, for a VM without a kernel.
     pub firmware: Option<PathBuf>,
     pub claim_path: Option<PathBuf>,

@@ -158,7 +158,11 @@ impl Driver {
             return Err(DiskFileError::Restoring { path: path.to_owned() }.into());
         }
         refresh_name(path);
-        let new = machine.plugs.open(&spec).map_err(MachineError::from)?;
+        let new = machine
+            .plugs
+            .open(&spec)
+            .and_then(|it| it.with_large_sectors(known.has_large_sectors()));
+        let new = new.map_err(MachineError::from)?;
         if new.sectors() != known.sectors() {
             let (old, new) = (known.sectors(), new.sectors());
             return Err(DiskFileError::OtherSize { path: path.to_owned(), old, new }.into());

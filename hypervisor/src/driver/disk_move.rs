@@ -241,6 +241,8 @@ fn fill(
     bytes_per_s: u64,
 ) -> Option<(Backend, DiskLock)> {
     let (target, lock) = move_target::open(spec, caching).map_err(|why| mirror.fail(why)).ok()?;
+    let target = target.with_large_sectors(source.disk().has_large_sectors());
+    let target = target.map_err(|error| mirror.fail(error.to_string())).ok()?;
     // Opening the target can block on a hung storage, and the disk move may have ended meanwhile.
     if mirror.stage() == Stage::Copying {
         Copier::new(source.disk(), &target, mirror, bytes_per_s).run(|| source.drain());

@@ -192,7 +192,9 @@ fn machine_kind(error: &MachineError) -> Kind {
         ) => Kind::Precondition,
         MachineError::Tap(error) => io_kind(&error.kind().into()),
         MachineError::NoMac => Kind::Internal,
-        MachineError::E1000NeedsPc => Kind::Invalid,
+        MachineError::Growth { .. } | MachineError::Reach(_) | MachineError::E1000NeedsPc => {
+            Kind::Invalid
+        }
         MachineError::SlotTaken { .. } => Kind::Precondition,
         MachineError::Disk(_) | MachineError::Boot(_) | MachineError::Ram(_) => Kind::Invalid,
         MachineError::SerialFile { source, .. } | MachineError::Host { source, .. } => {

@@ -383,7 +383,12 @@ impl Driver {
     }
 
     fn guest_ended(&mut self, end: &GuestEnd) -> String {
+        let is_restart = self.machine().is_ok_and(|it| it.guest.restarts_for_application());
         let reason = match end {
+            // This counts as a failure, so that the restart limit applies.
+            GuestEnd::Reset | GuestEnd::Watchdog if is_restart => {
+                VmmReason::GuestWatchdog.with("its application has failed")
+            }
             GuestEnd::Shutdown => VmmReason::GuestShutdown.code().to_owned(),
             GuestEnd::Reset => VmmReason::GuestReset.code().to_owned(),
             GuestEnd::TripleFault => VmmReason::TripleFault.code().to_owned(),

@@ -86,7 +86,7 @@ impl Change<'_> {
     /// Applies the change. Removals come first, so that their slots are free for additions.
     fn make(&mut self, wanted: &Devices) {
         let plugs = &self.machine.plugs;
-        let cd = self.eject_cd(wanted);
+        let cds = [false, true].map(|is_second| self.eject_cd(wanted, is_second));
         let leaves =
             |unit: &&Arc<DiskUnit>| unit.bus() != DiskBus::Cdrom && wanted.disk(unit).is_none();
         for unit in plugs.disks().iter().filter(leaves) {
@@ -97,9 +97,11 @@ impl Change<'_> {
             let removed = self.remove_nic(unit);
             self.note(removed);
         }
-        let inserted =
-            cd.and_then(|cd| cd.map_or(Ok(()), |(disk, spec)| self.insert_cd(disk, &spec)));
-        self.note(inserted);
+        for cd in cds {
+            let inserted =
+                cd.and_then(|cd| cd.map_or(Ok(()), |(disk, spec)| self.insert_cd(disk, &spec)));
+            self.note(inserted);
+        }
         let has = plugs.devices();
         let comes =
             |disk: &&DiskSpec| disk.options.bus != DiskBus::Cdrom && !has.has_disk(&disk.path);

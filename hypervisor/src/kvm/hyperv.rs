@@ -1,7 +1,7 @@
 //! The Hyper-V enlightenments, which KVM implements (Microsoft's Hypervisor Top-Level Functional Specification).
 //!
-//! The set is fixed, so that a guest can migrate to any host that [`check`] accepts. Hyper-V's CPUID leaves replace
-//! KVM's, because Linux prefers KVM's interface wherever it finds that.
+//! Each machine revision has a fixed set, so that a guest can migrate to any host that [`check`] accepts. Hyper-V's
+//! CPUID leaves replace KVM's, because Linux prefers KVM's interface wherever it finds that.
 //!
 //! KVM derives the reference time and the TSC page from its own clock, which the section `platform` restores. It
 //! rewrites that page, and starts the restored timers, when a vCPU next runs. All its writes to the guest's pages are in
@@ -48,6 +48,12 @@ const HAS_DIRECT_TIMERS: u32 = 1 << 19;
 // Leaf 0x40000004, EAX. A guest that uses AutoEOI makes KVM turn the hardware's APIC virtualization off.
 const USE_RELAXED_TIMING: u32 = 1 << 5;
 const AVOID_AUTO_EOI: u32 = 1 << 9;
+// Machine revision 2 recommends these too. KVM has had their hypercalls since Linux 4.20.
+const USE_REMOTE_TLB_FLUSH: u32 = 1 << 2;
+const USE_CLUSTER_IPI: u32 = 1 << 10;
+const USE_PROCESSOR_SETS: u32 = 1 << 11;
+/// How often a guest tries a spinlock before it yields its vCPU.
+const SPINLOCK_RETRIES: u32 = 0xfff;
 
 /// The range of Hyper-V MSRs. They are not saved in the state file's `vcpu` section.
 pub(super) const MSRS: RangeInclusive<u32> = 0x4000_0000..=0x4000_01ff;
@@ -104,6 +110,14 @@ pub fn show(cpuid: &mut Vec<kvm_cpuid_entry2>) {
         edx,
         ..Default::default()
     }));
+}
+
+/// Adds the enlightenments of machine revision 2 to the leaves of [`show`].
+pub fn recommend_hypercalls(cpuid: &mut [kvm_cpuid_entry2]) {
+    for leaf in cpuid.iter_mut().filter(|leaf| leaf.function == LEAVES.start() + 4) {
+        leaf.eax |= USE_REMOTE_TLB_FLUSH | USE_CLUSTER_IPI | USE_PROCESSOR_SETS;
+        leaf.ebx = SPINLOCK_RETRIES;
+    }
 }
 
 /// Whether a guest with this CPUID has the enlightenments.

@@ -3,6 +3,7 @@
 //! | region | slots |
 //! |---|---|
 //! | RAM | one. With a display, low RAM has two, and the VGA window between them exits to the VMM |
+//! | added RAM | one for each addition |
 //! | the flash of `pc-1` | two, read-only: the UEFI variables, which the flash device can hide, and the code |
 //! | video RAM | one, wherever the guest has put its BAR; none until then |
 
@@ -23,6 +24,8 @@ use crate::layout;
 
 /// The memory that one word of a dirty log covers.
 const WORD_BYTES: u64 = 64 * PAGE_SIZE;
+/// A machine starts with fewer slots than this.
+const FIRST_ADDED_INDEX: u32 = 64;
 
 // A writable slot must start at a word boundary of its region's dirty log, so that no bits need shifting.
 const _: () = assert!(layout::VGA_WINDOW.end.is_multiple_of(WORD_BYTES));
@@ -33,8 +36,7 @@ pub(super) struct Slot {
     pub(super) index: u32,
     pub(super) length: u64,
     region: usize,
-    /// The slot's address in `GuestMemory`. It stays the same when the guest maps the slot elsewhere, as it can with
-    /// the BAR of video RAM.
+    /// The slot's offset in its region.
     offset: u64,
     host: usize,
     /// The slot's address in `GuestMemory`, which stays the same when the guest moves the slot.
@@ -45,6 +47,17 @@ pub(super) struct Slot {
 }
 
 impl Slot {
+    /// Splits a slot of RAM. The second part gets `index`.
+    fn split(self, at: u64, index: u32) -> (Self, Self) {
+        let (offset, host, nominal) =
+            (self.offset + at, self.host + at as usize, self.nominal + at);
+        let (length, address) = (self.length - at, Some(nominal));
+        (
+            Self { length: at, ..self },
+            Self { index, length, offset, host, nominal, address, ..self },
+        )
+    }
+
     /// Whether the slot needs a dirty log, because the guest can write to it.
     fn has_log(&self) -> bool {
         self.address.is_some() && !self.is_read_only
@@ -59,6 +72,8 @@ impl Slot {
 
 struct Table {
     slots: Vec<Slot>,
+    /// The RAM that has not been added yet. It is unmapped.
+    room: Option<Slot>,
     is_logged: bool,
 }
 
@@ -71,14 +86,37 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Maps the memory, with slots numbered from `first` on.
-    pub(super) fn map(fd: &Arc<VmFd>, ram: &Arc<GuestRam>, first: u32) -> Result<Self, KvmError> {
-        let table = RwLock::new(Table { slots: slots_of(ram, first), is_logged: false });
+    /// Maps the memory without its last `room_bytes`, with slots numbered from `first` on.
+    pub(super) fn map(
+        fd: &Arc<VmFd>,
+        ram: &Arc<GuestRam>,
+        first: u32,
+        room_bytes: u64,
+    ) -> Result<Self, KvmError> {
+        let mut slots = slots_of(ram, first);
+        let room = slots.pop_if(|_| room_bytes > 0).map(|last| {
+            let (present, room) = last.split(last.length - room_bytes, FIRST_ADDED_INDEX);
+            slots.extend((present.length > 0).then_some(present));
+            room
+        });
+        let table = RwLock::new(Table { slots, room, is_logged: false });
         let this = Self { fd: Arc::clone(fd), table, ram: Arc::clone(ram) };
         for slot in this.read().slots.iter().filter(|slot| slot.address.is_some()) {
             this.set(slot, false)?;
         }
         Ok(this)
+    }
+
+    /// Maps the next `bytes` of the RAM that has not been added yet, which must have as many.
+    pub(super) fn add(&self, bytes: u64) -> Result<(), KvmError> {
+        let mut table = self.write();
+        let room = table.room.filter(|room| bytes <= room.length);
+        let room = room.ok_or(KvmError::Missing("room for more memory"))?;
+        let (added, rest) = room.split(bytes, room.index + 1);
+        self.set(&added, table.is_logged)?;
+        table.slots.push(added);
+        table.room = Some(rest);
+        Ok(())
     }
 
     pub(super) fn count(&self) -> u32 {

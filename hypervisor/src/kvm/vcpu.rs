@@ -86,6 +86,14 @@ impl Vcpu {
         }
     }
 
+    /// Makes a vCPU that has never run forget the INIT and startup IPIs that the firmware broadcast.
+    pub fn await_init(&self) -> Result<(), KvmError> {
+        // Reading the state makes KVM consume the pending IPIs.
+        let mut state = self.fd.get_mp_state().map_err(super::call("read a vCPU's state"))?;
+        state.mp_state = kvm_bindings::KVM_MP_STATE_UNINITIALIZED;
+        self.fd.set_mp_state(state).map_err(super::call("reset a vCPU"))
+    }
+
     /// Runs the guest until its next VM exit, and handles that exit.
     pub fn run(&mut self, bus: &dyn GuestBus) -> Result<RunOutcome, KvmError> {
         let exit = match self.fd.run() {

@@ -28,14 +28,15 @@ pub struct Vm {
 impl Vm {
     /// Builds a VM with its memory and interrupt chips, without vCPUs.
     pub fn new(ram: &Arc<GuestRam>) -> Result<Self, KvmError> {
-        Self::with_shared(ram, None)
+        Self::with_shared(ram, None, 0)
     }
 
     /// Like `new`, but also maps `shared` into the guest. `shared` is memory that belongs to the VMM, and is neither
-    /// saved nor dirty-logged.
+    /// saved nor dirty-logged. The last `room_bytes` of `ram` stay unmapped until [`Self::add_memory`].
     pub fn with_shared(
         ram: &Arc<GuestRam>,
         shared: Option<&Arc<GuestRam>>,
+        room_bytes: u64,
     ) -> Result<Self, KvmError> {
         let kvm = super::device()?;
         let caps = Capabilities::probe(kvm)?;
@@ -46,14 +47,18 @@ impl Vm {
         fd.set_tss_address(own_pages as usize + 0x1000).map_err(call("set the TSS address"))?;
         // Map the memory first. Once the VM has an in-kernel device, adding a memory slot waits for an SRCU grace
         // period, which lasts several kernel timer ticks.
-        let slots = Arc::new(Slots::map(&fd, ram, 0)?);
-        let _shared = shared.map(|shared| Slots::map(&fd, shared, slots.count())).transpose()?;
+        let slots = Arc::new(Slots::map(&fd, ram, 0, room_bytes)?);
+        let _shared = shared.map(|shared| Slots::map(&fd, shared, slots.count(), 0)).transpose()?;
         fd.create_irq_chip().map_err(call("create the interrupt controllers"))?;
         let pit = kvm_pit_config { flags: KVM_PIT_SPEAKER_DUMMY, ..Default::default() };
         fd.create_pit2(pit).map_err(call("create the PIT"))?;
         disable_pit_reinjection(Arc::clone(&fd));
         let irq = Arc::new(IrqRouter::new(Arc::clone(&fd)));
         Ok(Self { kvm, fd, caps, irq, slots, _shared, is_logged: Arc::default() })
+    }
+
+    pub fn add_memory(&self, bytes: u64) -> Result<(), KvmError> {
+        self.slots.add(bytes)
     }
 
     /// Maps video RAM into the guest at `address`, or unmaps it if `address` is `None`. Video RAM is also unmapped if

@@ -17,7 +17,7 @@ impl Machine {
         self.plugs.disks().iter().try_for_each(|unit| unit.device.disk().check_format())?;
         self.pc.iter().flat_map(|pc| &pc.tpm).try_for_each(|tpm| tpm.power_on())?;
         let sum = |from_high: bool| {
-            let ram = boot::ram(self.ram.memory()).into_iter();
+            let ram = boot::ram(self.ram.memory(), layout::Room::of(&self.spec)).into_iter();
             ram.filter(|(start, _)| (*start > 0) == from_high).map(|(_, bytes)| bytes).sum()
         };
         self.chipset.cmos.describe(sum(false), sum(true), self.spec.vcpus as u8);
@@ -34,6 +34,7 @@ impl Machine {
             initrd: spec.initrd.as_deref(),
             cmdline: &spec.cmdline,
             vcpus: spec.vcpus as u8,
+            room: layout::Room::of(spec),
             vm_id,
             oem_strings: &spec.options.oem_strings,
             hardware: &spec.options.hardware,
@@ -50,7 +51,7 @@ impl Machine {
     }
 
     fn prepare_firmware(&self, vm_id: VmId, given: Option<&Path>) -> Result<(), MachineError> {
-        let vcpus = self.spec.vcpus as u8;
+        let (vcpus, room) = (self.spec.vcpus as u8, layout::Room::of(&self.spec));
         let hardware = self.spec.options.hardware.clone();
         let needs_order = self.load_firmware(given)?;
         let candidates = boot::order::Candidates::of(&self.plugs, hardware.firmware)?;
@@ -58,7 +59,7 @@ impl Machine {
         let roms = boot::roms::needed(&hardware, &candidates.nics)?.into_iter();
         let oem_strings = self.spec.options.oem_strings.clone();
         let described =
-            boot::firmware::Described { vm_id, vcpus, hardware, boot_order, oem_strings };
+            boot::firmware::Described { vm_id, vcpus, room, hardware, boot_order, oem_strings };
         let items = boot::firmware::items(self.ram.memory(), &described);
         self.chipset.fw_cfg.fill(roms.fold(items, |items, (name, rom)| items.file(name, rom)));
         self.transports().iter().try_for_each(|transport| transport.unmap())?;
@@ -71,12 +72,15 @@ impl Machine {
         let Some(flash) = self.pc.as_ref().and_then(|pc| pc.flash.as_ref()) else {
             return boot::firmware::load(self.ram.memory(), given).map(|()| true);
         };
-        boot::uefi::load(self.ram.memory())?;
+        if !flash.loads_firmware() {
+            boot::uefi::Ovmf::installed(self.spec.ext.secure_boot)?.load(self.ram.memory())?;
+        }
         let variables = flash.load().map_err(BootError::Variables)?;
         // When OVMF is given a boot order, it sorts its boot entries accordingly. It also deletes the entries that
         // match no listed device, which could include entries that the guest created. So pass the order only if OVMF
         // made all the entries itself, or if the specification sets an order.
-        let has_only_defaults = variables.is_some_and(|it| !boot::uefi::has_guest_entry(&it));
+        let has_only_defaults =
+            variables.is_some_and(|it| !boot::uefi::variables::has_guest_entry(&it));
         Ok(has_only_defaults || !self.spec.options.hardware.boot_order.is_empty())
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bellwether_types::vm::Firmware;
 
 use super::Board;
-use crate::devices::flash::Flash;
+use crate::devices::flash::{Flash, Wanted};
 use crate::nvram::Nvram;
 
 /// Attaches the flash. Returns `None` unless the firmware is UEFI.
@@ -14,7 +14,10 @@ pub(super) fn attach(board: &mut Board<'_>) -> Option<Arc<Flash>> {
         return None;
     }
     let (vm, memory) = (Arc::clone(board.vm), board.ram.memory().clone());
-    let flash = Arc::new(Flash::new(vm, memory, Nvram::of(board.plugs)));
+    let ext = &board.spec.ext;
+    let wanted = Wanted { secure_boot: ext.secure_boot, is_kept: ext.keeps_firmware };
+    let flash = Flash::new(vm, memory, Nvram::of(board.plugs));
+    let flash = Arc::new(flash.keeping(board.spec.is_revised().then_some(wanted)));
     board.bus.attach_memory(Flash::RANGE, Arc::clone(&flash) as _);
     board.add(Arc::clone(&flash));
     let woken = Arc::clone(&flash);

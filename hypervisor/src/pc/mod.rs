@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bellwether_memory::GuestRam;
 use bellwether_statefile::{Section, Sections};
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 
 use crate::devices::Bus;
 use crate::devices::chipset::Chipset;
@@ -35,7 +35,7 @@ use sections::Sectioned;
 
 /// A machine under construction, to which devices are attached.
 pub struct Board<'a> {
-    pub spec: &'a VmSpec,
+    pub spec: &'a Spec,
     pub vm: &'a Arc<Vm>,
     pub ram: &'a Arc<GuestRam>,
     pub gate: &'a Arc<Gate>,

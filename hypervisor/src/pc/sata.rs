@@ -13,6 +13,9 @@ const FUNCTION: u8 = 1;
 pub(super) fn attach(board: &mut Board<'_>) {
     let line = board.pci.intx(SLOT_PIIX, 1);
     let ahci = Ahci::new(board.ram.memory().clone(), Arc::clone(board.gate), line);
+    if board.spec.is_revised() {
+        ahci.add_second_drive();
+    }
     for bus in [DiskBus::Cdrom, DiskBus::Sata] {
         board.plugs.connect(bus, Arc::clone(&ahci) as _);
     }

@@ -21,6 +21,7 @@ const DEFAULT_ROUTES: [u8; PIRQS] = [10, 10, 11, 11];
 pub struct SouthBridge {
     pci: Arc<PciBus>,
     isa: Arc<IsaBridge>,
+    pub rtc: Arc<Rtc>,
 }
 
 pub(super) fn attach(board: &mut Board) -> Result<SouthBridge, MachineError> {
@@ -36,8 +37,9 @@ pub(super) fn attach(board: &mut Board) -> Result<SouthBridge, MachineError> {
 
     let rtc = Arc::new(Rtc::new(Arc::clone(&board.chipset.cmos), board.isa_line(RTC_IRQ)));
     board.bus.attach(Cmos::PORTS, Arc::clone(&rtc) as _);
-    add_timed(board, "rtc", rtc)?;
-    Ok(SouthBridge { pci: Arc::clone(board.pci), isa })
+    rtc.set_ahead(board.spec.ext.clock_offset_minutes);
+    add_timed(board, "rtc", Arc::clone(&rtc))?;
+    Ok(SouthBridge { pci: Arc::clone(board.pci), isa, rtc })
 }
 
 fn add_timed<D: Timed + SavedDevice>(

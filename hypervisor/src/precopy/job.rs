@@ -209,7 +209,7 @@ impl Job {
             options: options.clone(),
             watched: Arc::clone(&watched),
             signals: Arc::clone(&signals),
-            convergence: Convergence::new(options.limits, machine.ram.size()),
+            convergence: Convergence::new(options.limits, machine.ram.present_size()),
             output,
             spent: SpentResources { buffers: Buffers::default(), outgoing: None, log },
             rest: PageSet::empty(&machine.ram),
@@ -221,7 +221,7 @@ impl Job {
         watched.update(|progress| {
             progress.path = options.directory.join(identity.file_name());
             (progress.epoch, progress.generation) = (identity.epoch.0, identity.generation);
-            progress.memory_bytes = machine.ram.size();
+            progress.memory_bytes = machine.ram.present_size();
         });
         let (result_sender, result) = sync_channel(1);
         let watchers = Arc::clone(&watched);

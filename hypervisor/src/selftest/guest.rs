@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use bellwether_memory::{StopSignal, take_dirty};
 use bellwether_statefile::{Form, Identity, PAGE_SIZE};
-use bellwether_types::vm::{VmOptions, VmSpec};
+use bellwether_types::vm::{Spec, VmOptions, VmSpec};
 use bellwether_types::{Epoch, RestartPolicy, StateFileRef, VmId};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::sync::watch;
@@ -81,8 +81,8 @@ fn kernel_file() -> Result<File> {
     Ok(file)
 }
 
-fn spec(kernel: PathBuf) -> VmSpec {
-    VmSpec {
+fn spec(kernel: PathBuf) -> Spec {
+    Spec::from(VmSpec {
         name: "selftest".into(),
         vcpus: 1,
         memory_mib: image::MEMORY_MIB,
@@ -95,7 +95,7 @@ fn spec(kernel: PathBuf) -> VmSpec {
         priority: 0,
         restart: RestartPolicy::Never,
         options: VmOptions::default(),
-    }
+    })
 }
 
 /// An ordinary machine without disks, NICs or locks.
@@ -105,7 +105,7 @@ struct TestVm {
 }
 
 impl TestVm {
-    fn new(spec: VmSpec) -> Result<Self> {
+    fn new(spec: Spec) -> Result<Self> {
         let (ended, end) = watch::channel(None);
         let on_end: EndSink = Arc::new(move |how| {
             ended.send_replace(Some(how));

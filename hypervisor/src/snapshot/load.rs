@@ -185,12 +185,16 @@ impl Machine {
         let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
         let disk_files: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
         let disk_files = disk_files.filter(|_| !accept_disks).unwrap_or_default();
+        let revision: Option<super::revision::RevisionV1> = take_if_present(&mut sections, None)?;
         if let Some(mut known) = devices.as_ref().filter(|_| fit).map(|it| it.plugged.clone()) {
             follow_moves(&mut known.disks, self, Path::new(path));
-            if self.plugs.fit(&known)? {
+            let is_large = |slot| revision.iter().any(|it| it.large_sectors.contains(&slot));
+            if self.plugs.fit(&known, is_large)? {
                 tracing::warn!(devices = ?known, "using the devices that the VM was saved with");
             }
         }
+
+        self.check_revision(revision.as_ref(), path)?;
         let mut state = self.decode(sections, devices, path)?;
         align_counters(&mut state.vcpus);
         if host_tsc {
@@ -198,6 +202,7 @@ impl Machine {
         }
         self.check_cpu_features(&state, path)?;
         self.set_devices(&state)?;
+        revision.iter().try_for_each(|it| self.restore_revision(it))?;
         Ok((state, disk_files))
     }
 
@@ -288,7 +293,7 @@ impl Machine {
     ) -> Result<State, LoadError> {
         let machine: MachineV1 = take(&mut sections, None)?;
         let disks = self.plugs.disks();
-        let ours = (self.spec.vcpus, disks.len() as u32);
+        let ours = (self.spec.possible_vcpus(), disks.len() as u32);
         if (machine.vcpus, machine.disks) != ours {
             return Err(LoadError::Shape {
                 path: path.to_owned(),

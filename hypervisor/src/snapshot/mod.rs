@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `machine` | vCPU and disk counts, and the capabilities of the source's KVM |
 //! | `hardware` | machine type, firmware and optional devices; absent for `virt-1` |
+//! | `revision` | machine revision, present size, sector sizes and MTUs; absent for revision 1 |
 //! | `devices` | the attached disks and NICs, and the hotplug registers |
 //! | `disk-files` | inode, size and modification time of each disk file |
 //! | `vcpu.N` | one vCPU |
@@ -24,6 +25,7 @@ mod disks;
 mod hardware;
 mod load;
 mod nic_unit;
+mod revision;
 mod save;
 mod send;
 mod unit;

@@ -220,7 +220,7 @@ impl Machine {
             events: self.acpi_pm.save_events(),
         };
         let machine = MachineV1 {
-            vcpus: self.spec.vcpus,
+            vcpus: self.spec.possible_vcpus(),
             disks: devices.plugged.disks.len() as u32,
             capabilities: self.vm.caps.clone(),
         };
@@ -233,6 +233,7 @@ impl Machine {
             encode(None, &self.config_ports.save())?,
         ];
         sections.extend(self.chipset.save()?);
+        sections.extend(self.save_revision().map(|it| encode(None, &it)).transpose()?);
         if let Some(pc) = &self.pc {
             sections.push(encode(None, &HardwareV1::of(&self.spec.options.hardware))?);
             sections.extend(pc.save()?);

@@ -69,7 +69,7 @@ async fn a_sata_disk_boots_and_is_moved_resized_and_migrated() {
     // The migration's destination opens the disk before the source resizes it. The migration must still succeed.
     let mut target = Vmm::created(directory.path(), &config).await;
     let disk = Some(DiskSize { path: second.display().to_string(), bytes: 8 << 20 });
-    source.client.adjust(AdjustRequest { spec: None, disk }).await.unwrap();
+    source.client.adjust(AdjustRequest { disk, ..Default::default() }).await.unwrap();
     target.load(&source.save(directory.path(), 1).await.unwrap().file.unwrap()).await.unwrap();
     source.stop().await;
     target.start(2).await.unwrap();

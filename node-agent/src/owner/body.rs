@@ -6,6 +6,7 @@ use std::time::Duration;
 use bellwether_agent_core::{Incarnation, SealedState};
 use bellwether_types::{Arbiter, BootId, Epoch, VmId};
 
+use crate::guest_memory::GuestMemory;
 use crate::process::{self, Process};
 use crate::runtime_dir::{Home, IncarnationRecord, RuntimeError};
 use crate::vmm::{CONNECT_MAX, Vmm};
@@ -21,6 +22,7 @@ pub struct Body {
     record: IncarnationRecord,
     process: Option<Process>,
     vmm: Option<Vmm>,
+    memory: Option<GuestMemory>,
     /// The state file from which the guest was loaded. It is set for as long as the VMM may still read the file.
     pub loaded_file: Option<PathBuf>,
 }
@@ -56,7 +58,7 @@ impl Body {
         };
         home.create()?;
         home.write_record(&record)?;
-        Ok(Self { home, record, process: None, vmm: None, loaded_file: None })
+        Ok(Self { home, record, process: None, vmm: None, memory: None, loaded_file: None })
     }
 
     /// Adopts an incarnation that an earlier agent left in the directory `home`. A running process is adopted only if
@@ -80,7 +82,8 @@ impl Body {
             None => jailer,
         };
         let loaded_file = record.loaded_file.clone();
-        Ok(Self { home, record, process, vmm: None, loaded_file })
+        let memory = process.as_ref().map(|it| GuestMemory::of(it.pid()));
+        Ok(Self { home, record, process, vmm: None, memory, loaded_file })
     }
 
     pub fn home(&self) -> &Home {
@@ -105,6 +108,12 @@ impl Body {
     pub fn forget_process(&mut self) {
         self.process = None;
         self.vmm = None;
+        self.memory = None;
+    }
+
+    /// Call this once the VMM has created its VM.
+    pub fn hold_memory(&mut self) {
+        self.memory = self.process().map(|it| GuestMemory::of(it.pid()));
     }
 
     /// Notes the process that was just started.

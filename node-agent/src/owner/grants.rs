@@ -14,7 +14,7 @@ use bellwether_broker::{DiskGrant, Grants, NicGrant, RunnerGrant, vmm_files};
 use bellwether_claim::claim_path;
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, Spec};
 use bellwether_types::{Epoch, Mac, VmId};
 
 use super::files::on_storage;
@@ -58,7 +58,7 @@ pub(super) async fn check_disks(host: &VmHost, paths: Vec<PathBuf>) -> Result<()
 pub(super) fn initial(
     node: &Node,
     (vm, epoch): (VmId, Epoch),
-    (spec, after_hotplug): (&VmSpec, &Devices),
+    (spec, after_hotplug): (&Spec, &Devices),
     prepare: &Prepare,
     by_owner: &[PathBuf],
 ) -> Grants {

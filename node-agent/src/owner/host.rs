@@ -49,6 +49,15 @@ impl VmHost {
         Self { node, vm, body: None, releases, made_at, move_target }
     }
 
+    /// Raises the VMM's memory limit, before its guest gets more memory.
+    fn make_room(&self, spec: &v1::VmSpec) -> Result<(), Failure> {
+        let body = self.body.as_ref().filter(|_| spec.added_memory_mib > 0);
+        let group = body.and_then(|it| self.node.jail.group(it.home(), self.node.boot_id));
+        let raised =
+            group.map_or(Ok(()), |it| it.raise_memory(crate::jail::memory_limit(spec.memory_mib)));
+        raised.map_err(|error| Failure::internal(format!("raise the VMM's memory limit: {error}")))
+    }
+
     pub(super) fn connection(&self) -> Result<&Vmm, VmmError> {
         self.body.as_ref().and_then(Body::vmm).ok_or_else(|| {
             let vm = self.vm;
@@ -306,6 +315,7 @@ impl Host for VmHost {
         let vmm = self.connection()?;
         Ok(match &command.details {
             Details::Adjust(adjusted) => {
+                adjusted.spec.iter().try_for_each(|spec| self.make_room(spec))?;
                 let (mut client, request) = (vmm.client(), adjusted.as_ref().clone());
                 self.call(order, self.node.allow(CHANGE_MAX), client.adjust(request)).await?;
                 self.record(|home| hardware::note_adjusted(home, adjusted.spec.as_ref()));

@@ -72,10 +72,14 @@ pub(super) async fn create(
         let last_words = launch::last_words(&home);
         Failure::internal(format!("{error}; its log ends with: {last_words}"))
     })?;
+    if let Err(error) = host.node.numa.place(&host.node.runtime, &home, pid) {
+        tracing::warn!(vm_id = %host.vm, %error, "cannot bind the VMM to a NUMA node");
+    }
     body.set_vmm(vmm.clone());
     let mut client = vmm.client();
     host.call(&command.stamped, host.node.allow(CREATE_MAX), client.create(request)).await?;
     require_jail(&host.node, host.body.as_ref().and_then(Body::process))?;
+    host.body.iter_mut().for_each(Body::hold_memory);
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::{Code, Failure};
 use bellwether_claim::{StorageClass, check_mount};
 use bellwether_jail::Limits;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Arbiter, Epoch, VmId};
 
 use super::files::on_storage;
@@ -21,7 +21,7 @@ use crate::recovery::{hardware, moves, notice};
 /// A Prepare whose files were checked.
 pub(super) struct Start<'a> {
     prepare: &'a Prepare,
-    spec: VmSpec,
+    spec: Spec,
     after_hotplug: Devices,
     limits: Limits,
     /// The storages on which the VMM can be fenced by ownership.
@@ -36,7 +36,7 @@ impl<'a> Start<'a> {
         vm: VmId,
         prepare: &'a Prepare,
     ) -> Result<Self, Failure> {
-        let spec = VmSpec::try_from(prepare.spec.clone())
+        let spec = Spec::try_from(prepare.spec.clone())
             .map_err(|error| Failure::failed(Code::InvalidArgument, error.to_string()))?;
         let (own, storage, cpu) = (node.own_files.clone(), prepare.storage.clone(), prepare.cpu);
         let mut after_hotplug = prepare.after_hotplug.clone();

@@ -26,6 +26,7 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
     let runtime = Arc::new(RuntimeDir::open(dir).unwrap());
     let cluster = ClusterId::from_uuid(uuid::Uuid::from_u128(2));
     Arc::new(Node {
+        numa: <_>::default(),
         id: NodeId(7),
         name: "n7".into(),
         cluster,

@@ -9,7 +9,7 @@ use bellwether_broker::fs::replace_with;
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::VmId;
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, Spec};
 use prost::Message;
 
 use crate::runtime_dir::Home;
@@ -56,7 +56,7 @@ pub fn read(home: &Home) -> (Option<v1::VmSpec>, Option<v1::MirrorDiskRequest>) 
     load(home).map_or((None, None), |record| (record.spec, record.moving))
 }
 
-pub fn note_start(home: &Home, spec: &VmSpec, disks: &[DiskSpec], nics: &[NicSpec]) {
+pub fn note_start(home: &Home, spec: &Spec, disks: &[DiskSpec], nics: &[NicSpec]) {
     let disks = disks.iter().map(Into::into).collect();
     let offered = v1::Devices { disks, nics: nics.iter().map(Into::into).collect() };
     save(home, &Record { spec: Some(spec.into()), offered: Some(offered), moving: None });

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 
 /// While this many readiness tests are hung, every new test fails at once.
 const HUNG_MAX: usize = 64;
@@ -26,7 +26,7 @@ pub struct Test {
 impl Tests {
     /// Begins a test, which counts as hung after `limit`. Returns `None` if an earlier test of the same directories is
     /// still hung, or if too many tests are.
-    pub fn begin(&self, spec: &VmSpec, limit: Duration) -> Option<Arc<Test>> {
+    pub fn begin(&self, spec: &Spec, limit: Duration) -> Option<Arc<Test>> {
         let files =
             spec.disks.iter().map(|disk| &disk.path).chain(&spec.kernel).chain(&spec.initrd);
         self.begin_in(files.filter_map(|file| file.parent()).map(Path::to_owned).collect(), limit)

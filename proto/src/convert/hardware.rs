@@ -24,6 +24,7 @@ impl From<&Hardware> for v1::Hardware {
             tpm: hardware.tpm,
             hyperv: hardware.hyperv,
             boot_order: hardware.boot_order.iter().map(ToString::to_string).collect(),
+            secure_boot: false,
         }
     }
 }
@@ -32,7 +33,7 @@ impl TryFrom<v1::Hardware> for Hardware {
     type Error = ConvertError;
 
     fn try_from(hardware: v1::Hardware) -> Result<Self, ConvertError> {
-        let v1::Hardware { machine, firmware, display, tpm, hyperv, boot_order } = hardware;
+        let v1::Hardware { machine, firmware, display, tpm, hyperv, boot_order, .. } = hardware;
         let device = |value: String| {
             let expected = "give disk, cdrom or network";
             let field = "hardware.boot_order";

@@ -45,7 +45,9 @@ impl Agents for Commands {
 
     async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool> {
         let vm = self.vm()?;
-        let details = Details::Prepare { memory_mib: vm.spec.memory_mib, disk: disk_of(vm), terms };
+        // A saved guest fits a machine with the same memory layout, which growth does not change.
+        let memory_mib = vm.spec.memory_mib - vm.spec.ext.added_memory_mib;
+        let details = Details::Prepare { memory_mib, disk: disk_of(vm), terms };
         self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await?;
         // The result says whether the agent shut an earlier runner out. It only adds a line to the task's log, so the
         // simulator always returns false.

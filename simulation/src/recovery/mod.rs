@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use bellwether_core::recovery::term_after;
 use bellwether_core::{Member, Place};
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Epoch, NodeId, Ports, VmId};
 
 use crate::kernel::{HostId, MS};
@@ -49,7 +49,7 @@ pub struct Recovery {
     on_storage: u64,
     known: BTreeMap<NodeId, u64>,
     /// The specification that each VMM was built from.
-    specs: BTreeMap<(VmId, Epoch), VmSpec>,
+    specs: BTreeMap<(VmId, Epoch), Spec>,
 }
 
 impl Recovery {

@@ -67,6 +67,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         RecoveryTest => job(Nothing, &[Note, Volume, Copy, Provision]),
         RecoveryPlan => job(Plan, &[Note, Copy, Note, Copy, Note]),
         Reboot => job(Vm, &[Note, Copy, Final, Copy]),
+        Validate => job(Nothing, &[Note, Copy]),
         Import => job(Nothing, &[Volume, Copy, Note, Copy, Finish]),
         Export => job(ReadsDisks, &[Note, Volume, Copy, Finish]),
         // These operations never run as long work.

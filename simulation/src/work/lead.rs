@@ -214,7 +214,7 @@ impl Lead {
         let (name, disks, options) = (name.into(), vec![DiskSpec::raw(path)], <_>::default());
         Some(Change::Provision {
             id: task.read(|work| work.key.parse().ok())?,
-            spec: VmSpec { name, disks, options, ..like },
+            spec: like.map(|it| VmSpec { name, disks, options, ..it }),
             rules: <_>::default(),
             arbiter: Arbiter::Storage,
             profile: <_>::default(),

@@ -1,6 +1,7 @@
 //! All cluster tests in one program. As separate programs, each would take as long to link as this one does.
 #![forbid(unsafe_code)]
 
+mod acceptance;
 mod apply;
 mod audit;
 mod availability;

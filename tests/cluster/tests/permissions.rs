@@ -24,6 +24,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
+    HostFaults MemberDiagnostics \
     HostRecovery HostScreens Peers Presence Raft SiteLink Vmm VmmUsage";
 
 /// The callers that are allowed for each RPC. `pool` stands for an administrator of one pool. The table is deliberately
@@ -53,7 +54,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "operator admin",
         "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload GetUpload SetFirewall
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
-        RunRecoveryPlan PlanImport",
+        RunRecoveryPlan PlanImport ValidateLive",
     ),
     ("operator admin pool", "Vnc Screenshot SendKeys"),
     ("viewer operator admin", "PlanBalance"),
@@ -61,7 +62,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ("admin", "PlanMaintenance StartMaintenance"),
     ("admin", "CreateRecoveryKey BackUpConfiguration"),
     ("admin pool", "Download ExportVm DownloadExport"),
-    ("admin", "ImportUrl"),
+    ("admin", "ImportUrl GetSupportBundle"),
     (
         "admin",
         "ListUsers GetUser CreateUser EditUser DeleteUser EndSessions SetRole DeleteRole ListGrants AddGrant
@@ -85,6 +86,8 @@ fn expected() -> BTreeMap<&'static str, &'static str> {
 #[test]
 fn every_rpc_has_a_permission() -> Result<()> {
     let mut unused: BTreeSet<_> = Permission::ALL.iter().copied().collect();
+    // This one guards a field, not an RPC.
+    unused.remove(&Permission::VmMonitor);
     let mut expected = expected();
     for service in bellwether_schema::pool().services() {
         let is_internal = INTERNAL.split_whitespace().any(|name| name == service.name());

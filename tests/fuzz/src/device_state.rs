@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bellwether_statefile::Section;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{Spec, VmSpec};
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::block::Caching;
 use bellwether_vmm::devices::chipset::ChipsetState;
@@ -38,7 +38,7 @@ pub struct DeviceState {
 
 impl DeviceState {
     pub fn new() -> Self {
-        let spec = VmSpec {
+        let spec = Spec::from(VmSpec {
             name: "fuzz".into(),
             vcpus: 1,
             memory_mib: 64,
@@ -51,7 +51,7 @@ impl DeviceState {
             priority: 0,
             restart: Default::default(),
             options: Default::default(),
-        };
+        });
         let (serial, caching) = (&SerialOutput::RingOnly, Caching::UntilFlush);
         let parts =
             Parts { serial, caching, processor: None, generation_id: None, vsock_listener: None };

@@ -41,7 +41,17 @@ pub fn host() -> Host {
     let (vm, disk_faults) = (Arc::new(Vm::new(&ram).unwrap()), DiskFaults::new(Arc::clone(&gate)));
     let machine = bellwether_types::vm::MachineType::Virt1;
     let interrupts = bellwether_vmm::devices::line::Interrupts::new(|_, _| ());
-    Host { vm, ram, gate, disk_faults, caching: Caching::UntilFlush, vcpus: 2, machine, interrupts }
+    Host {
+        vm,
+        ram,
+        gate,
+        disk_faults,
+        caching: Caching::UntilFlush,
+        vcpus: 2,
+        machine,
+        is_revised: true,
+        interrupts,
+    }
 }
 
 /// How closely the driver has followed the virtio specification so far. That decides what the device must guarantee.

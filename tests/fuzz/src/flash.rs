@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bellwether_memory::GuestRam;
 use bellwether_types::vm::{DiskSpec, Hardware, MachineType, NVRAM_BYTES};
-use bellwether_vmm::boot::uefi::has_guest_entry;
+use bellwether_vmm::boot::uefi::variables::has_guest_entry;
 use bellwether_vmm::devices::MemoryDevice;
 use bellwether_vmm::devices::block::{Backend, Block, Caching, Disk, DiskFaults};
 use bellwether_vmm::devices::flash::{Flash, FlashV1, Stored};

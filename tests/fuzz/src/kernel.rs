@@ -71,6 +71,7 @@ impl Target for Kernels {
         self.ram.free_pages(0, RAM).unwrap();
         let vm_id = VmId::from_uuid(uuid::Uuid::from_u128(7));
         let boot = Boot {
+            room: <_>::default(),
             kernel: &kernel,
             initrd: Some(&initrd),
             cmdline: LINE,

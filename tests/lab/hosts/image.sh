@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
 # Makes what a host of the lab boots from, out of Debian's packages and nothing else:
 #
-#   image.sh OUT    ->  OUT/vmlinux, OUT/initrd, OUT/root.ext4
+#   image.sh OUT SUITE    ->  OUT/vmlinux, OUT/initrd, OUT/root.ext4
+#
+# SUITE is bookworm, or trixie, which gets the newest kernel of its backports.
 #
 # Needs no root, no loop device, no chroot: packages are unpacked and not configured (what their
 # scripts would have done is below), and the file system is made from a directory.
 # The same packages give the same bytes. Programs of ours are not in here: see layer.sh.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
-out=$(readlink -f "$1")
+out=$(readlink -f "$1") suite=$2
 work=$(mktemp -d "$out/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 tree=$work/root
@@ -17,16 +19,20 @@ export SOURCE_DATE_EPOCH=1700000000 E2FSPROGS_FAKE_TIME=1700000000
 words() { sed 's/#.*//' "$here/$1" | tr -s ' \n' ' '; }
 
 unpack_packages() {
-    mmdebstrap --quiet --mode=chrootless --variant=extract \
-        --hook-dir=/usr/share/mmdebstrap/hooks/merged-usr \
-        --include="$(words packages | xargs | tr ' ' ,)" bookworm "$tree" \
-        "${LAB_MIRROR:-http://deb.debian.org/debian}"
+    local mirror=${LAB_MIRROR:-http://deb.debian.org/debian} packages options=() backports=()
+    packages=$(words packages | xargs | tr ' ' ,)
+    if [ "$suite" = bookworm ]; then
+        options=(--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr)
+    else
+        packages=${packages/linux-image-amd64/linux-image-amd64/$suite-backports},linux-base/$suite-backports
+        backports=("deb $mirror $suite-backports main")
+    fi
+    mmdebstrap --quiet --mode=chrootless --variant=extract "${options[@]}" \
+        --include="$packages" "$suite" "$tree" "deb $mirror $suite main" "${backports[@]}"
 }
 
 # A kernel has 4000 modules; a host of the lab needs some eighty of them.
 keep_needed_modules() {
-    version=$(basename "$tree"/boot/vmlinuz-* | sed 's/^vmlinuz-//')
-    modules=$tree/lib/modules/$version
     index_modules
     local wanted all
     wanted=$(words modules)
@@ -36,20 +42,27 @@ keep_needed_modules() {
         mkdir -p "$work/kept/$(dirname "$file")" && mv "$file" "$work/kept/$file"
     done)
     rm -rf "$modules" && mv "$work/kept" "$modules"
+    find "$modules" -name '*.ko.xz' -exec xz -d {} +
     index_modules
 }
 
 # With the host's own program, so that none is needed on this machine.
 index_modules() {
-    "$tree/lib64/ld-linux-x86-64.so.2" --argv0 depmod --library-path "$tree/lib/x86_64-linux-gnu" \
+    local libraries=$tree/lib/x86_64-linux-gnu
+    "$libraries/ld-linux-x86-64.so.2" --argv0 depmod --library-path "$libraries" \
         "$tree/bin/kmod" -b "$tree" "$version"
 }
 
 # The files of the named modules and of all that they need, each after what it needs.
 needed_modules() {
     for name; do
-        local pattern="/${name//[-_]/[-_]}\.ko:"
-        grep -m1 -E "$pattern" "$modules/modules.dep" >"$work/line" || {
+        local pattern="/${name//[-_]/[-_]}\.ko"
+        if grep -qE "$pattern" "$modules/modules.builtin"; then
+            continue
+        fi
+        grep -m1 -E "$pattern(\.xz)?:" "$modules/modules.dep" >"$work/line" || {
+            # Since Linux 6.14, ext4 calls the kernel's CRC library directly.
+            [ "$name" != crc32c_generic ] || continue
             echo "the kernel has no module $name" >&2
             exit 1
         }
@@ -67,7 +80,7 @@ drop_what_no_host_needs() {
 # Each program that runs at a boot costs a tenth of a second under emulation, so only the generator
 # that reads fstab is left.
 drop_generators() {
-    find "$tree"/lib/systemd/{system-generators,system-environment-generators} -type f \
+    find "$tree"/lib/systemd/system-*generators -type f \
         ! -name systemd-fstab-generator -delete
 }
 
@@ -107,14 +120,19 @@ forget_when_it_was_made() {
 
 # The kernel would unpack itself in four seconds of emulation; QEMU starts one that is unpacked.
 unpack_kernel() {
-    local packed=$tree/boot/vmlinuz-$version at
-    for at in $(LC_ALL=C grep -abo $'\xfd7zXZ' "$packed" | cut -d: -f1); do
-        tail -c "+$((at + 1))" "$packed" | xz -dc >"$work/vmlinux" 2>/dev/null || true
-        if [ "$(head -c 4 "$work/vmlinux")" = $'\x7fELF' ]; then
-            return
-        fi
+    local packed=$tree/boot/vmlinuz-$version at format
+    [ -f "$packed" ] || packed=$modules/vmlinuz
+    # Small Linux guests boot the same kernel.
+    install -D -m 644 "$packed" "$tree/usr/share/lab/vmlinuz"
+    for format in $'xz:\xfd7zXZ' $'zstd:\x28\xb5\x2f\xfd'; do
+        for at in $(LC_ALL=C grep -Fabo "${format#*:}" "$packed" | cut -d: -f1); do
+            tail -c "+$((at + 1))" "$packed" | "${format%%:*}" -dc >"$work/vmlinux" 2>/dev/null || true
+            if [ "$(head -c 4 "$work/vmlinux")" = $'\x7fELF' ]; then
+                return
+            fi
+        done
     done
-    echo "the kernel is not packed with xz any more: adapt unpack_kernel" >&2
+    echo "the kernel is packed with neither xz nor zstd: adapt unpack_kernel" >&2
     exit 1
 }
 
@@ -134,8 +152,10 @@ make_initrd() {
 }
 
 unpack_packages
-keep_needed_modules
+version=$(basename "$tree"/lib/modules/*)
+modules=$tree/lib/modules/$version
 unpack_kernel
+keep_needed_modules
 make_initrd
 drop_what_no_host_needs
 drop_generators

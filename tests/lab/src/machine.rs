@@ -84,8 +84,8 @@ impl Spec {
 /// The files that all machines boot from.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// The directory with `vmlinux`, `initrd` and `root.ext4`.
-    pub base: PathBuf,
+    /// Directories with `vmlinux`, `initrd` and `root.ext4`. The machines take them in turn, by their index.
+    pub bases: Vec<PathBuf>,
     pub layer: PathBuf,
 }
 
@@ -224,9 +224,14 @@ impl Machine {
         )
     }
 
+    fn base_file(&self, name: &str) -> PathBuf {
+        let base = self.image.bases.iter().cycle().nth(self.spec.index.into());
+        base.map_or_else(|| name.into(), |base| base.join(name))
+    }
+
     fn drives(&self) -> Vec<String> {
         let shared = "readonly=on,file.locking=off";
-        let base = self.image.base.join("root.ext4");
+        let base = self.base_file("root.ext4");
         let extra = self.spec.extra_disks.iter();
         let extra = extra.map(|disk| (disk.serial, &disk.path, "snapshot=on,file.locking=off"));
         [
@@ -265,7 +270,7 @@ impl Machine {
             self.spec.index,
             ceph.unwrap_or_default()
         );
-        let file = |name: &str| self.image.base.join(name).display().to_string();
+        let file = |name: &str| self.base_file(name).display().to_string();
         ["-kernel", &file("vmlinux"), "-initrd", &file("initrd"), "-append", &line]
             .map(str::to_owned)
             .to_vec()

@@ -25,9 +25,9 @@ use clap::{Args, Parser, Subcommand};
     about = "A cluster of emulated hosts on this machine; needs no KVM"
 )]
 struct Arguments {
-    /// Directory with vmlinux, initrd and root.ext4.
-    #[arg(long, env = "BELLWETHER_LAB_IMAGE", hide = true)]
-    image: Option<PathBuf>,
+    /// Directories with vmlinux, initrd and root.ext4.
+    #[arg(long, env = "BELLWETHER_LAB_IMAGE", value_delimiter = ':', hide = true)]
+    image: Vec<PathBuf>,
     /// The file system image with our programs, which the hosts mount over Debian.
     #[arg(long, env = "BELLWETHER_LAB_LAYER", hide = true)]
     layer: Option<PathBuf>,
@@ -247,8 +247,8 @@ fn guest_image(arguments: &Arguments, variant: Variant) -> Result<ExtraDisk> {
 
 fn plan(arguments: &Arguments, nodes: u8) -> Plan {
     // xtask passes the base image and the layer with our programs only to commands that boot hosts.
-    let (base, layer) = (arguments.image.clone(), arguments.layer.clone());
-    let image = Image { base: base.unwrap_or_default(), layer: layer.unwrap_or_default() };
+    let (bases, layer) = (arguments.image.clone(), arguments.layer.clone());
+    let image = Image { bases, layer: layer.unwrap_or_default() };
     Plan {
         nodes,
         image,

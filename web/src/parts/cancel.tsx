@@ -18,6 +18,7 @@ const PERMISSIONS: Record<string, Permission[]> = {
   import: ['volume.fetch'],
   export: ['vm.export'],
   reboot: ['vm.power'],
+  validate: ['node.maintain'],
   backup: ['backup.run'],
   verify: ['backup.run'],
   prune: ['backup.manage'],

@@ -33,6 +33,7 @@ export const OPERATIONS: Record<string, string> = {
   import: 'Import from a URL',
   export: 'Export a VM',
   download: 'Download',
+  validate: 'Live validation',
   backup: 'Back up',
   'restore-backup': 'Restore a backup',
   verify: 'Verify backups',

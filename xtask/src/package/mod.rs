@@ -36,6 +36,9 @@ pub struct Args {
     /// Install the packages into a scratch directory, and verify the systemd units; also run lintian if it is installed
     #[arg(long)]
     check: bool,
+    /// Install, upgrade and purge the packages with apt, in new Debian 12 and 13 systems; needs root
+    #[arg(long)]
+    apt: bool,
     /// Print the paths of the packages as one JSON object on standard output
     #[arg(long)]
     json: bool,
@@ -70,6 +73,9 @@ pub fn run_command(args: &Args) -> Result<()> {
     let (release, packages) = make(if args.debug { Profile::Dev } else { Profile::Release })?;
     if args.check {
         trial::check(&packages, &release.place.join("trial"))?;
+    }
+    if args.apt {
+        trial::with_apt(&packages)?;
     }
     report(&packages, &release.version, args.json);
     Ok(())

@@ -7,7 +7,8 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use super::contents::PACKAGES;
-use crate::command::{is_installed, output};
+use crate::command::{is_installed, output, root, run};
+use crate::setup;
 
 /// Installs, verifies and removes the packages.
 pub fn check(packages: &[PathBuf], scratch: &Path) -> Result<()> {
@@ -25,6 +26,14 @@ pub fn check(packages: &[PathBuf], scratch: &Path) -> Result<()> {
         eprintln!("lintian is not installed (apt-get install lintian): its checks are left out");
         Ok(())
     }
+}
+
+/// Installs, upgrades and purges the packages with apt, on each supported Debian release.
+pub fn with_apt(packages: &[PathBuf]) -> Result<()> {
+    setup::ensure(&[("mmdebstrap", &["mmdebstrap"])])?;
+    ["bookworm", "trixie"].iter().try_for_each(|suite| {
+        run(Command::new(root().join("tests/packages/apt.sh")).arg(suite).args(packages))
+    })
 }
 
 /// Creates the minimal system layout that dpkg needs.

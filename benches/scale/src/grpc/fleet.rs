@@ -159,6 +159,7 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
     let runtime = Arc::new(RuntimeDir::open(runtime_dir)?);
     let terms = Terms::open(Arc::clone(&runtime), member.cluster_id)?;
     Ok(Node {
+        numa: <_>::default(),
         id: member.id,
         name: member.name.clone(),
         cluster: member.cluster_id,

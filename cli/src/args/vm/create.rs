@@ -40,6 +40,12 @@ pub struct CreateArgs {
     /// Number of vCPUs [default: 1]
     #[arg(long, value_name = "N")]
     pub vcpus: Option<u32>,
+    /// The number of vCPUs to which `bell vm set --vcpus` can raise the running VM, or `none`
+    #[arg(long, value_name = "N", value_parser = parse::max_vcpus)]
+    pub max_vcpus: Option<u32>,
+    /// The size to which `bell vm set --memory` can raise the running VM, or `none`; it is not reserved
+    #[arg(long, value_name = "SIZE", value_parser = parse::max_memory)]
+    pub max_memory: Option<u64>,
     /// Boot this kernel directly: a bzImage (a distribution's vmlinuz) or an ELF image with a PVH entry point, as
     /// an absolute path on the shared storage [default: firmware boots the first bootable disk]
     #[arg(long, value_name = "PATH")]
@@ -71,7 +77,8 @@ pub struct CreateArgs {
     /// Further comma-separated options: readonly, serial=TEXT, on-error=stop|report (on an I/O error, pause the VM
     /// or report the error to the guest), discard=unmap|ignore, cache=none|host (direct I/O or the host's page
     /// cache), bandwidth=RATE (limit in bytes per second: 50M is 50 MiB/s), iops=N (limit in requests per second),
-    /// burst-ms=N (burst allowance), slot=N, bus=virtio|sata. To put a comma in the path, double it: path=/srv/a,,b.raw
+    /// burst-ms=N (burst allowance), slot=N, bus=virtio|sata, sector-size=512|4096 (virtio only).
+    /// To put a comma in the path, double it: path=/srv/a,,b.raw
     #[arg(long = "disk", value_name = "DISK", value_parser = parse::disk)]
     pub disks: Vec<DiskArg>,
     /// Add a NIC: network=NAME, bridge=NAME or tap=NAME; can be repeated [default with --image: network=default]

@@ -1,7 +1,7 @@
 //! The options for the hardware of the machine type `pc-1`, and `bell vm cdrom …`.
 
 use bellwether_proto::v1;
-use bellwether_types::vm::{DiskBus, Display, Firmware, MachineType, NicModel};
+use bellwether_types::vm::{DiskBus, Display, Firmware, MachineName, MachineType, NicModel, Os};
 use clap::{Args, Subcommand};
 
 use crate::parse::{self, BootOrder};
@@ -9,12 +9,27 @@ use crate::parse::{self, BootOrder};
 #[derive(Args, Debug, Default)]
 #[command(next_help_heading = "PC hardware")]
 pub struct PcArgs {
-    /// Machine type: virt-1 or pc-1; it cannot be changed later [default: virt-1, unless a setting needs pc-1]
+    /// Choose the hardware for this operating system: windows, linux or other
     ///
-    /// virt-1 has only virtio devices and a serial port. pc-1 adds a PC's chipset, a keyboard and a CD drive. Every
+    /// All get pc-1 and a screen. windows: UEFI with Secure Boot, a TPM, the Hyper-V enlightenments, a clock in local
+    /// time, SATA disks and e1000 NICs. linux: UEFI and virtio devices. other: a BIOS, SATA disks and e1000 NICs. Other
+    /// options take precedence, such as --secure-boot=off or bus=virtio.
+    #[arg(long, value_name = "OS", value_parser = parse::os)]
+    pub os: Option<Os>,
+    /// Machine type: virt-1 or pc-1 [default: virt-1, unless a setting needs pc-1]
+    ///
+    /// virt-1 has only virtio devices and a serial port. pc-1 adds a PC's chipset, a keyboard and CD drives. Every
     /// other option of this section, a SATA disk and an e1000 NIC need pc-1, and select it.
-    #[arg(long, value_name = "TYPE", value_parser = parse::machine)]
-    pub machine: Option<MachineType>,
+    ///
+    /// The VM gets the newest revision of the type that all nodes support. To choose one, append it: pc-1.1 also runs
+    /// on release 0.2.
+    #[arg(long, value_name = "TYPE")]
+    pub machine: Option<MachineName>,
+    /// Start only signed boot loaders, with Microsoft's keys; this selects UEFI
+    ///
+    /// The firmware has no SMM, so the guest's kernel can change the keys.
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off, num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    pub secure_boot: Option<bool>,
     /// Firmware: bios or uefi; uefi needs the package ovmf on the nodes [default: bios]
     #[arg(long, value_name = "FIRMWARE", value_parser = parse::firmware)]
     pub firmware: Option<Firmware>,
@@ -24,6 +39,9 @@ pub struct PcArgs {
     /// Put an ISO into the CD drive: the name of an image, or an absolute path on the shared storage
     #[arg(long, value_name = "FILE|IMAGE", value_parser = parse::cdrom)]
     pub cdrom: Option<v1::Cdrom>,
+    /// Put an ISO into the second CD drive, such as drivers or an answer file
+    #[arg(long, value_name = "FILE|IMAGE", value_parser = parse::cdrom)]
+    pub cdrom2: Option<v1::Cdrom>,
     /// What the firmware tries to boot from, in order: disk, cdrom and network [default: disk,cdrom]
     #[arg(long, value_name = "DEVICE,..", value_parser = parse::boot_order)]
     pub boot_order: Option<BootOrder>,
@@ -132,11 +150,17 @@ pub enum CdromCommand {
         /// The name of an image, or an absolute path on the shared storage
         #[arg(value_name = "FILE|IMAGE", value_parser = parse::cdrom)]
         cd: v1::Cdrom,
+        /// Which CD drive: 1 or 2
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
+        drive: u8,
     },
     /// Empty the CD drive
     #[command(after_help = "Example:\n  bell vm cdrom eject web-1")]
     Eject {
         /// VM name or ID
         vm: String,
+        /// Which CD drive: 1 or 2
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
+        drive: u8,
     },
 }

@@ -32,6 +32,8 @@ pub struct VmProfileArgs {
     /// immediately. They have no effect on a node whose jail is off; see `bell node show`.
     #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_limit, help_heading = CPU_HEADING)]
     pub cpu_limit: Option<u32>,
+    #[command(flatten)]
+    pub application: super::MonitorArgs,
 }
 
 impl VmProfileArgs {
@@ -42,6 +44,7 @@ impl VmProfileArgs {
             description: self.description.clone(),
             heartbeat_restart_s: self.heartbeat_restart,
             cpu_weight: self.cpu_weight,
+            monitor: self.application.over(Default::default()),
             cpu_limit_percent: self.cpu_limit,
             ..v1::EditVmRequest::default()
         }

@@ -143,6 +143,9 @@ impl Devices {
             };
             let mut wanted = arg.at(disk.path.clone());
             wanted.slot = wanted.slot.or(disk.slot);
+            if wanted.sector_bytes == 0 || wanted.has_large_sectors() == disk.has_large_sectors() {
+                wanted.sector_bytes = disk.sector_bytes;
+            }
             if wanted.serial.is_empty() {
                 wanted.serial.clone_from(&disk.serial);
             }
@@ -207,8 +210,9 @@ impl Devices {
     ) -> Result<(), Failure> {
         let mut args = draft.nics.clone();
         if draft.wants_default_nic && known.network("default").is_ok() {
-            let spec = NicSpec::on(NicArg::UNRESOLVED_BRIDGE);
-            args.push(NicArg { network: Some("default".into()), spec });
+            let mut spec = NicSpec::on(NicArg::UNRESOLVED_BRIDGE);
+            spec.options.model = draft.os.map(|it| it.devices().1).unwrap_or_default();
+            args.push(NicArg { has_model: true, network: Some("default".into()), spec });
         }
         let mut wanted = Vec::new();
         for arg in args {

@@ -1,7 +1,7 @@
 //! Compares the machine type, firmware and CD in the applied file with those of a VM.
 
 use bellwether_proto::v1;
-use bellwether_types::vm::{DiskBus, Hardware};
+use bellwether_types::vm::{DiskBus, Hardware, SECOND_CD_SERIAL};
 
 use super::devices::Known;
 use super::step::Differences;
@@ -23,26 +23,35 @@ pub fn changes(
     known: &Known<'_>,
     found: &mut Differences,
 ) -> Result<v1::HardwareChanges, Failure> {
-    let wanted_cd = match &draft.cdrom {
-        Some(cd) if !cd.image.is_empty() => known.volume("image", &cd.image)?.path.clone(),
-        cd => cd.clone().unwrap_or_default().path,
-    };
+    let [first, second] = draft.cdroms.each_ref().map(|cd| match cd {
+        Some(cd) if !cd.image.is_empty() => {
+            known.volume("image", &cd.image).map(|it| it.path.clone())
+        }
+        cd => Ok(cd.clone().unwrap_or_default().path),
+    });
+    let wanted_cds = [("cdrom", first?, false), ("cdrom2", second?, true)];
     let Some(is) = is else { return Ok(v1::HardwareChanges::default()) };
     let has = Hardware::try_from(is.hardware.clone().unwrap_or_default()).map_err(|error| {
         Failure::new(Exit::Conflict, error.to_string()).remedy("upgrade `bell`")
     })?;
     let wanted = &draft.spec.options.hardware;
-    // The machine type cannot change, so asking for another one is a conflict. The exception is an existing `pc-1` VM
-    // whose applied file names no machine type, and merely no longer has a setting that needs `pc-1`.
-    if wanted.machine != has.machine && (draft.machine.is_some() || wanted.is_pc()) {
-        let (old, new) = (has.machine, wanted.machine);
-        let message = format!("its machine type cannot change from {old} to {new}");
-        return Err(Failure::new(Exit::Conflict, message)
-            .remedy("delete the VM, which keeps its disks, and name those disks in the file"));
-    }
-    let cd = is.disks.iter().find(|disk| disk.bus == DiskBus::Cdrom.as_str());
-    let cd = cd.map(|cd| cd.path.clone()).unwrap_or_default();
+    // A VM keeps its machine type and revision, unless the file names others or has a setting that needs more.
+    let (ext, revision) = (&draft.spec.ext, is.machine_revision.max(1));
+    let machine =
+        if draft.machine.is_some() || wanted.is_pc() { wanted.machine } else { has.machine };
+    let machine = found.of("machine", has.machine, machine);
+    let new_revision = draft.revision.map_or(revision.max(ext.revision.number()), |it| it.number());
+    let new_revision =
+        found.of("machine_revision", revision, new_revision).or(machine.map(|_| revision));
     let compares_cd = is_implied(draft, DiskBus::Cdrom.as_str());
+    let [cdrom, second_cdrom] = wanted_cds.map(|(key, wanted, is_second)| {
+        let mut cds = is.disks.iter().filter(|disk| disk.bus == DiskBus::Cdrom.as_str());
+        let cd =
+            cds.find(|cd| (cd.serial == SECOND_CD_SERIAL) == is_second).map(|cd| cd.path.clone());
+        let path = compares_cd.then(|| found.of(key, cd.unwrap_or_default(), wanted))??;
+        Some(v1::Cdrom { path, ..Default::default() })
+    });
+    let is_secure = is.hardware.as_ref().is_some_and(|it| it.secure_boot);
     let order = found.of_lists("boot_order", has.boot_order, wanted.boot_order.clone());
     Ok(v1::HardwareChanges {
         firmware: word(found.of("firmware", has.firmware, wanted.firmware)),
@@ -51,10 +60,13 @@ pub fn changes(
         hyperv: found.of("hyperv", has.hyperv, wanted.hyperv),
         boot_order: order
             .map(|it| v1::BootOrder { devices: it.iter().map(ToString::to_string).collect() }),
-        cdrom: compares_cd
-            .then(|| found.of("cdrom", cd, wanted_cd))
-            .flatten()
-            .map(|path| v1::Cdrom { path, ..Default::default() }),
+        cdrom,
+        second_cdrom,
+        machine: word(machine),
+        machine_revision: new_revision.unwrap_or(0),
+        secure_boot: found.of("secure_boot", is_secure, ext.secure_boot),
+        max_vcpus: found.of("max_vcpus", is.max_vcpus, ext.max_vcpus),
+        max_memory_mib: found.of("max_memory_mib", is.max_memory_mib, ext.max_memory_mib),
         ..Default::default()
     })
 }

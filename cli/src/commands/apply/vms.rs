@@ -98,9 +98,12 @@ fn plan_one(
     } else {
         let Differences(mut details) = differences;
         details.extend(change.devices.descriptions.clone());
-        let pending = v1::HardwareChanges { cdrom: None, ..change.hardware.clone() };
+        let pending =
+            v1::HardwareChanges { cdrom: None, second_cdrom: None, ..change.hardware.clone() };
         if keeps_running && pending != v1::HardwareChanges::default() {
-            details.push("hardware changes take effect after its next stop".into());
+            let can_grow = draft.spec.ext.max_vcpus > 0 || draft.spec.ext.max_memory_mib > 0;
+            let except = if can_grow { ", except growth within its present maximum" } else { "" };
+            details.push(format!("hardware changes take effect after its next stop{except}"));
         }
         let is_disruptive = change.devices.removes_any();
         let changed = step("change", Work::ChangeVm(change.into())).with(details);
@@ -215,6 +218,7 @@ fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v
     let cpu_limit = wanted.cpu_limit_percent.unwrap_or(0);
     v1::EditVmRequest {
         remove_tags,
+        monitor: monitor(wanted.monitor, vm, found),
         set_tags: found
             .shown_as("tags", vm.tags.clone(), wanted.set_tags, pairs)
             .unwrap_or_default(),
@@ -227,6 +231,41 @@ fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v
         cpu_weight: found.of("cpu_weight", vm.cpu_weight, wanted.cpu_weight.unwrap_or(0)),
         cpu_limit_percent: found.of("cpu_limit", vm.cpu_limit_percent, cpu_limit),
         ..Default::default()
+    }
+}
+
+/// Keys that the table `monitor` leaves out keep their values, except the switches, which are off.
+fn monitor(
+    wanted: Option<v1::ApplicationMonitor>,
+    vm: &v1::Vm,
+    found: &mut Differences,
+) -> Option<v1::ApplicationMonitor> {
+    let (is, wanted) = (vm.monitor.clone().unwrap_or_default(), wanted.unwrap_or_default());
+    let command = found.of("monitor", is.command(), wanted.command()).map(str::to_owned);
+    if wanted.command().is_empty() {
+        return command
+            .map(|it| v1::ApplicationMonitor { command: Some(it), ..Default::default() });
+    }
+    let changes = v1::ApplicationMonitor {
+        command,
+        interval_s: wanted
+            .interval_s
+            .and_then(|it| found.of("monitor.interval", is.interval_s(), it)),
+        failures: wanted.failures.and_then(|it| found.of("monitor.failures", is.failures(), it)),
+        start_period_s: wanted
+            .start_period_s
+            .and_then(|it| found.of("monitor.start_period", is.start_period_s(), it)),
+        restart: found.of("monitor.restart", is.restart(), wanted.restart()),
+        delays_dependents: found.of(
+            "monitor.delays_dependents",
+            is.delays_dependents(),
+            wanted.delays_dependents(),
+        ),
+    };
+    if vm.monitor.is_none() {
+        Some(wanted)
+    } else {
+        Some(changes).filter(|it| *it != Default::default())
     }
 }
 

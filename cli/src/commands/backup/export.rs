@@ -127,8 +127,10 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
     #[rustfmt::skip]
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, heartbeat_restart_s, networks, disks, cpu_weight, cpu_limit_percent,
+        monitor,
         // A specification file cannot express these fields.
         values: _, quarantined: _, quarantine_allow: _, pending: _, other_pending: _, forwards: _, cdrom: _,
+        second_cdrom: _,
         // These fields are meaningful only in the VM's own cluster.
         cluster_id: _, start_after_ids: _, peer_name: _, is_complete: _, generation_seed: _,
     } = vm;
@@ -167,6 +169,7 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
         ("description", json!(description)),
         ("heartbeat_restart", json!((*heartbeat_restart_s > 0).then_some(heartbeat))),
         ("cpu_weight", json!(cpu_weight)),
+        ("monitor", json!(monitor.as_ref().map(monitor_entry))),
         ("cpu_limit", json!((*cpu_limit_percent > 0).then_some(cpu_limit))),
     ] {
         file[key] = value;
@@ -175,6 +178,17 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
     // Add the tags only now. `remove_defaults` drops empty values, but a tag with an empty value must be kept.
     file["tags"] = json!(tags);
     file
+}
+
+fn monitor_entry(it: &v1::ApplicationMonitor) -> Value {
+    json!({
+        "command": it.command(),
+        "interval": format!("{}s", it.interval_s()),
+        "failures": it.failures(),
+        "start_period": format!("{}s", it.start_period_s()),
+        "restart": it.restart(),
+        "delays_dependents": it.delays_dependents(),
+    })
 }
 
 fn remove_defaults(value: &mut Value) {

@@ -57,10 +57,12 @@ pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
 async fn set_vm(cluster: &Cluster, request: v1::SetVmRequest) -> Result<v1::VmReply, Failure> {
     let vm = request.vm.clone();
     let needs_pc = request.hardware.as_ref().is_some_and(needs_pc);
+    let is_revised = request.hardware.as_ref().is_some_and(v1::HardwareChanges::needs_revisions);
+    resolve::require_revisions(cluster, is_revised).await?;
     let reply = act(cluster, "change", &vm, request, async |mut c, r| c.set_vm(r).await).await?;
     // Detect a leader that is too old for the `pc-1` settings. A newer leader accepts them only for a `pc-1` VM, whose
     // specification has `hardware`. So if the request succeeded and the VM has no `hardware`, the leader ignored them.
-    let spec = reply.vm.as_ref().and_then(|vm| vm.spec.as_ref());
+    let spec = reply.vm.as_ref().and_then(|vm| vm.next_spec.as_ref().or(vm.spec.as_ref()));
     if needs_pc && spec.is_some_and(|spec| spec.hardware.is_none()) {
         let message = "the leader is too old for the hardware of pc-1, and ignored those settings";
         return Err(Failure::new(Exit::Conflict, message)
@@ -83,15 +85,17 @@ fn needs_pc(changes: &v1::HardwareChanges) -> bool {
 
 pub async fn cdrom(session: &Session<'_>, command: CdromCommand) -> Result<(), Failure> {
     let cluster = &session.cluster()?;
-    let (vm, cd) = match command {
-        CdromCommand::Insert { vm, cd } => (vm, cd),
-        CdromCommand::Eject { vm } => (vm, v1::Cdrom::default()),
+    let (vm, cd, drive) = match command {
+        CdromCommand::Insert { vm, cd, drive } => (vm, cd, drive),
+        CdromCommand::Eject { vm, drive } => (vm, v1::Cdrom::default(), drive),
     };
-    let hardware = v1::HardwareChanges { cdrom: Some(cd), ..Default::default() };
+    let (cdrom, second_cdrom) = if drive == 1 { (Some(cd), None) } else { (None, Some(cd)) };
+    let hardware = v1::HardwareChanges { cdrom, second_cdrom, ..Default::default() };
     conclude(session, cluster, set_hardware(cluster, vm, hardware).await?).await
 }
 
 async fn edit_vm(cluster: &Cluster, request: v1::EditVmRequest) -> Result<v1::VmReply, Failure> {
+    resolve::require_revisions(cluster, request.monitor.is_some()).await?;
     let call = async |mut client: Machines| client.edit_vm(request.clone()).await;
     cluster
         .change(&format!("change VM {}", request.vm), &Subject::Vm(request.vm.clone()), call)

@@ -29,17 +29,28 @@ pub async fn create_request(
     for arg in &draft.disks {
         spec.disks.push(disk(cluster, arg).await?);
     }
-    if let Some(cd) = &draft.cdrom {
+    for (cd, disk) in draft.cds() {
         let path = if cd.image.is_empty() {
             cd.path.clone()
         } else {
             image_path(cluster, &cd.image).await?
         };
-        spec.disks.push(v1::Disk::from(&draft.cd_at(path)));
+        spec.disks.push(v1::Disk { path, ..(&disk).into() });
     }
     for arg in &draft.nics {
         spec.nics.push(nic(cluster, arg).await?);
     }
+    if draft.os.is_some() {
+        // The cluster would replace an empty bus or model with that of the operating system.
+        let words = spec
+            .disks
+            .iter_mut()
+            .map(|it| &mut it.bus)
+            .chain(spec.nics.iter_mut().map(|it| &mut it.model));
+        words.filter(|it| it.is_empty()).for_each(|it| *it = "virtio".into());
+        spec.hardware.get_or_insert_default();
+    }
+    spec.machine_revision = draft.revision.map_or(0, |it| it.number());
     if draft.wants_default_nic {
         match find_network(cluster, DEFAULT_NETWORK).await? {
             Some(network) => spec.nics.push(on_network(&NicSpec::on(""), network)),
@@ -49,19 +60,33 @@ pub async fn create_request(
             ),
         }
     }
-    Ok(v1::CreateVmRequest {
+    let request = v1::CreateVmRequest {
+        os: draft.os.map(|it| it.to_string()).unwrap_or_default(),
         spec: Some(spec),
         start: false,
         rules: Some(draft.rules.clone()),
         arbiter: draft.arbiter.map(|arbiter| arbiter.to_string()).unwrap_or_default(),
         pool: draft.pool.clone().unwrap_or_default(),
-    })
+    };
+    let has_monitor = draft.edit.as_ref().is_some_and(|it| it.monitor.is_some());
+    require_revisions(cluster, request.needs_revisions() || has_monitor).await.map(|()| request)
+}
+
+/// Refuses settings that a leader of release 0.2 would silently ignore.
+pub async fn require_revisions(cluster: &Cluster, are_used: bool) -> Result<(), Failure> {
+    if are_used && crate::commands::cluster::cluster_status(cluster).await?.cluster_version < 3 {
+        let message = "--os, Secure Boot, monitors and machine revisions need cluster version 3";
+        return Err(Failure::new(Exit::Conflict, message).remedy("upgrade all controllers"));
+    }
+    Ok(())
 }
 
 /// Converts a disk argument to the disk in an API request, looking up a managed disk by its name. The path is empty if
 /// the disk is still to be created.
 pub async fn disk(cluster: &Cluster, arg: &DiskArg) -> Result<v1::Disk, Failure> {
-    let DiskSource::Existing(name) = &arg.source else { return Ok(v1::Disk::from(&arg.spec)) };
+    let DiskSource::Existing(name) = &arg.source else {
+        return Ok(arg.at(arg.spec.path.display().to_string()));
+    };
     let disks = managed_disks(cluster).await?;
     match disks.into_iter().find(|disk| disk.name == *name && disk.state != "deleting") {
         Some(found) => Ok(arg.at(found.path)),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bellwether_types::VmId;
 use bellwether_types::text::shorten;
-use bellwether_types::vm::{Hardware, VmSpec};
+use bellwether_types::vm::VmSpec;
 
 use super::{
     BackupChange, Correction, DAMAGED_MAX, LastBackup, POLICIES_MAX, PolicyJob, PolicySettings,
@@ -352,7 +352,8 @@ impl State {
             kernel,
             initrd,
             cmdline,
-            hardware,
+            mut hardware,
+            ext,
             volumes,
             restoring,
             source,
@@ -361,9 +362,16 @@ impl State {
         let no_vm = || Rejection::not_found(format!("there is no VM {id}"));
         let mut vm = self.vms.get(&id).ok_or_else(no_vm)?.clone();
         self.check_replaceable(&vm)?;
-        vm.spec = VmSpec { disks, kernel, initrd, cmdline, ..vm.spec };
-        vm.spec.options.hardware =
-            Hardware { machine: vm.spec.options.hardware.machine, ..hardware };
+        vm.spec = vm.spec.map(|it| VmSpec { disks, kernel, initrd, cmdline, ..it });
+        if self.version < crate::version::REVISIONS {
+            hardware.machine = vm.spec.options.hardware.machine;
+        }
+        vm.spec.options.hardware = hardware;
+        // The VM keeps its size, which may have changed during the restore.
+        let (old, new) = (std::mem::replace(&mut vm.spec.ext, ext), &mut vm.spec.ext);
+        (new.max_vcpus, new.max_memory_mib, new.added_memory_mib) =
+            (old.max_vcpus, old.max_memory_mib, old.added_memory_mib);
+        new.revision = new.revision.max(old.revision);
         vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         crate::vm::hardware::drives::check_nvram(&vm.spec)?;
         vm.profile.restoring = restoring;

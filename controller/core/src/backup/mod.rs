@@ -219,8 +219,10 @@ pub struct Replacement {
     pub kernel: Option<PathBuf>,
     pub initrd: Option<PathBuf>,
     pub cmdline: String,
-    /// The hardware settings that go with the disks: firmware, TPM and boot order. The VM keeps its machine type.
+    /// The hardware settings that go with the disks: firmware, TPM and boot order. Before cluster version 3, the
+    /// VM keeps its machine type.
     pub hardware: Hardware,
+    pub ext: bellwether_types::vm::Extensions,
     pub volumes: Finished,
     pub restoring: Option<Restoring>,
     /// The restored backup, keyed by the name of its repository. It becomes the VM's last good backup if the VM has

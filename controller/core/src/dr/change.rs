@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Arbiter, ClusterId, Epoch, Processor, StateFileRef, VmId, VmRules};
 
 use super::{
@@ -286,7 +286,7 @@ pub struct SiteEdit {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Install {
     pub id: VmId,
-    pub spec: VmSpec,
+    pub spec: Spec,
     /// The hardware changes that are pending until the VM's next stop. Empty before cluster version 3.
     pub changes: Vec<HardwareChange>,
     pub rules: VmRules,

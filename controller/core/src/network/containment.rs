@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bellwether_types::VmId;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 
 use crate::apply::EventSubject;
 use crate::command::Rejection;
@@ -90,7 +90,7 @@ impl State {
 
     /// Refuses a specification that has both a disk from a quarantined VM and a NIC on an existing tap device. The VM
     /// would inherit the quarantine, but such a NIC cannot be quarantined.
-    pub(crate) fn check_containable(&self, spec: &VmSpec) -> Result<(), Rejection> {
+    pub(crate) fn check_containable(&self, spec: &Spec) -> Result<(), Rejection> {
         let has_tap = spec.nics.iter().any(|nic| !nic.options.tap.is_empty());
         let marked = spec.disks.iter().find(|it| self.quarantine_of_disk(&it.path).is_some());
         marked.filter(|_| has_tap).map_or(Ok(()), |disk| {

@@ -8,7 +8,7 @@
 use std::borrow::Cow;
 
 use bellwether_types::capability::ARCH_CAPABILITIES;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId};
 
 use crate::command::{Outcome, Rejection};
@@ -58,13 +58,13 @@ impl Vm {
 
 impl State {
     /// The CPUs of the VM's possible owners, for those that have reported theirs.
-    fn owners_cpus(&self, spec: &VmSpec) -> impl Iterator<Item = (NodeId, &Processor)> {
+    fn owners_cpus(&self, spec: &Spec) -> impl Iterator<Item = (NodeId, &Processor)> {
         let nodes = self.nodes.values().filter(|it| spec.may_run_on(it.id));
         nodes.filter_map(|node| Some((node.id, node.processor.as_ref()?)))
     }
 
     /// The CPU features that a guest would see if it booted on this node.
-    pub(crate) fn plan_cpu_features(&self, spec: &VmSpec, node: NodeId) -> Option<Processor> {
+    pub(crate) fn plan_cpu_features(&self, spec: &Spec, node: NodeId) -> Option<Processor> {
         let host = self.nodes.get(&node)?.processor.as_ref()?;
         let others = self.owners_cpus(spec).map(|(_, processor)| processor);
         let mut owners = self.nodes.values().filter(|it| spec.may_run_on(it.id));
@@ -102,7 +102,7 @@ impl State {
     }
 
     /// Rejects a specification whose CPU model none of its possible owners supports.
-    pub(crate) fn check_model(&self, spec: &VmSpec) -> Result<(), Rejection> {
+    pub(crate) fn check_model(&self, spec: &Spec) -> Result<(), Rejection> {
         let need = Need::Model(spec.options.cpu);
         let judged = self.owners_cpus(spec).map(|(id, processor)| {
             need.refusal(Some(processor)).map(|why| format!("{} {why}", self.node_name(id)))

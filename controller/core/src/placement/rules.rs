@@ -59,7 +59,17 @@ impl State {
         } else {
             format!("VM {} was renamed to {}", vm.spec.name, next.spec.name)
         };
+        let grows = next.grow(&hardware)?;
         let changes = self.checked_hardware(&next, hardware)?;
+        let size = &next.spec;
+        let growth = format!(
+            "VM {} grows to {} vCPUs and {} MiB of memory",
+            size.name, size.vcpus, size.memory_mib
+        );
+        if grows {
+            let changes = changes.clone().unwrap_or_else(|| next.changes.clone());
+            self.check_growth(vm, &Vm { changes, ..next.clone() })?;
+        }
         if next.spec.name != vm.spec.name {
             self.rename_replicated_vm(id, &next.spec.name);
         }
@@ -67,9 +77,12 @@ impl State {
         if is_changed {
             self.event(at, Level::Info, EventSubject::vm(id), text);
         }
+        if grows {
+            self.event(at, Level::Info, EventSubject::vm(id), growth);
+        }
         match changes {
             Some(changes) => self.change_hardware(at, id, changes),
-            None if is_changed => {}
+            None if is_changed || grows => {}
             None => return Ok(Outcome::Unchanged),
         }
         Ok(Outcome::Done)

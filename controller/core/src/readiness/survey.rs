@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bellwether_types::text::shorten;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
 
 use super::{BATCH_MAX, Finding, Host, ReadinessChange, Status};
@@ -323,7 +323,7 @@ fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -> Op
 }
 
 /// A hash of the parts of a specification that a node's test depends on.
-fn fingerprint(spec: &VmSpec) -> u64 {
+fn fingerprint(spec: &Spec) -> u64 {
     let mut hasher = DefaultHasher::new();
     (&spec.name, spec.memory_mib, &spec.kernel, &spec.initrd).hash(&mut hasher);
     for disk in &spec.disks {

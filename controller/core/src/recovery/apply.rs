@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{MemberRole, NodeId, VmId, VmRules};
 
 use super::{
@@ -218,7 +218,7 @@ impl State {
 
     /// Adjusts the specification of a VM that the survey found but the old state lacks. In the old state, the VM's name
     /// may still belong to a VM that was deleted in the lost part of the log.
-    fn adoptable(&self, id: VmId, spec: &VmSpec) -> VmSpec {
+    fn adoptable(&self, id: VmId, spec: &Spec) -> Spec {
         let mut spec = spec.clone();
         spec.possible_owners.retain(|node| self.nodes.contains_key(node));
         if self.check_name_free(&spec.name).is_err() {

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Firmware;
+use bellwether_types::vm::{Spec, VmSpec};
 
 use super::survey::{Incarnation, Moved};
 use crate::state::{Runner, Vm};
@@ -37,16 +38,31 @@ pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option
 }
 
 /// The VM's specification according to the agent, if it differs from the one in the state. If the state already knows
-/// this runner, only disks and NICs can differ, because nothing else changes within one epoch.
-pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
+/// this runner, only its devices and its size can differ, because nothing else changes within one epoch.
+pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<Spec> {
     let built = it.spec.as_ref()?;
     let mut spec = if vm.place.runner() != Some(runner) {
-        vm.spec_of(built)
+        let mut spec = vm.spec_of(built);
+        // The VMM stored its firmware after it was built.
+        spec.ext.keeps_firmware |= spec.is_revised()
+            && spec.kernel.is_none()
+            && spec.options.hardware.firmware == Firmware::Uefi;
+        spec
     } else if has_devices_of(vm, built) {
         vm.spec.clone()
     } else {
-        VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() }
+        vm.spec.clone().map(|it| VmSpec {
+            disks: built.disks.clone(),
+            nics: built.nics.clone(),
+            ..it
+        })
     };
+    spec.ext.large_sectors.clone_from(&built.ext.large_sectors);
+    spec.vcpus = spec.vcpus.max(built.vcpus.min(spec.ext.max_vcpus));
+    if built.ext.added_memory_mib > spec.ext.added_memory_mib {
+        (spec.memory_mib, spec.ext.added_memory_mib) =
+            (built.memory_mib, built.ext.added_memory_mib);
+    }
     let switched = open_move(vm, Some((runner, it))).filter(|it| it.is_switched);
     for moved in switched.iter().flat_map(|it| &it.disks) {
         let old = spec.disks.iter_mut().filter(|disk| disk.path.as_os_str() == moved.from.as_str());
@@ -57,7 +73,7 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
 
 /// Updates the VM's specification with the disk moves that are missing from the replicated state. Returns the new
 /// specification and a note that names those moves, or `None` if there are none.
-pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
+pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(Spec, String)> {
     // Skip a disk move whose target the specification already has. This is right even if the specification also has the
     // move's source, because that disk was then attached again after the move.
     let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));

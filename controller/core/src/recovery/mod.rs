@@ -17,7 +17,7 @@ mod survey;
 
 use std::collections::BTreeSet;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId};
 
 use crate::access::auth::Secret;
@@ -104,7 +104,7 @@ pub struct ReconstructedVm {
     pub arbiter: Arbiter,
     /// The VM's hardware, as its agent reports it or as the disk moves recorded on the storage imply. Set only if the
     /// state from which the cluster was recovered has different hardware, or lacks the VM.
-    pub spec: Option<VmSpec>,
+    pub spec: Option<Spec>,
     pub disk_move: Option<DiskMove>,
     /// Whether only an operator may restart the VM. The old state says that it should run, but no VMM was found, and
     /// the VM may have been stopped or given other disks since that state was written.

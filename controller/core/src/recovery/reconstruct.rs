@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState, VmmReason};
 
 use super::hardware::{actual_spec, moved_spec, open_move};
@@ -171,7 +171,7 @@ impl<'a> Evidence<'a> {
 
     /// The VM's actual specification and a note for the event log, if the specification in the old state is out of
     /// date.
-    fn hardware(&self, vm: &Vm) -> Option<(VmSpec, String)> {
+    fn hardware(&self, vm: &Vm) -> Option<(Spec, String)> {
         match self.last_vmm().filter(|(_, it)| it.spec.is_some()) {
             Some((runner, it)) => actual_spec(vm, runner, it)
                 .map(|spec| (spec, "has other hardware than was recorded".to_owned())),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{
     Arbiter, BootId, Epoch, Handover, NodeId, StateFileRef, TaskId, VmId, VmState,
 };
@@ -50,7 +50,7 @@ pub struct Incarnation {
     pub sealed: Option<StateFileRef>,
     pub arbiter: Option<Arbiter>,
     /// `None` if an agent of an earlier release started the VMM.
-    pub spec: Option<VmSpec>,
+    pub spec: Option<Spec>,
     /// The last command of a disk move that has not ended.
     pub moving: Option<(Relocation, MoveVerb)>,
 }

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use bellwether_types::vm::{DiskBus, DiskOptions, DiskSpec, VmOptions, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskOptions, DiskSpec, Spec, VmOptions, VmSpec};
 
 use crate::placement::planner::{self, NoNode, PlacementRequest};
 use crate::state::{Desired, Node, Place, State, Vm};
@@ -59,7 +59,7 @@ pub(crate) fn without_placement(
 /// The specification for a VMM that only takes the VM's locks, to obtain a fence proof. Returns `None` unless the VM is
 /// in a failover that will start no guest. The specification has the VM's disks, and nothing that a node could lack: no
 /// bridge, CPU feature, PC hardware or large memory.
-pub fn proof_only_spec(vm: &Vm) -> Option<VmSpec> {
+pub fn proof_only_spec(vm: &Vm) -> Option<Spec> {
     let on_virtio = |disk: &DiskSpec| {
         let options = DiskOptions { bus: DiskBus::Virtio, ..disk.options.clone() };
         DiskSpec { options, ..disk.clone() }
@@ -69,12 +69,14 @@ pub fn proof_only_spec(vm: &Vm) -> Option<VmSpec> {
     if vm.spec.disks.is_empty() && vm.spec.kernel.is_none() {
         options.hardware.machine = vm.spec.options.hardware.machine;
     }
-    is_proof_only(vm).then(|| VmSpec {
-        disks: vm.spec.disks.iter().map(on_virtio).collect(),
-        vcpus: 1,
-        memory_mib: vm.spec.memory_mib.min(MEMORY_MIB_MAX),
-        nics: Vec::new(),
-        options,
-        ..vm.spec.clone()
+    is_proof_only(vm).then(|| {
+        Spec::from(VmSpec {
+            disks: vm.spec.disks.iter().map(on_virtio).collect(),
+            vcpus: 1,
+            memory_mib: vm.spec.memory_mib.min(MEMORY_MIB_MAX),
+            nics: Vec::new(),
+            options,
+            ..vm.spec.base.clone()
+        })
     })
 }

@@ -9,7 +9,7 @@ mod rule_index;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{
     Arbiter, BootId, ClusterId, ClusterSettings, Epoch, Failback, FenceProof, MemberRole, NodeId,
     NodePhase, Ports, Processor, StateFileRef, TaskId, VmId, VmRules,
@@ -339,7 +339,7 @@ impl Place {
 pub struct Vm {
     pub id: VmId,
     /// The VM's current specification; see [`crate::vm::hardware`].
-    pub spec: VmSpec,
+    pub spec: Spec,
     pub desired: Desired,
     /// Whether an administrator has paused the VM.
     pub paused: bool,
@@ -381,7 +381,7 @@ pub struct Vm {
     pub checkpoints: Vec<Checkpoint>,
     /// The specification that the VM had before a checkpoint restore began. Set only until the restore writes to a
     /// disk, because up to then the restore can be undone.
-    pub untouched: Option<VmSpec>,
+    pub untouched: Option<Spec>,
     /// Which node the current task has chosen for the VM, and why. This becomes `placed` if the VM is on that node when
     /// the task ends.
     pub to_place: Option<Placed>,
@@ -416,7 +416,7 @@ impl Placed {
 
 impl Vm {
     /// A VM that has never run.
-    pub fn new(id: VmId, spec: VmSpec, rules: VmRules, at: u64) -> Self {
+    pub fn new(id: VmId, spec: Spec, rules: VmRules, at: u64) -> Self {
         Self {
             id,
             desired: Desired::Stopped,

@@ -48,6 +48,7 @@ pub enum Operation {
     Reboot,
     Import,
     Export,
+    Validate,
     /// The operations from here on take one commit, and never become tasks. They exist only for the table in
     /// `exclusion.rs`.
     DeleteCheckpoint,
@@ -81,6 +82,7 @@ impl Operation {
             Self::Reboot => "reboot",
             Self::Import => "import",
             Self::Export => "export",
+            Self::Validate => "validate",
             Self::DeleteVm => "delete-vm",
             Self::DeletePlan => "delete-plan",
         }

@@ -78,6 +78,7 @@ fn events(model: &Model, level: Level, text: &str) -> usize {
 fn replacement(path: &str) -> Replacement {
     let files = [(path.to_owned(), "disk-0".to_owned())].into();
     Replacement {
+        ext: Default::default(),
         disks: vec![DiskSpec::raw(path)],
         kernel: Some("/s/kernel".into()),
         initrd: None,

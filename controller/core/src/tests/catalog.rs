@@ -3,7 +3,7 @@
 use core::net::Ipv4Addr;
 
 use bellwether_types::capability::NETWORKS;
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, Spec, VmSpec};
 use bellwether_types::{Arbiter, NodeId, VmId};
 
 use super::model::Model;
@@ -59,7 +59,7 @@ pub(super) fn provision(
 ) -> (VmId, Outcome) {
     let id = VmId::from_uuid(uuid::Uuid::from_u128(u128::from(model.state.next_event) << 8));
     let disk = |path: &&str| DiskSpec { read_only: path.contains("seed"), ..DiskSpec::raw(path) };
-    let spec = VmSpec {
+    let spec = Spec::from(VmSpec {
         name: name.into(),
         vcpus: 1,
         memory_mib: 64,
@@ -72,7 +72,7 @@ pub(super) fn provision(
         priority: 0,
         restart: Default::default(),
         options: Default::default(),
-    };
+    });
     let volumes = paths.iter().map(|path| (path.to_string(), 512)).collect();
     let (rules, arbiter, profile) = (Default::default(), Arbiter::Storage, Profile::default());
     (id, model.apply(Change::Provision { id, spec, rules, arbiter, profile, volumes, copied }))

@@ -178,7 +178,7 @@ fn a_vm_that_is_to_be_added_is_placed_or_refused() {
     let (mut model, vms) = busy(2, 4);
     let mut spec = model.state.vms[&vms[0]].spec.clone();
     spec.name = "new".into();
-    let add = |spec: &bellwether_types::vm::VmSpec| {
+    let add = |spec: &bellwether_types::vm::Spec| {
         Scenario::AddVm(Box::new((spec.clone(), VmRules::default(), <_>::default())))
     };
     let result = of(&model, add(&spec));

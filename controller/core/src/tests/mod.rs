@@ -32,6 +32,7 @@ mod random;
 mod readiness;
 mod recovery;
 mod removal;
+mod revisions;
 mod rotation;
 mod rules;
 mod scenarios;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{Spec, VmSpec};
 use bellwether_types::{
     BootId, Epoch, FenceProof, MemberRole, NodeId, Ports, RestartPolicy, StateFileRef, TaskId,
     VmId, VmState,
@@ -191,7 +191,7 @@ impl Model {
 
     pub fn create_of(&mut self, name: &str, memory_mib: u64, vcpus: u32) -> VmId {
         let id = VmId::from_uuid(self.uuid());
-        let spec = VmSpec {
+        let spec = Spec::from(VmSpec {
             name: name.into(),
             vcpus,
             memory_mib,
@@ -204,7 +204,7 @@ impl Model {
             priority: 0,
             restart: RestartPolicy::Restart,
             options: Default::default(),
-        };
+        });
         assert_eq!(
             self.apply(Change::CreateVm {
                 id,
@@ -514,7 +514,7 @@ impl Model {
         let new = Incarnation { phase: Phase::Prepared, from: None, kept: false, memory: 0 };
         host.vmms.entry((vm, attempt.epoch)).or_insert(new);
         let known = &self.state.vms[&vm];
-        let made = (known.spec.memory_mib, Plugged::of(known));
+        let made = (known.spec.memory_mib - known.spec.ext.added_memory_mib, Plugged::of(known));
         self.made.entry((vm, attempt.epoch)).or_insert(made);
         Ok(StepEvent::Prepared)
     }
@@ -615,7 +615,8 @@ impl Model {
         }
         let (made, known) = (&self.made[&key], &self.state.vms[&vm]);
         assert_eq!(
-            made.0, known.spec.memory_mib,
+            made.0 + known.spec.ext.added_memory_mib,
+            known.spec.memory_mib,
             "it runs with other hardware than the state says"
         );
         self.ran.insert(vm, attempt.epoch);

@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use bellwether_types::capability::{MACHINE_PC_1, PC_HARDWARE, TPM, UEFI};
-use bellwether_types::vm::{DiskBus, DiskSpec, Display, Firmware, Hardware, MachineType, VmSpec};
+use bellwether_types::vm::{
+    DiskBus, DiskSpec, Display, Firmware, Hardware, MachineType, Spec, VmSpec,
+};
 use bellwether_types::{Arbiter, NodeId, VmId, VmPatch};
 
 use super::catalog::{add_volume, assert_refused, delete, state_of};
@@ -16,7 +18,7 @@ use crate::vm::hardware::drives::{append, disk_on, take_cd};
 use crate::{HardwareChange, Outcome, Place, TaskKind, saga, version};
 
 /// A cluster with one node for each list of extra capabilities. Every node supports the machine type `pc-1`.
-fn cluster(nodes: &[&[&str]]) -> Model {
+pub(super) fn cluster(nodes: &[&[&str]]) -> Model {
     let mut model = Model::new(nodes.len() as u64);
     for (node, more) in (1..).map(NodeId).zip(nodes) {
         let boot_id = model.hosts[&node].boot;
@@ -27,8 +29,8 @@ fn cluster(nodes: &[&[&str]]) -> Model {
     model
 }
 
-fn spec(name: &str) -> VmSpec {
-    let mut spec = VmSpec {
+pub(super) fn spec(name: &str) -> Spec {
+    let mut spec = Spec::from(VmSpec {
         name: name.into(),
         vcpus: 1,
         memory_mib: 256,
@@ -41,12 +43,12 @@ fn spec(name: &str) -> VmSpec {
         priority: 0,
         restart: Default::default(),
         options: Default::default(),
-    };
+    });
     spec.options.hardware = Hardware { machine: MachineType::Pc1, ..Default::default() };
     spec
 }
 
-fn creation(model: &Model, spec: VmSpec) -> (VmId, Change) {
+pub(super) fn creation(model: &Model, spec: Spec) -> (VmId, Change) {
     let id = VmId::from_uuid(uuid::Uuid::from_u128(u128::from(model.state.next_event) << 8));
     (id, Change::CreateVm { id, spec, rules: Default::default(), arbiter: Arbiter::Storage })
 }
@@ -57,12 +59,12 @@ fn create(model: &mut Model, name: &str) -> VmId {
     id
 }
 
-fn run(model: &mut Model, vm: VmId, kind: TaskKind) {
+pub(super) fn run(model: &mut Model, vm: VmId, kind: TaskKind) {
     model.begin(vm, kind);
     model.settle(4);
 }
 
-fn change(model: &mut Model, vm: VmId, hardware: Vec<HardwareChange>) -> Outcome {
+pub(super) fn change(model: &mut Model, vm: VmId, hardware: Vec<HardwareChange>) -> Outcome {
     let request = TaskRequest { vm, kind: TaskKind::Plug, node: None, by: "admin".into() };
     let (name, patch) = (None, VmPatch::default());
     let outcome = model.apply(Change::ReconfigureNow { request, name, patch, hardware });
@@ -71,7 +73,7 @@ fn change(model: &mut Model, vm: VmId, hardware: Vec<HardwareChange>) -> Outcome
 }
 
 fn insert(model: &mut Model, vm: VmId, path: Option<&str>) {
-    let changes = model.state.vms[&vm].cd_changes(path.map(Path::new));
+    let changes = model.state.vms[&vm].cd_changes(path.map(Path::new), false);
     let outcome = change(model, vm, changes);
     assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
 }
@@ -81,7 +83,7 @@ fn cd(model: &Model, vm: VmId) -> Option<&str> {
 }
 
 /// Makes a change that needs NVRAM, together with a new volume for it, as the API does.
-fn with_nvram(model: &mut Model, vm: VmId, wanted: HardwareChange) -> (String, Outcome) {
+pub(super) fn with_nvram(model: &mut Model, vm: VmId, wanted: HardwareChange) -> (String, Outcome) {
     let path = add_volume(
         model,
         VolumeKind::Nvram,
@@ -129,7 +131,7 @@ fn the_other_disks_keep_their_slots_without_the_cd() {
     let mut spec = spec("web");
     append(&mut spec, disk_on(DiskBus::Cdrom, "/s/a.iso"));
     append(&mut spec, DiskSpec::raw("/s/data.raw"));
-    let cd = take_cd(&mut spec).unwrap();
+    let cd = take_cd(&mut spec, false).unwrap();
     assert_eq!(
         (spec.disks[1].slot_at(1), spec.disks[1].serial_at(1)),
         (2, "bellwether-disk2".into())

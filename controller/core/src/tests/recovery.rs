@@ -1,6 +1,6 @@
 //! Recovery from a lost quorum: an old state is reconciled with the nodes' reports and the claims.
 
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, Spec, VmSpec};
 use bellwether_types::{BootId, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmState};
 
 use super::model::Model;
@@ -64,7 +64,7 @@ impl Case {
         self.survey.storage.claims.insert(vm, ClaimSeen::Claimed(claim));
     }
 
-    pub fn runs(&mut self, vm: VmId, runner: &Runner, spec: Option<VmSpec>) {
+    pub fn runs(&mut self, vm: VmId, runner: &Runner, spec: Option<Spec>) {
         let incarnation = Incarnation {
             epoch: runner.epoch,
             state: VmState::Running,
@@ -98,7 +98,7 @@ impl Case {
         case
     }
 
-    fn spec(&self) -> VmSpec {
+    fn spec(&self) -> Spec {
         self.model.state.vms[&self.vm].spec.clone()
     }
 }
@@ -123,7 +123,7 @@ fn nothing_is_planned_granted_or_begun_while_recovering() {
 #[test]
 fn a_vm_is_adopted_where_it_runs_with_the_hardware_that_it_has() {
     let mut case = Case::new();
-    let (later, spec) = (case.later(), VmSpec { memory_mib: 512, ..case.spec() });
+    let (later, spec) = (case.later(), case.spec().map(|it| VmSpec { memory_mib: 512, ..it }));
     case.runs(case.vm, &later, Some(spec.clone()));
     assert_eq!(case.settle(), (Place::Runner(later), Desired::Running));
     assert_eq!(case.spec(), spec);
@@ -202,7 +202,7 @@ fn a_node_that_returns_is_surveyed_before_its_runner_is_reinstated() {
         }
         case.model.hosts.get_mut(&recorded.node).unwrap().connected = true;
         case.model.settle(4);
-        let spec = VmSpec { disks: vec![DiskSpec::raw("/s/new.raw")], ..case.spec() };
+        let spec = case.spec().map(|it| VmSpec { disks: vec![DiskSpec::raw("/s/new.raw")], ..it });
         case.runs(vm, &recorded, Some(spec.clone()));
         assert_eq!(case.settle().0, Place::Revoked(recorded.clone()));
         case.model.settle(4);
@@ -227,7 +227,11 @@ fn recovery_keeps_the_pending_changes_that_the_runner_cannot_have_made() {
         case.model.state.index = crate::state::Index::of(&case.model.state);
         // After a hotplug, the agent's record spells out each NIC's address and slot, which is no difference.
         let nics = vec![nic.clone().named_at(vm, 0)];
-        case.runs(vm, &recorded, Some(VmSpec { disks: disks.clone(), nics, ..case.spec() }));
+        case.runs(
+            vm,
+            &recorded,
+            Some(case.spec().map(|it| VmSpec { disks: disks.clone(), nics, ..it })),
+        );
         case.settle();
         assert_eq!(case.spec().disks.len(), disks.len());
         assert_eq!(case.model.state.vms[&vm].changes, changes[..kept]);
@@ -261,7 +265,7 @@ fn recovery_switches_or_aborts_a_disk_move_according_to_the_agents_last_command(
             });
         });
         let (vm, recorded) = (case.vm, case.recorded.clone());
-        let built = VmSpec { disks: vec![DiskSpec::raw(&disk.from)], ..case.spec() };
+        let built = case.spec().map(|it| VmSpec { disks: vec![DiskSpec::raw(&disk.from)], ..it });
         case.runs(vm, &recorded, Some(built));
         let seen = case.node(&recorded).incarnations.get_mut(&vm).unwrap();
         seen.moving = last.map(|verb| (disk.clone(), verb));

@@ -1,7 +1,7 @@
 //! Commands that change VMs or begin tasks.
 
 use bellwether_types::capability::PAUSED_START;
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec};
 use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId, VmmReason};
 
 use super::hardware::{self, drives, needs};
@@ -74,7 +74,7 @@ impl State {
         }
     }
 
-    pub(crate) fn check_fits_somewhere(&self, spec: &VmSpec) -> Result<(), Rejection> {
+    pub(crate) fn check_fits_somewhere(&self, spec: &Spec) -> Result<(), Rejection> {
         self.check_nodes_known(&spec.name, &spec.possible_owners)?;
         let known = self.nodes.values().filter(|it| spec.may_run_on(it.id) && it.boot_id.is_some());
         let largest = known.clone().map(|node| node.memory_mib).max();
@@ -96,7 +96,7 @@ impl State {
     }
 
     /// Refuses incomplete volumes. Also refuses a disk that another VM has, unless both VMs only read the disk.
-    pub fn check_disks_free(&self, spec: &VmSpec) -> Result<(), Rejection> {
+    pub fn check_disks_free(&self, spec: &Spec) -> Result<(), Rejection> {
         self.check_volumes_usable(spec)?;
         self.check_containable(spec)?;
         for disk in &spec.disks {

@@ -14,10 +14,11 @@ use core::net::Ipv4Addr;
 use std::collections::BTreeMap;
 
 use bellwether_types::network::FirewallRule;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{Spec, VmSpec};
 use bellwether_types::{Arbiter, Mac, VmId, VmRules};
 
 use super::hardware::{self, HardwareChange};
+use super::monitor::Monitor;
 use super::profile::{Attachment, Profile, Quarantine};
 use crate::network::PortForward;
 use crate::placement::affinity::Groups;
@@ -40,7 +41,7 @@ pub enum Purpose {
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct Definition {
-    pub spec: VmSpec,
+    pub spec: Spec,
     /// Changes that wait for the VM's next stop.
     pub changes: Vec<HardwareChange>,
     pub rules: VmRules,
@@ -50,6 +51,7 @@ pub struct Definition {
     pub description: String,
     pub values: BTreeMap<String, String>,
     pub heartbeat_restart_s: u32,
+    pub monitor: Option<Monitor>,
     pub cpu_weight: u32,
     pub cpu_limit_percent: u32,
     /// One for each of `spec.nics`.
@@ -96,7 +98,7 @@ impl Definition {
         #[rustfmt::skip]
         let Profile {
             tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            generation_seed,
+            generation_seed, monitor,
             // These fields are read separately, for each NIC.
             attachments: _, firewalls: _,
             // These fields describe the VM's files in this cluster.
@@ -104,7 +106,7 @@ impl Definition {
             seed_before_revert: _,
             disk_move: _,
             // These fields only record which events were raised.
-            heartbeat_lost: _, thaw_overdue: _,
+            heartbeat_lost: _, thaw_overdue: _, application: _,
         } = profile;
         let nic = |mac: Mac| NicSettings {
             mac,
@@ -129,6 +131,7 @@ impl Definition {
             quarantine: quarantine.clone(),
             pool: pool.clone(),
             generation_seed: *generation_seed,
+            monitor: monitor.clone(),
         }
     }
 
@@ -140,7 +143,7 @@ impl Definition {
         #[rustfmt::skip]
         let Self {
             mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, mut nics, forwards, quarantine, pool, generation_seed,
+            cpu_limit_percent, mut nics, forwards, quarantine, pool, generation_seed, monitor,
         } = self;
         let is_new_guest = matches!(purpose, Purpose::Clone | Purpose::RestoreAs);
         let is_production = purpose != Purpose::Test;
@@ -156,6 +159,7 @@ impl Definition {
             affinity: only_if(is_production, affinity),
             arbiter: if is_production { arbiter } else { Arbiter::Storage },
             tags: only_if(is_production, tags),
+            monitor: only_if(is_production, monitor),
             description,
             values,
             heartbeat_restart_s,
@@ -178,12 +182,12 @@ impl Definition {
         #[rustfmt::skip]
         let Self {
             spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, nics, forwards, quarantine, pool, generation_seed,
+            cpu_limit_percent, nics, forwards, quarantine, pool, generation_seed, monitor,
         } = self;
         #[rustfmt::skip]
         let profile = Profile {
             tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            generation_seed, ..Profile::default()
+            generation_seed, monitor, ..Profile::default()
         };
         let mut vm = Vm { arbiter, changes, profile, ..Vm::new(id, spec, rules, 0) };
         for (mac, nic) in hardware::addresses(&vm).into_iter().zip(nics) {
@@ -203,14 +207,14 @@ impl Definition {
 impl Vm {
     /// An earlier specification, such as that of a checkpoint, with the VM's current name and placement settings.
     /// Everything outside the specification stays current too.
-    pub fn spec_of(&self, then: &VmSpec) -> VmSpec {
+    pub fn spec_of(&self, then: &Spec) -> Spec {
         #[rustfmt::skip]
         let VmSpec {
             name, possible_owners, priority, restart,
             // These fields keep their earlier values, because the guest's memory depends on them.
             vcpus: _, memory_mib: _, kernel: _, initrd: _, cmdline: _, disks: _, nics: _, options: _,
-        } = self.spec.clone();
-        VmSpec { name, possible_owners, priority, restart, ..then.clone() }
+        } = self.spec.base.clone();
+        then.clone().map(|it| VmSpec { name, possible_owners, priority, restart, ..it })
     }
 }
 
@@ -224,7 +228,11 @@ impl HardwareChange {
             Self::Display(_) | Self::Hyperv(_) | Self::BootOrder(_) => true,
             Self::Kernel(_) | Self::Initrd(_) | Self::AddNic(_) | Self::SetNic(_) => false,
             Self::AddDisk(_) | Self::SetDisk(_) | Self::RemoveDisk(_) => false,
-            Self::Firmware(_) | Self::Tpm(_) => false,
+            Self::Firmware(_) | Self::Tpm(_) | Self::AddLargeDisk(_) => false,
+            Self::SecureBoot(_) | Self::UpdateFirmware => false,
+            Self::Machine(_) | Self::Revision(_) | Self::MaxVcpus(_) | Self::MaxMemoryMib(_) => {
+                true
+            }
             // A balloon target applies at once, so it is never pending.
             Self::MemoryTarget(_) => false,
         }

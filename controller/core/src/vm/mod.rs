@@ -4,5 +4,6 @@ pub(crate) mod apply;
 pub mod checkpoint;
 pub mod definition;
 pub mod hardware;
+pub mod monitor;
 pub mod profile;
 pub mod state_file;

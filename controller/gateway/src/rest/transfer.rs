@@ -175,7 +175,10 @@ pub async fn download(
     reply::set(&mut response, CONTENT_LENGTH, &total_bytes.to_string());
     let export = request.get_field_by_name("name").and_then(|it| it.as_str().map(str::to_owned));
     let is_unsafe = |it: char| !it.is_ascii_alphanumeric() && it != '-';
-    let name = export.map_or("disk.raw".into(), |it| it.replace(is_unsafe, "_") + ".ova");
+    let is_bundle = bellwether_schema::prost_reflect::ReflectMessage::descriptor(request).name()
+        == "SupportBundleRequest";
+    let other = if is_bundle { "bellwether-support.tar.gz" } else { "disk.raw" };
+    let name = export.map_or(other.into(), |it| it.replace(is_unsafe, "_") + ".ova");
     reply::set(&mut response, CONTENT_DISPOSITION, &format!("attachment; filename=\"{name}\""));
     Ok(response)
 }

@@ -2,19 +2,27 @@
 
 use bellwether_core::HardwareChange;
 use bellwether_proto::v1;
+use bellwether_types::vm::Revision;
 use tonic::Status;
 
 use crate::vms::hardware;
 
 /// Splits a VM's pending hardware changes in two. Returns the changes that another site can apply (`None` if there are
 /// none), and a description of each other change.
-pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec<String>) {
+pub fn encode(
+    changes: Vec<HardwareChange>,
+    present: Revision,
+) -> (Option<v1::HardwareChanges>, Vec<String>) {
     use HardwareChange as To;
     let (mut it, mut others) = (v1::HardwareChanges::default(), Vec::new());
     for change in changes {
         match change {
             To::MemoryMib(mib) => it.memory_mib = Some(mib),
             To::Vcpus(vcpus) => it.vcpus = Some(vcpus),
+            To::MaxVcpus(vcpus) => it.max_vcpus = Some(vcpus),
+            To::MaxMemoryMib(mib) => it.max_memory_mib = Some(mib),
+            To::Machine(machine) => it.machine = machine.to_string(),
+            To::Revision(revision) => it.machine_revision = revision.number(),
             To::Cmdline(cmdline) => it.cmdline = Some(cmdline),
             To::Cpu(model) => it.cpu = model.to_string(),
             To::Arbiter(arbiter) => it.arbiter = arbiter.to_string(),
@@ -31,6 +39,10 @@ pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec
                 others.push(other.to_string());
             }
         }
+    }
+    // A machine type alone would select the newest revision.
+    if !it.machine.is_empty() && it.machine_revision == 0 {
+        it.machine_revision = present.number();
     }
     ((it != v1::HardwareChanges::default()).then_some(it), others)
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use bellwether_core::version::BY_ID;
+use bellwether_core::version::{BY_ID, REVISIONS};
 use bellwether_core::vm::definition::{Definition, Forward, NicSettings, Purpose};
 use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::vm::profile::{Edit, Profile, Quarantine};
@@ -12,7 +12,7 @@ use bellwether_core::{State, Vm};
 use bellwether_proto::{rules, v1};
 use bellwether_types::network::RULES_MAX;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::{NicSpec, VmSpec};
+use bellwether_types::vm::{NicSpec, Spec};
 use bellwether_types::{Arbiter, NodeId, VmId, VmRules};
 use tonic::Status;
 
@@ -83,18 +83,23 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     #[rustfmt::skip]
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight, cpu_limit_percent, networks,
-        disks, cluster_id, quarantined, pending, forwards, start_after_ids, generation_seed,
+        disks, cluster_id, quarantined, pending, forwards, start_after_ids, generation_seed, monitor,
         // `quarantine(record)` reads this field below.
         quarantine_allow: _,
         // The caller handles the remaining fields.
-        cdrom: _, is_complete: _, other_pending: _, peer_name: _,
+        cdrom: _, second_cdrom: _, is_complete: _, other_pending: _, peer_name: _,
     } = record.clone();
-    let mut spec = VmSpec::try_from(v1::VmSpec { name: name.into(), ..spec.unwrap_or_default() })?;
+    let mut spec = Spec::try_from(v1::VmSpec { name: name.into(), ..spec.unwrap_or_default() })?;
     if disks.len() != spec.disks.len() || networks.len() != spec.nics.len() {
         return Err(Status::data_loss("its lists of disks or NICs differ"));
     }
     if spec.disks.iter().any(is_cd) {
         return Err(Status::data_loss("it has a CD among its files"));
+    }
+    if state.version < REVISIONS && (spec.is_revised() || monitor.is_some()) {
+        return Err(Status::failed_precondition(format!(
+            "VM {name} needs cluster version {REVISIONS}; upgrade all controllers"
+        )));
     }
     let (old_rules, mut notes) = (rules.unwrap_or_default(), Vec::new());
     let start_after = dependencies(state, &old_rules.start_after, &start_after_ids, &mut notes);
@@ -125,6 +130,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
         forwards: forwards.into_iter().map(read_forward).collect::<Result<_, _>>()?,
         quarantine: quarantine(record)?,
         pool: String::new(),
+        monitor: monitor.map(|it| crate::vms::monitor::merged(None, it)).transpose()?,
         generation_seed,
     };
     check_limits(&definition).map(|()| Recorded { definition, notes })
@@ -139,6 +145,7 @@ fn check_limits(definition: &Definition) -> Result<(), Status> {
         heartbeat_restart_s: Some(definition.heartbeat_restart_s),
         cpu_weight: Some(definition.cpu_weight),
         cpu_limit_percent: Some(definition.cpu_limit_percent),
+        monitor: definition.monitor.clone(),
         ..Edit::default()
     };
     Profile::default().edited(edit).map(drop).map_err(refusal)

@@ -2,10 +2,11 @@ use bellwether_core::dr::{ReplicaVm, Replication};
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::state::{Cluster, Index};
 use bellwether_core::vm::definition::Purpose;
+use bellwether_core::vm::monitor::Monitor;
 use bellwether_core::vm::profile::{Attachment, Quarantine};
 use bellwether_core::{HardwareChange, Node, version};
 use bellwether_types::vm::{
-    BootDevice, Display, Firmware, Hardware, MachineType, NicSpec, VmOptions,
+    BootDevice, Display, Firmware, Hardware, MachineType, NicSpec, Revision, VmOptions, VmSpec,
 };
 use bellwether_types::{
     Arbiter, ClusterId, CpuModel, Failback, Mac, NodeId, PreCopy, RestartLimit, RestartPolicy,
@@ -16,6 +17,15 @@ use uuid::Uuid;
 
 use super::*;
 use crate::dr::incoming::local_vm;
+
+fn with_every_extension(base: VmSpec) -> Spec {
+    let mut spec = Spec::from(base);
+    let ext = &mut spec.ext;
+    ext.revision = Revision::Second;
+    (ext.max_vcpus, ext.max_memory_mib, ext.clock_offset_minutes) = (8, 4096, 60);
+    ext.large_sectors.insert(0);
+    spec
+}
 
 fn id(number: u128) -> VmId {
     VmId::from_uuid(Uuid::from_u128(number << 64 | number))
@@ -63,7 +73,7 @@ fn under_its_old_name_a_vm_keeps_its_rules_and_addresses() {
     let (new, _, notes) =
         revive(&state, &of(&state, &old), (id(8), "web"), Nics::OldAddresses).unwrap();
     assert_eq!(new.spec.nics[0].mac, Some(Mac::of(old.id, 0)));
-    assert_eq!(VmSpec { nics: old.spec.nics.clone(), ..new.spec }, old.spec);
+    assert_eq!(new.spec.map(|it| VmSpec { nics: old.spec.nics.clone(), ..it }), old.spec);
     assert_eq!(new.profile, old.profile);
     assert_eq!((new.rules, notes), (old.rules, Vec::new()));
 }
@@ -135,7 +145,8 @@ fn with_every_setting() -> (State, Definition) {
     let (address, firewall) =
         ("10.1.0.9".parse().ok(), vec!["in,accept,tcp,port=22".parse().unwrap()]);
     let definition = Definition {
-        spec,
+        spec: with_every_extension(spec),
+        monitor: Some(Monitor { command: "true".into(), restart: true, ..Monitor::default() }),
         changes: every_portable_change(mac),
         rules,
         affinity: [("near".into(), Strength::Soft)].into(),
@@ -156,7 +167,12 @@ fn with_every_setting() -> (State, Definition) {
     add(&mut state, definition.clone().into_vm(id(7)).0);
     add(
         &mut state,
-        Vm::new(id(DB), VmSpec { name: "db".into(), ..web().spec }, VmRules::default(), 0),
+        Vm::new(
+            id(DB),
+            web().spec.map(|it| VmSpec { name: "db".into(), ..it }),
+            VmRules::default(),
+            0,
+        ),
     );
     let overlay = state.catalog.networks.get_mut("lan").unwrap().overlay.as_mut().unwrap();
     overlay.forwards.push(PortForward { is_udp: true, port: 53, vm: id(7), to_port: 5353 });
@@ -245,7 +261,10 @@ fn clone_and_restore_keep_the_documented_settings() {
     // The dependency is found by its ID, although another VM has taken its name.
     state.vms.remove(&id(7));
     let db = state.vms[&id(DB)].clone();
-    add(&mut state, Vm { spec: VmSpec { name: "old".into(), ..db.spec.clone() }, ..db.clone() });
+    add(
+        &mut state,
+        Vm { spec: db.spec.clone().map(|it| VmSpec { name: "old".into(), ..it }), ..db.clone() },
+    );
     add(&mut state, Vm { id: id(9), ..db });
     let (copy, forwards, _) = revive(&state, &record, (id(8), "web"), Nics::NewAddresses).unwrap();
     assert_eq!(
@@ -266,6 +285,7 @@ fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
     let (mut state, _) = with_every_setting();
     let vm = state.vms.get_mut(&id(7)).unwrap();
     (vm.spec.kernel, vm.spec.initrd, vm.spec.cmdline, vm.changes) = <_>::default();
+    (vm.spec.ext.secure_boot, vm.spec.ext.keeps_firmware) = (true, true);
     let hardware = &mut vm.spec.options.hardware;
     (hardware.firmware, hardware.boot_order) = (Firmware::Uefi, vec![BootDevice::Network]);
     let (hardware, record) = (hardware.clone(), record_of_web(&state));
@@ -273,6 +293,7 @@ fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
     let restored = revive(&state, &record, (id(8), "copy"), Nics::NewAddresses).unwrap().0;
     for copy in [clone, restored, arrive(&site(2), &record).0] {
         assert_eq!(copy.spec.options.hardware, hardware);
+        assert!(copy.spec.ext.secure_boot && copy.spec.ext.keeps_firmware);
     }
 }
 
@@ -280,7 +301,8 @@ fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
 fn test_copy_and_checkpoint_keep_the_documented_settings() {
     let (state, all) = with_every_setting();
     let test = Definition {
-        spec: VmSpec { priority: 0, ..all.spec.clone() },
+        monitor: None,
+        spec: all.spec.clone().map(|it| VmSpec { priority: 0, ..it }),
         changes: Vec::new(),
         rules: VmRules { restart_limit: all.rules.restart_limit, ..VmRules::default() },
         affinity: <_>::default(),
@@ -295,8 +317,13 @@ fn test_copy_and_checkpoint_keep_the_documented_settings() {
     let mut today = state.vms[&id(DB)].clone();
     today.spec.possible_owners.clear();
     let (name, restart) = ("db".into(), RestartPolicy::Restart);
-    let reverted =
-        VmSpec { name, possible_owners: [].into(), priority: 0, restart, ..all.spec.clone() };
+    let reverted = all.spec.clone().map(|it| VmSpec {
+        name,
+        possible_owners: [].into(),
+        priority: 0,
+        restart,
+        ..it
+    });
     assert_eq!(today.spec_of(&all.spec), reverted);
 }
 

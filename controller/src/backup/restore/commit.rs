@@ -8,7 +8,7 @@ use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
 use bellwether_core::{State, Vm, version};
 use bellwether_proto::v1;
-use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, Spec, VmSpec};
 use prost::Message;
 use tonic::Status;
 
@@ -128,7 +128,7 @@ impl AdminApi {
         let _requested = self.check_unshared(vm.id, &vm.spec).await?;
         let names = predecessors(&self.controller.state(), record, Some(&old), &vm.spec.disks);
         restore.notes.extend(detached(&self.controller.state(), &old, &vm.spec, &names));
-        let VmSpec { disks, kernel, initrd, cmdline, options, .. } = vm.spec.clone();
+        let VmSpec { disks, kernel, initrd, cmdline, options, .. } = vm.spec.base.clone();
         let hardware = options.hardware;
         let (volumes, restoring) = (new.finished.clone(), vm.profile.restoring.clone());
         let replacement = Replacement {
@@ -137,6 +137,7 @@ impl AdminApi {
             initrd,
             cmdline,
             hardware,
+            ext: vm.spec.ext.clone(),
             volumes,
             restoring,
             source,
@@ -207,7 +208,7 @@ fn disposal(state: &State, path: &str, name: &str) -> String {
 }
 
 /// Returns a note for each disk that the restore detaches from the VM, except the disks that [`renamed`] reports.
-fn detached(state: &State, old: &Vm, new: &VmSpec, names: &Predecessors) -> Vec<String> {
+fn detached(state: &State, old: &Vm, new: &Spec, names: &Predecessors) -> Vec<String> {
     let lost = old.spec.disks.iter().filter(|disk| new.disks.iter().all(|it| it.path != disk.path));
     let is_incomplete = |disk: &DiskSpec| {
         old.profile

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use bellwether_core::backup::Restoring;
 use bellwether_core::storage::catalog::{VolumeKind, check_name};
-use bellwether_core::vm::hardware::drives::take_cd;
+use bellwether_core::vm::hardware::drives::{cd_in, take_cd};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, Spec, VmSpec};
 use tonic::Status;
 
 use super::{Restore, is_instant};
@@ -36,7 +36,7 @@ pub(super) struct File {
     is_reused: bool,
 }
 
-pub(super) fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
+pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
     let disks = spec.disks.iter().zip(&record.disks).map(|(disk, was)| {
         let kind = record::volume_kind(disk, was);
         File {
@@ -74,7 +74,9 @@ impl AdminApi {
         }
         self.confine_restore(restore)?;
         self.find_originals(restore).await?;
-        self.restore_cd(restore, record).await;
+        for (cd, is_second) in record::cds(record) {
+            self.restore_cd(restore, cd, is_second).await;
+        }
         Ok(())
     }
 
@@ -127,23 +129,23 @@ impl AdminApi {
     }
 
     /// Inserts the VM's recorded CD if its file still exists. A missing CD must not keep the VM from starting.
-    async fn restore_cd(&self, restore: &mut Restore, record: &v1::BackedUpVm) {
+    async fn restore_cd(&self, restore: &mut Restore, recorded: &v1::BackedUpCd, is_second: bool) {
         let spec = &mut restore.vm.spec;
         let missing = {
             let state = self.controller.state();
             let may_use =
                 |path: &Path| self.scope.may_use_host_paths() && is_read_by_vms(&state, path);
-            record::insert_cd(&state, spec, record, may_use)
+            record::insert_cd(&state, spec, recorded, may_use)
         };
         restore.notes.extend(missing);
-        let (Some(cd), Some(recorded)) = (spec.disk_on(DiskBus::Cdrom), &record.cdrom) else {
+        let Some(cd) = cd_in(spec, is_second) else {
             return;
         };
         let Some(node) = possible_node(&self.controller, spec) else { return };
         // If the inspection itself fails, assume that the CD is still there.
         let problems = agents::inspect_in_detail(&self.controller, &node, spec).await;
         if problems.unwrap_or_default().iter().any(|problem| Path::new(&problem.path) == cd.path) {
-            take_cd(spec);
+            take_cd(spec, is_second);
             restore.notes.push(record::missing_cd(&spec.name, recorded));
         }
     }
@@ -292,7 +294,14 @@ fn is_read_by_vms(state: &State, path: &Path) -> bool {
 }
 
 /// Whether a VM with the specification `like` may use the file as a read-only disk.
-fn is_shareable(state: &State, like: &VmSpec, path: &Path) -> bool {
+fn is_shareable(state: &State, like: &Spec, path: &Path) -> bool {
     let disks = vec![DiskSpec { read_only: true, ..DiskSpec::raw(path) }];
-    state.check_disks_free(&VmSpec { disks, kernel: None, initrd: None, ..like.clone() }).is_ok()
+    state
+        .check_disks_free(&like.clone().map(|it| VmSpec {
+            disks,
+            kernel: None,
+            initrd: None,
+            ..it
+        }))
+        .is_ok()
 }

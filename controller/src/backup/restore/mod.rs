@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::{Hardware, VmSpec};
+use bellwether_types::vm::{Hardware, Spec, VmSpec};
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -275,11 +275,19 @@ impl AdminApi {
     }
 }
 
-/// Returns the specification `old` with the backup's disks and boot settings (kernel, firmware, TPM and boot order).
-fn replaced(old: &VmSpec, backup: VmSpec) -> VmSpec {
-    let VmSpec { disks, kernel, initrd, cmdline, options, .. } = backup;
+/// Returns the specification `old` with the backup's disks and the settings that go with them. The machine type and its
+/// revision change only if the backup has more.
+fn replaced(old: &Spec, backup: Spec) -> Spec {
+    let VmSpec { disks, kernel, initrd, cmdline, options, .. } = backup.base;
+    let mut spec = old.clone().map(|it| VmSpec { disks, kernel, initrd, cmdline, ..it });
+    let machine = if options.hardware.is_pc() { &options } else { &old.options }.hardware.machine;
     let Hardware { firmware, tpm, boot_order, .. } = options.hardware;
-    let mut spec = VmSpec { disks, kernel, initrd, cmdline, ..old.clone() };
-    spec.options.hardware = Hardware { firmware, tpm, boot_order, ..spec.options.hardware };
+    spec.options.hardware =
+        Hardware { machine, firmware, tpm, boot_order, ..spec.options.hardware };
+    let (ext, theirs) = (&mut spec.ext, backup.ext);
+    ext.revision = ext.revision.max(theirs.revision);
+    (ext.secure_boot, ext.keeps_firmware) = (theirs.secure_boot, theirs.keeps_firmware);
+    (ext.large_sectors, ext.clock_offset_minutes) =
+        (theirs.large_sectors, theirs.clock_offset_minutes);
     spec
 }

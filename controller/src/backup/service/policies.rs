@@ -68,7 +68,7 @@ impl AdminApi {
             if old.vms.contains(&word) {
                 Ok(word)
             } else {
-                self.find_vm(&word).map(|vm| vm.spec.name)
+                self.find_vm(&word).map(|vm| vm.spec.base.name)
             }
         };
         Ok((ids, rest.into_iter().map(name).collect::<Result<_, _>>()?))

@@ -150,7 +150,7 @@ fn lack_of(vm: &Vm, needs: Needs) -> Option<String> {
     match needs {
         _ if !hardware.is_pc() => Some(format!(
             "VM {name} has the machine type {}, which has no display or keyboard; use `bell vm console {name}`, \
-             or create a VM with --display vga",
+             or add a screen with `bell vm set {name} --machine pc-1 --display vga`",
             hardware.machine
         )),
         Needs::Display if hardware.display == Display::None => Some(format!(

@@ -8,10 +8,11 @@ use bellwether_controller_steps::dr as steps;
 use bellwether_core::dr::{Prepared, ReplicaFile, Replication, Role};
 use bellwether_core::placement::planner::{PlacementRequest, Planner};
 use bellwether_core::storage::catalog::DEFAULT_STORAGE;
+use bellwether_core::vm::hardware::drives::cd_in;
 use bellwether_core::{Desired, Place, State, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::DiskBus;
+
 use bellwether_types::{Epoch, StateFileRef, VmId};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
@@ -91,15 +92,17 @@ pub(super) fn check_macs(state: &State, vm: &Vm) -> Result<(), Status> {
 
 /// Checks that this site has the VM's CD image too, because CDs are not replicated.
 fn check_cd(vm: &Vm, theirs: &Described) -> Result<(), Status> {
-    let missing =
-        theirs.record.cdrom.as_ref().filter(|_| vm.spec.disk_on(DiskBus::Cdrom).is_none());
-    let Some(cd) = missing else { return Ok(()) };
+    let mut cds = crate::backup::record::cds(&theirs.record);
+    let Some((cd, is_second)) = cds.find(|(_, it)| cd_in(&vm.spec, *it).is_none()) else {
+        return Ok(());
+    };
+    let drive = if is_second { " --drive 2" } else { "" };
     let import = match cd.image.as_str() {
         "" => String::new(),
         image => format!("import the same image there as {}, or ", excerpt(image)),
     };
     Err(Status::failed_precondition(format!(
-        "VM {0} has a CD that the recovery site lacks; {import}run `bell vm cdrom eject {0}`",
+        "VM {0} has a CD that the recovery site lacks; {import}run `bell vm cdrom eject {0}{drive}`",
         theirs.spec.name
     )))
 }

@@ -10,7 +10,7 @@ use bellwether_core::storage::catalog::{DEFAULT_STORAGE, VOLUME_BYTES_MAX, Volum
 use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Processor, VmId};
 use prost::Message;
 use tonic::Status;
@@ -34,7 +34,7 @@ pub struct Described {
     pub id: VmId,
     pub record: v1::BackedUpVm,
     /// The VM's specification, with the paths, bridges and nodes of the site that wrote it.
-    pub spec: VmSpec,
+    pub spec: Spec,
     /// The VM's files, in the order of [`record::paths`].
     pub files: Vec<File>,
 }
@@ -70,7 +70,7 @@ impl Described {
         let record =
             v1::BackedUpVm::decode(vm.description.as_slice()).map_err(|it| invalid(vm, it))?;
         let spec = v1::VmSpec { name: vm.name.clone(), ..record.spec.clone().unwrap_or_default() };
-        let spec = VmSpec::try_from(spec).map_err(|it| invalid(vm, it))?;
+        let spec = Spec::try_from(spec).map_err(|it| invalid(vm, it))?;
         if spec.disks.iter().any(is_cd) {
             return Err(invalid(vm, "it has a CD among its files"));
         }
@@ -118,7 +118,7 @@ pub fn network_name(nic: &v1::Nic, on: &v1::NicNetwork) -> String {
     name.cloned().unwrap_or_default()
 }
 
-fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
+fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
     let disks = spec.disks.iter().zip(&record.disks).enumerate().map(|(index, (disk, was))| File {
         name: disk_file(index, disk),
         slot: u32::try_from(disk.slot_at(index)).ok().filter(|_| !disk.read_only),

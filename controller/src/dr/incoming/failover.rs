@@ -187,7 +187,7 @@ fn preview(
     for (id, recovered) in replication.vms.keys().zip(&mut report.vms) {
         let sent = vm_of(replication, point, *id)?;
         let (vm, notes) = Arrival::of(state, replication, plan.as_ref()).draft(sent)?;
-        recovered.started_as = vm.spec.name;
+        recovered.started_as = vm.spec.base.name;
         recovered.point.clone_from(&point.summary);
         recovered.rpo_ms = report.begun_ms.saturating_sub(until_ms);
         report.notes.extend(notes);

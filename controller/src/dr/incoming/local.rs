@@ -13,7 +13,7 @@ use bellwether_core::{HardwareChange, State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::{NicSpec, VmSpec};
+use bellwether_types::vm::{NicSpec, Spec};
 use bellwether_types::{Arbiter, ClusterId, Mac, VmId, VmRules};
 use tonic::{Code, Status};
 
@@ -31,7 +31,7 @@ const ALTERNATIVES_MAX: usize = 32;
 /// A VM as it would be at this site.
 #[derive(Clone, Debug)]
 pub struct LocalVm {
-    pub spec: VmSpec,
+    pub spec: Spec,
     pub changes: Vec<HardwareChange>,
     pub rules: VmRules,
     pub arbiter: Arbiter,
@@ -127,7 +127,9 @@ impl<'a> Arrival<'a> {
         notes.extend(self.state.drop_conflicting_rules(&mut vm));
         notes.extend(self.drop_impossible_changes(&mut vm, &record));
         // Accept no CD by path, because the other site could then name any file on this site's hosts.
-        notes.extend(record::insert_cd(self.state, &mut vm.spec, &record, |_| false));
+        for (cd, _) in record::cds(&record) {
+            notes.extend(record::insert_cd(self.state, &mut vm.spec, cd, |_| false));
+        }
         if self.state.check_macs_free(id, &vm.spec, &[]).is_err() {
             notes.push("another VM at this site has one of its MAC addresses".into());
         }
@@ -151,6 +153,7 @@ impl<'a> Arrival<'a> {
         let stays = |other: &&VmId| !self.is_in_group_of(kept.id, **other);
         vm.rules.start_after.extend(kept.rules.start_after.iter().filter(stays));
         if !record.is_complete {
+            vm.profile.monitor.clone_from(&kept.profile.monitor);
             vm.profile.quarantine =
                 vm.profile.quarantine.take().or_else(|| kept.profile.quarantine.clone());
             vm.changes = kept.changes.iter().filter(|it| it.is_portable()).cloned().collect();

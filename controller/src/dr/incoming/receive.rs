@@ -176,6 +176,7 @@ impl<'a> Inbound<'a> {
             layout.direct(vm.id, sent, &record);
             sent.memory = None;
             self.memory.sizes_mib.insert(vm.id, vm.spec.memory_mib);
+            self.memory.holes_mib.insert(vm.id, vm.spec.possible_memory_mib() - vm.spec.memory_mib);
             placed.insert(vm.id, record);
         }
         // `attempt` is non-zero for a switchover's final point. The guests are paused while that point is sent, so do
@@ -252,6 +253,8 @@ fn member(replication: &Replication, vm_id: &str) -> Result<VmId, Status> {
 pub struct Memory {
     /// The memory size of each VM that a point has described so far.
     pub sizes_mib: BTreeMap<VmId, u64>,
+    /// The memory that can still be added to each VM, which is a hole in its state file.
+    pub holes_mib: BTreeMap<VmId, u64>,
     lengths: BTreeMap<VmId, u64>,
 }
 
@@ -273,7 +276,8 @@ impl Memory {
         let largest_mib = state.nodes.values().map(|node| node.memory_mib).max().unwrap_or(0);
         let memory_mib = self.sizes_mib.get(&id).map_or(largest_mib, |it| largest_mib.min(*it));
         let limit = memory_mib.saturating_mul(STATE_FILE_FACTOR << 20);
-        if end.saturating_sub(STATE_FILE_EXTRA_BYTES) > limit {
+        let hole = self.holes_mib.get(&id).map_or(0, |mib| mib << 20);
+        if end.saturating_sub(STATE_FILE_EXTRA_BYTES + hole) > limit {
             return Err(Status::resource_exhausted(format!(
                 "a state file has grown to over {STATE_FILE_FACTOR} times the VM's memory; switch over when the \
                  guest is less busy, or with --cold"

@@ -15,7 +15,7 @@ use bellwether_core::placement::planner::{PlacementRequest, Planner, urgency};
 use bellwether_core::readiness::{Probe, ProbeResult, Status as Readiness};
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{ClusterId, NodeId, VmId};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -60,7 +60,7 @@ struct Read {
 }
 
 struct Tested {
-    spec: VmSpec,
+    spec: Spec,
     at_ms: u64,
     result: ProbeResult,
 }

@@ -145,7 +145,7 @@ fn a_plain_bridge_or_tap_needs_a_mapping() {
             "{refused}"
         );
         state.dr.sites.get_mut(&PEER).unwrap().networks.insert("br7".into(), "lan".into());
-        let nics = local(&state, &vm, None).unwrap().spec.nics;
+        let nics = local(&state, &vm, None).unwrap().spec.base.nics;
         assert_eq!((nics[0].bridge.as_str(), nics[0].options.tap.as_str()), ("bwbr1", ""));
     }
 }

@@ -82,6 +82,10 @@ pub fn describe_memory(vm: &Vm, described: &mut v1::ReplicaVm) {
     if vm.place != Place::Stopped {
         described.processor = vm.shown.as_ref().map(v1::Processor::from);
         described.needs = vm.needs.iter().cloned().collect();
+        // A site of release 0.2 would ignore the revision in the record.
+        described.needs.extend(
+            vm.spec.is_revised().then(|| bellwether_types::capability::MACHINE_REVISION_2.into()),
+        );
     }
 }
 

@@ -188,6 +188,16 @@ async fn check_arrival(
     {
         return Err(cannot_keep_changes(&name));
     }
+    let revised = vms.iter().find_map(|it| {
+        Some((it.name.clone(), controller.state().find_vm(&it.vm_id)?.spec.revised_feature()?))
+    });
+    if let Some((name, feature)) = revised
+        && link::is_release_0_2(controller, replication.peer).await?
+    {
+        return Err(Status::failed_precondition(format!(
+            "VM {name} has {feature}, which the other site's release lacks; upgrade that site first"
+        )));
+    }
     let request = v1::CheckArrivalRequest { of: Some(generation(replication)), vms, cold };
     let mut client = link::client(controller, replication.peer).await?;
     let reply = client.check_arrival(within(CALL_TIMEOUT, request)).await;

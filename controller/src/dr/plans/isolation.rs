@@ -114,7 +114,7 @@ pub fn add_nics(
         (nic.bridge, nic.options.vlan) = (network.bridge.clone(), network.vlan);
         nic.options.tap.clear();
         nic.mac = Some(old_mac);
-        let alone = VmSpec { nics: vec![nic.clone()], ..copy.spec.clone() };
+        let alone = copy.spec.clone().map(|it| VmSpec { nics: vec![nic.clone()], ..it });
         if state.check_macs_free(copy.id, &alone, &[]).is_err() {
             nic.mac = None;
             notes.push(format!(

@@ -44,6 +44,7 @@ enum Problem {
     NotReady(Protection),
     MaybeNotReady(Protection),
     HeartbeatLost,
+    ApplicationFailed,
     ViolatesHardRule,
     ViolatesSoftRule,
 }
@@ -105,6 +106,12 @@ impl Problem {
                 "have lost their guests' heartbeats",
                 "Check the guest and its agent with `bell vm console NAME`.",
             ),
+            Self::ApplicationFailed => (
+                Level::Warn,
+                "has a failed application",
+                "have failed applications",
+                "See why with `bell vm show NAME`.",
+            ),
             Self::ViolatesHardRule => (
                 Level::Warn,
                 "violates a hard placement rule",
@@ -159,6 +166,8 @@ impl Summary {
             self.note(Problem::Down, name, vm.pending.as_deref().unwrap_or(reason));
         } else if seen == VmState::Running && vm.profile.heartbeat_lost {
             self.note(Problem::HeartbeatLost, name, "");
+        } else if seen == VmState::Running && vm.has_failed_application() {
+            self.note(Problem::ApplicationFailed, name, "");
         }
     }
 

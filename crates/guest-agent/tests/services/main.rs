@@ -5,6 +5,7 @@
 mod client;
 mod freeze;
 mod heartbeat;
+mod monitor;
 mod polling;
 mod real_agent;
 mod rig;

@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_guest_agent::{AgentError, GUEST_FILE, HOST_FILE, Health};
+use bellwether_guest_agent::{AgentError, GUEST_FILE, HOST_FILE, Health, Monitor};
 use bellwether_test_support::wait::wait_until;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -137,4 +137,22 @@ async fn qemu_ga_with_blocked_commands_still_reports_the_rest() {
     assert_eq!(rig.services.report().health, Health::Ok);
     assert!(!agent.path(HOST_FILE).exists());
     assert!(matches!(rig.services.shut_down().await, Err(AgentError::Refused(_))));
+}
+
+#[tokio::test]
+async fn qemu_ga_runs_the_monitors_command() {
+    let allowed = [&BASIC[..], &["guest-exec", "guest-exec-status"]].concat();
+    let (rig, agent) = (Rig::start(), RealAgent::start(&allowed));
+    agent.connect(&rig).await;
+    rig.services.set_monitor(Some(Monitor {
+        command: r#"test -e "/run/it's up" || exit 3"#.into(),
+        interval: Duration::from_secs(1),
+        failures: 1,
+        start_period: Duration::ZERO,
+        restart: false,
+    }));
+    let failed = ("failed", "its check exited with status 3".to_owned());
+    wait_until("a failure", || rig.services.application() == failed).await;
+    fs::write(agent.path("/run/it's up"), "").unwrap();
+    wait_until("the recovery", || rig.services.application().0 == "ok").await;
 }

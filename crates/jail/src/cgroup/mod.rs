@@ -71,14 +71,13 @@ impl Groups {
     /// reused.
     pub fn create(&self, name: &str, limits: &Limits) -> io::Result<Group> {
         let mut group = self.open(name);
-        let Directories { is_v2, memory, pids, cpu } = &group.directories;
+        let Directories { memory, pids, cpu, .. } = &group.directories;
         let mut locks = vec![create_locked(memory)?, create_locked(pids)?];
         if !fs::read(pids.join(PROCS))?.is_empty() {
             let text = format!("the cgroup `{}` is in use by another process", pids.display());
             return Err(io::Error::new(ErrorKind::AlreadyExists, text));
         }
-        let memory_file = if *is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
-        write(memory, memory_file, limits.memory_bytes)?;
+        write(memory, group.memory_file(), limits.memory_bytes)?;
         write(pids, "pids.max", limits.tasks.min(TASKS_MAX))?;
         // If the host has no cpu controller, skip the CPU weight, so that the process can still start. A CPU limit is
         // never skipped.
@@ -131,6 +130,17 @@ pub struct Group {
 }
 
 impl Group {
+    fn memory_file(&self) -> &'static str {
+        if self.directories.is_v2 { "memory.max" } else { "memory.limit_in_bytes" }
+    }
+
+    /// Raises the memory limit to `bytes`, unless it is higher.
+    pub fn raise_memory(&self, bytes: u64) -> io::Result<()> {
+        let (directory, file) = (&self.directories.memory, self.memory_file());
+        let now = fs::read_to_string(directory.join(file))?.trim().parse().unwrap_or(u64::MAX);
+        if now < bytes { write(directory, file, bytes) } else { Ok(()) }
+    }
+
     /// Moves a process into this group. The process must not have real-time threads yet.
     pub fn add(&self, pid: u32) -> io::Result<()> {
         self.used().try_for_each(|path| write(path, PROCS, pid))

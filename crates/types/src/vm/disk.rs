@@ -381,6 +381,22 @@ impl DiskSpec {
     }
 }
 
+impl DiskSpec {
+    /// Takes the option `sector-size` out of a disk's properties, because it belongs to the VM's extensions. Returns
+    /// the other properties, and whether the sectors have 4096 bytes.
+    pub fn take_sector_size(text: &str) -> Result<(String, Option<bool>), String> {
+        let (mut others, mut are_large) = (Vec::new(), None);
+        for part in split_at_single_commas(text) {
+            match (part.strip_prefix("sector-size="), are_large) {
+                (None, _) => others.push(part.replace(',', ",,")),
+                (Some(size @ ("512" | "4096")), None) => are_large = Some(size == "4096"),
+                _ => return Err("give sector-size once, as 512 or 4096".into()),
+            }
+        }
+        Ok((others.join(","), are_large))
+    }
+}
+
 /// Splits a list of properties. Two commas stand for one that is part of a value, as in QEMU.
 fn split_at_single_commas(text: &str) -> Vec<String> {
     let (mut parts, mut part) = (Vec::new(), String::new());

@@ -146,8 +146,8 @@ impl VmSpec {
         let hardware = &self.options.hardware;
         if let Some(feature) = self.pc_feature().filter(|_| !hardware.is_pc()) {
             return Err(format!(
-                "{feature} needs the machine type pc-1, and this VM has {}; the type is chosen \
-                 when a VM is created",
+                "{feature} needs the machine type pc-1, and this VM has {}; change the type \
+                 with `--machine pc-1`",
                 hardware.machine
             ));
         }
@@ -172,7 +172,8 @@ impl VmSpec {
                 .into());
         }
         let count = |bus| self.disks.iter().filter(|disk| disk.options.bus == bus).count();
-        if count(DiskBus::Cdrom) > 1 {
+        let seconds = self.disks.iter().filter(|disk| disk.is_second_cd()).count();
+        if count(DiskBus::Cdrom) - seconds > 1 {
             return Err("the CD drive holds one CD; attach other images as read-only disks".into());
         }
         if count(DiskBus::Nvram) > 1 {

@@ -1,16 +1,21 @@
 //! The specification of a VM with its disks, NICs and hardware.
 //!
-//! The structs of this module gain fields as the hardware grows, so build their options with `..Default::default()`.
+//! [`Spec`] is the whole specification. It wraps the released [`VmSpec`], and new settings go into its [`Extensions`].
 //! The structs of the same names at the crate's root keep the fields of the first release, and convert to and from
-//! these.
+//! this module's.
 
 pub(crate) mod disk;
+mod extensions;
 mod hardware;
 pub(crate) mod nic;
+mod os;
 pub(crate) mod spec;
 
 pub use disk::{DiskOptions, DiskSpec};
+pub use extensions::{CLOCK_OFFSET_MINUTES_MAX, LARGE_SECTOR_BYTES, SECOND_CD_SERIAL};
+pub use extensions::{Extensions, MachineName, Revision, Spec};
 pub use hardware::{BootDevice, DiskBus, Display, Firmware, Hardware, MachineType, NicModel};
 pub use hardware::{NVRAM_BYTES, OVMF_PATHS};
 pub use nic::{NicOptions, NicSpec};
+pub use os::Os;
 pub use spec::{VmOptions, VmSpec};

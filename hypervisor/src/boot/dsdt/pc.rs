@@ -31,7 +31,7 @@ pub(super) fn code(platform: &Platform) -> Code {
     let devices = Code::from_iter([
         pci_bridge(platform),
         links(),
-        (0..platform.vcpus).map(processor).collect(),
+        (0..platform.vcpus).map(|id| super::processor(id, &Code(Vec::new()))).collect(),
         motherboard(),
         super::generation_id(),
         super::vm_clock(&hidden),
@@ -174,13 +174,6 @@ fn any_pci_irq() -> Code {
     Code(
         header.into_iter().chain(layout::PCI_IRQS.into_iter().flat_map(u32::to_le_bytes)).collect(),
     )
-}
-
-/// Encodes `Processor (Cnnn, id, 0, 0) {}`, which the `acpi_tables` crate lacks. Newer ACPI versions use an ACPI0007
-/// device instead, but old guests do not know that device.
-fn processor(id: u8) -> Code {
-    const LENGTH: u8 = 11;
-    Code([&[0x5b, 0x83, LENGTH], format!("C{id:03X}").as_bytes(), &[id, 0, 0, 0, 0, 0]].concat())
 }
 
 /// The ranges in which a guest must not place BARs.

@@ -1,4 +1,5 @@
 //! The AHCI 1.3 controller of `pc-1`. The CD drive is on port 0, and the SATA disk in slot N is on port N + 1.
+//! Machine revision 2 has a second CD drive after those.
 //!
 //! The controller does no I/O itself. It turns commands into requests for each disk's worker ([`Block::submit`]), which
 //! checks the gate and the limits and tracks changes as it does for virtio. Only ports with a device are implemented,
@@ -39,6 +40,7 @@ const CLASS: u32 = 0x01_0601;
 const BAR: u8 = 5;
 const BAR_BYTES: u32 = 0x1000;
 const CD_PORT: u8 = 0;
+const SECOND_CD_PORT: u8 = 1 + bellwether_types::DISKS_MAX as u8;
 
 const CAP: u64 = 0x00;
 const GHC: u64 = 0x04;
@@ -83,6 +85,10 @@ impl Ahci {
         let ports = BTreeMap::from([(CD_PORT, Port::cd_drive(CD_PORT))]);
         let (config, state) = (config.into(), State { is_interrupt_enabled: false, ports }.into());
         Arc::new_cyclic(|this| Self { this: this.clone(), memory, gate, line, config, state })
+    }
+
+    pub fn add_second_drive(&self) {
+        self.state().ports.insert(SECOND_CD_PORT, Port::cd_drive(SECOND_CD_PORT));
     }
 
     /// Starts the waiting commands if the vCPU gate is open. Call this whenever the gate opens.
@@ -202,6 +208,7 @@ fn port_at(offset: u64) -> Option<u8> {
 
 fn port_of(block: &Block) -> u8 {
     match block.disk().bus() {
+        DiskBus::Cdrom if block.disk().is_second_cd() => SECOND_CD_PORT,
         DiskBus::Cdrom => CD_PORT,
         _ => 1 + block.disk().index() as u8,
     }
@@ -234,7 +241,7 @@ impl DiskController for Ahci {
                 drive.unload();
             }
         });
-        state.ports.retain(|number, port| *number == CD_PORT || port.disk.is_some());
+        state.ports.retain(|_, port| matches!(port.device, DeviceV1::Cd(_)) || port.disk.is_some());
         drop(state);
         // A read that was running fails now, because the drive is empty.
         self.wake();

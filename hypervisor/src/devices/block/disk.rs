@@ -18,7 +18,7 @@ use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Tracker;
 pub use bellwether_types::size::SECTOR_BYTES;
-use bellwether_types::vm::{DiskBus, DiskSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, LARGE_SECTOR_BYTES, SECOND_CD_SERIAL};
 use bellwether_types::{Discard, DiskFormat};
 use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 
@@ -40,9 +40,9 @@ pub enum DiskError {
     #[error("disk {path} is neither a file nor a block device")]
     Kind { path: PathBuf },
     #[error(
-        "disk {path} has {bytes} bytes, which is not a multiple of {SECTOR_BYTES}; is it a raw image?"
+        "disk {path} has {bytes} bytes, which is not a multiple of {sector_bytes}; is it a raw image?"
     )]
-    Size { path: PathBuf, bytes: u64 },
+    Size { path: PathBuf, bytes: u64, sector_bytes: u64 },
     #[error("disk {path} is empty")]
     Empty { path: PathBuf },
     #[error("disk {path} is still being restored from a backup; wait until that is complete")]
@@ -112,6 +112,8 @@ pub struct Disk {
     image: Option<Qcow2>,
     /// The current size, which a resize can change.
     sectors: AtomicU64,
+    /// The sector size that the guest is told. Requests count in units of 512 bytes regardless.
+    sector_bytes: u64,
     read_only: bool,
     serial: String,
     discard: Discard,
@@ -171,7 +173,7 @@ impl Disk {
             return Err(DiskError::Empty { path });
         }
         if !is_cd && !bytes.is_multiple_of(SECTOR_BYTES) {
-            return Err(DiskError::Size { path, bytes });
+            return Err(DiskError::Size { path, bytes, sector_bytes: SECTOR_BYTES });
         }
         let filling = Filling::open(&path).map_err(failed)?;
         if spec.read_only && filling.is_active() {
@@ -188,6 +190,7 @@ impl Disk {
             may_be_cephfs,
             image,
             sectors: AtomicU64::new(bytes / SECTOR_BYTES),
+            sector_bytes: SECTOR_BYTES,
             read_only: spec.read_only,
             serial: spec.serial_at(index),
             discard: spec.options.discard,
@@ -200,20 +203,44 @@ impl Disk {
         })
     }
 
-    /// Switches to direct I/O, unless the storage rejects the 512-byte requests that guests make.
+    pub fn with_large_sectors(mut self, are_large: bool) -> Result<Self, DiskError> {
+        self.sector_bytes = if are_large { LARGE_SECTOR_BYTES } else { SECTOR_BYTES };
+        self.check_size(self.bytes()).map(|()| self)
+    }
+
+    pub fn sector_bytes(&self) -> u64 {
+        self.sector_bytes
+    }
+
+    pub fn has_large_sectors(&self) -> bool {
+        self.sector_bytes > SECTOR_BYTES
+    }
+
+    fn check_size(&self, bytes: u64) -> Result<(), DiskError> {
+        if bytes.is_multiple_of(self.sector_bytes) {
+            return Ok(());
+        }
+        Err(DiskError::Size { path: self.path.clone(), bytes, sector_bytes: self.sector_bytes })
+    }
+
+    pub fn is_second_cd(&self) -> bool {
+        self.bus == DiskBus::Cdrom && self.serial == SECOND_CD_SERIAL
+    }
+
+    /// Switches to direct I/O, unless the storage has larger sectors than the guest.
     ///
     /// The disk is not locked yet, so this cannot probe with a write. If the checks here miss that the storage needs
     /// larger requests, the worker falls back to buffered I/O at the first refused request.
     pub fn bypass_cache(&self) -> io::Result<()> {
-        if let Some(bytes) = sector_bytes(&self.file).filter(|it| *it > SECTOR_BYTES) {
+        if let Some(bytes) = sector_bytes(&self.file).filter(|it| *it > self.sector_bytes) {
             return Err(io::Error::other(format!("its storage has sectors of {bytes} bytes")));
         }
         let flags = fcntl_getfl(&self.file)?;
         fcntl_setfl(&self.file, flags | OFlags::DIRECT)?;
         // Test direct I/O with a read. Read where the file has data, because a read of a hole succeeds at any
         // alignment.
-        let data = data_from(&self.file, 0).unwrap_or(0) / SECTOR_BYTES * SECTOR_BYTES;
-        let mut sector = AlignedBuf::new(SECTOR_BYTES as usize);
+        let data = data_from(&self.file, 0).unwrap_or(0) / self.sector_bytes * self.sector_bytes;
+        let mut sector = AlignedBuf::new(self.sector_bytes as usize);
         self.file.read_exact_at(sector.as_mut_slice(), data).inspect_err(|_| {
             let _cached_again = fcntl_setfl(&self.file, flags);
         })
@@ -246,17 +273,17 @@ impl Disk {
     /// table has it too.
     pub fn has_boot_loader(&self) -> Result<bool, DiskError> {
         let start = self.sector_at(0).map_err(|source| self.unreadable(source))?;
-        Ok(start.as_slice().ends_with(&[0x55, 0xaa]) && start.as_slice()[0] != 0)
+        Ok(start.as_slice()[510..512] == [0x55, 0xaa] && start.as_slice()[0] != 0)
     }
 
     /// The content of one sector.
     pub fn sector(&self, number: u64) -> Result<Vec<u8>, DiskError> {
-        let sector = self.sector_at(number * SECTOR_BYTES);
+        let sector = self.sector_at(number * self.sector_bytes);
         sector.map(|it| it.as_slice().to_vec()).map_err(|source| self.unreadable(source))
     }
 
     fn sector_at(&self, offset: u64) -> io::Result<AlignedBuf> {
-        let mut start = AlignedBuf::new(SECTOR_BYTES as usize);
+        let mut start = AlignedBuf::new(self.sector_bytes as usize);
         match &self.image {
             None => self.file.read_exact_at(start.as_mut_slice(), offset)?,
             Some(image) => image.read_exact_at(start.as_mut_slice(), offset)?,
@@ -328,9 +355,7 @@ impl Disk {
     pub fn resize(&self, bytes: u64) -> Result<(), DiskError> {
         let path = || self.path.clone();
         let now = self.sectors() * SECTOR_BYTES;
-        if !bytes.is_multiple_of(SECTOR_BYTES) {
-            return Err(DiskError::Size { path: path(), bytes });
-        }
+        self.check_size(bytes)?;
         if self.read_only || bytes < now {
             return Err(DiskError::Shrink { path: path(), bytes, now });
         }

@@ -57,7 +57,11 @@ use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::saved::SavedDevice;
-use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, QueueV1, VirtioDevice, read_image};
+use super::virtio::suppression::negotiate;
+use super::virtio::{
+    FEATURE_EVENT_INDEX, FEATURE_INDIRECT, FEATURE_VERSION_1, Link, QueueV1, VirtioDevice,
+    read_image,
+};
 use crate::GuestMemory;
 use inbox::Inbox;
 use limits::Limits;
@@ -374,7 +378,7 @@ fn config_of(disk: &Disk, queues: usize) -> [u8; 60] {
     put(0, &disk.sectors().to_le_bytes());
     // A request's header and status take two descriptors of the queue.
     put(12, &(u32::from(QUEUE_SIZES[0]) - 2).to_le_bytes());
-    put(20, &(SECTOR_BYTES as u32).to_le_bytes());
+    put(20, &(disk.sector_bytes() as u32).to_le_bytes());
     put(34, &(queues as u16).to_le_bytes());
     let sectors_max = (RANGE_BYTES_MAX / SECTOR_BYTES) as u32;
     if disk.unmaps() {
@@ -412,6 +416,7 @@ impl VirtioDevice for Block {
             | access
             | discard
             | queues
+            | self.shared.link().map_or(0, |link| link.if_revised(FEATURE_EVENT_INDEX))
     }
 
     fn queue_sizes(&self) -> &[u16] {
@@ -431,7 +436,12 @@ impl VirtioDevice for Block {
         &self.doorbells[..self.queues()]
     }
 
-    fn activate(&self, features: u64, queues: Vec<Option<Queue>>) {
+    fn restore_features(&self, features: u64) {
+        self.shared.active().iter_mut().for_each(|active| negotiate(&mut active.queues, features));
+    }
+
+    fn activate(&self, features: u64, mut queues: Vec<Option<Queue>>) {
+        negotiate(&mut queues, features);
         let has_flush = features & FEATURE_FLUSH != 0;
         *self.shared.active() = Active::new(queues, has_flush, false);
     }

@@ -117,8 +117,8 @@ struct Worker<'a> {
     is_syncing: bool,
     /// Set if a request has failed with a storage error during the current call of `serve`.
     is_refused: bool,
-    /// For each queue, whether it has completed requests that the driver has not been notified of.
-    has_answered: [bool; QUEUES_MAX],
+    /// For each queue, how many completed requests the driver has not been notified of.
+    answered: [usize; QUEUES_MAX],
     /// The gate hold to ignore while failed requests are being retried.
     despite: Option<Hold>,
     suppressed: Suppressed,
@@ -140,7 +140,7 @@ impl<'a> Worker<'a> {
             unsynced: Vec::new(),
             is_syncing: false,
             is_refused: false,
-            has_answered: [false; QUEUES_MAX],
+            answered: [0; QUEUES_MAX],
             despite: None,
             suppressed: Suppressed::default(),
             storage_polling: Polling::default(),
@@ -227,10 +227,10 @@ impl<'a> Worker<'a> {
     }
 
     fn notify(&mut self, active: &Active) {
-        let answered = std::mem::take(&mut self.has_answered);
+        let answered = std::mem::take(&mut self.answered);
         for (index, queue) in active.queues.iter().enumerate() {
-            let Some(queue) = queue.as_ref().filter(|_| answered[index]) else { continue };
-            if wants_interrupt(queue, &self.shared.memory) {
+            let Some(queue) = queue.as_ref().filter(|_| answered[index] > 0) else { continue };
+            if wants_interrupt(queue, &self.shared.memory, answered[index]) {
                 self.shared.link().inspect(|link| link.notify_queue(index));
             }
         }
@@ -440,7 +440,7 @@ impl<'a> Worker<'a> {
             && active.queues[queue]
                 .as_mut()
                 .is_some_and(|ring| ring.add_used(memory, head, written + 1).is_ok());
-        self.has_answered[queue] |= is_answered;
+        self.answered[queue] += usize::from(is_answered);
         if !is_answered {
             self.break_queue(active, "the status byte or used ring is outside guest memory");
         }

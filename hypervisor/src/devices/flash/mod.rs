@@ -16,9 +16,11 @@
 //! which erases and rewrites the store's header. If the disk held the erased header at a power cut, OVMF would discard
 //! all variables.
 
+mod kept;
 mod saved;
 mod store;
 
+pub use kept::Wanted;
 pub use saved::{FlashV1, Mode, Stored};
 pub use store::is_firmware_volume;
 
@@ -52,6 +54,8 @@ pub struct Flash {
     memory: GuestMemory,
     /// The NVRAM disk. Without one, the variables are lost when the VM stops.
     nvram: Option<Nvram>,
+    /// Set if the firmware comes from the NVRAM disk too.
+    firmware: Option<Wanted>,
     state: Mutex<FlashV1>,
     warnings: Warnings,
 }
@@ -60,7 +64,30 @@ impl Flash {
     pub const RANGE: std::ops::Range<u64> = FLASH..FLASH + VARIABLES_BYTES;
 
     pub fn new(vm: Arc<Vm>, memory: GuestMemory, nvram: Option<Nvram>) -> Self {
-        Self { vm, memory, nvram, state: Mutex::default(), warnings: Warnings::default() }
+        Self {
+            vm,
+            memory,
+            nvram,
+            firmware: None,
+            state: Mutex::default(),
+            warnings: Warnings::default(),
+        }
+    }
+
+    /// Has the flash keep the firmware on the NVRAM disk, if there is one.
+    pub fn keeping(self, firmware: Option<Wanted>) -> Self {
+        Self { firmware: firmware.filter(|_| self.nvram.is_some()), ..self }
+    }
+
+    /// Whether [`Self::load`] also loads the firmware's code.
+    pub fn loads_firmware(&self) -> bool {
+        self.firmware.is_some()
+    }
+
+    /// Whether the running firmware is known to be on the NVRAM disk. This never waits for that disk.
+    pub fn has_kept_firmware(&self) -> bool {
+        self.loads_firmware()
+            && self.state.try_lock().is_ok_and(|it| it.stored == Stored::Formatted)
     }
 
     /// Prepares a cold boot. If the NVRAM disk has variables, they replace the template in guest memory. Returns the
@@ -114,13 +141,15 @@ impl Flash {
     }
 
     fn read_disk(&self, state: &mut FlashV1, nvram: &Nvram) -> io::Result<()> {
-        state.stored = match store::read(nvram)? {
-            Some(content) => {
-                self.memory.write_slice(&content, GuestAddress(FLASH)).map_err(io::Error::other)?;
-                Stored::Formatted
-            }
-            None => Stored::Blank,
-        };
+        let stored = store::read(nvram)?;
+        if let Some(wanted) = self.firmware {
+            kept::choose(nvram, wanted, stored.as_deref())?
+                .load(&self.memory)
+                .map_err(io::Error::other)?;
+        } else if let Some(content) = &stored {
+            self.memory.write_slice(content, GuestAddress(FLASH)).map_err(io::Error::other)?;
+        }
+        state.stored = if stored.is_some() { Stored::Formatted } else { Stored::Blank };
         Ok(())
     }
 

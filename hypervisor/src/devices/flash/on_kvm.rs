@@ -19,6 +19,7 @@ use crate::nvram::Area;
 /// A VM that is about to boot. Its flash holds a template of the UEFI variable store.
 struct Rig {
     flash: Flash,
+    nvram: Nvram,
     block: Arc<Block>,
     faults: Arc<DiskFaults>,
 }
@@ -49,7 +50,7 @@ impl Rig {
         let found = Arc::clone(&block);
         let nvram = Nvram::new(move || Some(Arc::clone(&found)), Arc::clone(&faults));
         let vm = Arc::new(Vm::new(&Arc::new(ram)).unwrap());
-        Self { flash: Flash::new(vm, memory, Some(nvram)), block, faults }
+        Self { flash: Flash::new(vm, memory, Some(nvram.clone())), nvram, block, faults }
     }
 
     fn running(file: &NamedTempFile) -> Self {
@@ -227,7 +228,7 @@ fn the_golden_disk_has_only_the_boot_entry_that_ovmf_made() {
     let file = golden_disk("tests/golden/devices/uefi-nvram.v1.zst");
     let (store, name) = (after_power_cut(&file), b"B\0o\0o\0t\x000\x000\x000\x000\0");
     assert!(store.windows(name.len()).any(|found| found == name));
-    assert!(!crate::boot::uefi::has_guest_entry(&store));
+    assert!(!crate::boot::uefi::variables::has_guest_entry(&store));
 }
 
 #[test]
@@ -240,4 +241,28 @@ fn the_golden_state_is_restored_and_one_with_an_impossible_block_is_refused() {
     flash.restore(&state).unwrap();
     assert_eq!(encode(None, &flash.save()).unwrap().bytes, golden.bytes);
     assert!(flash.restore(&FlashV1 { pending: vec![BLOCKS as u8], ..state }).is_err());
+}
+
+#[test]
+fn a_kept_firmware_outlasts_the_tpm_and_lost_keys_until_it_is_updated() {
+    let file = blank_disk();
+    let rig = Rig::running(&file);
+    let plain = crate::boot::uefi::Ovmf::installed(false).unwrap().variables;
+    let choose = |is_kept| {
+        kept::choose(&rig.nvram, kept::Wanted { secure_boot: true, is_kept }, Some(&plain))
+    };
+    // It is large enough to lie in all three ranges.
+    let mut code = Vec::from_iter((0..2400 << 10).map(|at: u32| (at % 251) as u8));
+    code.resize(layout::CODE_BYTES as usize, 0xff);
+    kept::write(&rig.nvram, &code, true).unwrap();
+    for copy in [0, 1 << 20] {
+        rig.nvram.write(Area::Tpm, copy, &vec![1; 512 << 10]).unwrap();
+    }
+    let found = choose(true).unwrap();
+    assert!(found.code == code && crate::boot::uefi::variables::has_keys(&found.variables));
+
+    rig.nvram.write(Area::Tpm, 512 << 10, &[0; 4096]).unwrap();
+    assert!(choose(true).is_err_and(|it| it.to_string().contains("--update-firmware")));
+    let updated = choose(false).unwrap().code;
+    assert!(updated != code && choose(true).unwrap().code == updated);
 }

@@ -56,7 +56,7 @@ pub fn write(nvram: &Nvram, offset: u64, part: &[u8]) -> io::Result<()> {
     write_durably(nvram, CONTENT_AT + offset, part)
 }
 
-fn write_durably(nvram: &Nvram, offset: u64, data: &[u8]) -> io::Result<()> {
+pub fn write_durably(nvram: &Nvram, offset: u64, data: &[u8]) -> io::Result<()> {
     nvram.write(Area::Uefi, offset, data)?;
     nvram.flush()
 }

@@ -7,6 +7,7 @@
 
 mod announce;
 mod limits;
+mod merge;
 mod pairs;
 mod saved;
 mod uplink;
@@ -22,7 +23,7 @@ pub(super) use uplink::{FRAME_BYTES_MIN, PACKET_BYTES_MAX, Uplink};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bellwether_tap::{HEADER_BYTES, TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6};
@@ -34,7 +35,9 @@ use vmm_sys_util::eventfd::EventFd;
 use super::counters::NETWORK_RECEIVED;
 use super::saved::SavedDevice;
 use super::virtio::engine::{Backend, Broken, Engine, EngineV1, Queues};
-use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
+use super::virtio::{
+    FEATURE_EVENT_INDEX, FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image,
+};
 use crate::GuestMemory;
 use crate::clock;
 use crate::gate::Gate;
@@ -58,11 +61,13 @@ const PCI_CLASS: u32 = 0x02_0000;
 
 const FEATURE_CSUM: u64 = 1 << 0;
 const FEATURE_GUEST_CSUM: u64 = 1 << 1;
+const FEATURE_MTU: u64 = 1 << 3;
 const FEATURE_MAC: u64 = 1 << 5;
 const FEATURE_GUEST_TSO4: u64 = 1 << 7;
 const FEATURE_GUEST_TSO6: u64 = 1 << 8;
 const FEATURE_HOST_TSO4: u64 = 1 << 11;
 const FEATURE_HOST_TSO6: u64 = 1 << 12;
+const FEATURE_MERGE: u64 = 1 << 15;
 const FEATURE_STATUS: u64 = 1 << 16;
 const FEATURE_CONTROL: u64 = 1 << 17;
 const FEATURE_ANNOUNCE: u64 = 1 << 21;
@@ -86,6 +91,8 @@ pub struct Net {
     doorbells: Vec<EventFd>,
     /// Number of queues offered to the driver.
     queues: AtomicUsize,
+    /// The MTU that the guest is told; 0 on machine revision 1.
+    mtu: AtomicU16,
     ends: Arc<Ends>,
     announce: Arc<Announce>,
     link: Arc<Link>,
@@ -113,6 +120,7 @@ impl Net {
                 packet: vec![0; PACKET_BYTES_MAX].into_boxed_slice(),
                 is_starved: false,
                 expects_long: false,
+                held: None,
                 limits: limits.share(),
                 announce: Arc::clone(&announce),
                 link: Arc::clone(&link),
@@ -127,7 +135,7 @@ impl Net {
         let _new = ends.engines.set(engines.0.clone());
         let doorbells = pairs::doorbells(&engines.0)?;
         let queues = AtomicUsize::new(doorbells.len());
-        Ok(Self { engines, doorbells, queues, ends, announce, link })
+        Ok(Self { engines, doorbells, queues, mtu: 0.into(), ends, announce, link })
     }
 
     fn queues(&self) -> usize {
@@ -136,6 +144,14 @@ impl Net {
 
     pub fn mac(&self) -> Mac {
         self.ends.uplink.mac
+    }
+
+    pub fn mtu(&self) -> u16 {
+        self.mtu.load(Ordering::SeqCst)
+    }
+
+    pub fn set_mtu(&self, mtu: u16) {
+        self.mtu.store(mtu, Ordering::SeqCst);
     }
 
     /// Changes the link state, and tells the guest.
@@ -232,6 +248,8 @@ struct Cable {
     is_starved: bool,
     /// Set if the last packet for the guest was long. The next one is then received directly into guest memory.
     expects_long: bool,
+    /// A packet that waits for enough mergeable buffers.
+    held: Option<(Vec<u8>, u64)>,
     limits: Limits,
     announce: Arc<Announce>,
     link: Arc<Link>,
@@ -365,9 +383,34 @@ impl Cable {
         Ok(BURST)
     }
 
+    /// Reads the next packet into `body`, or else into the own buffer. Returns its length, if there is one.
+    fn read_tap(&mut self, body: Option<Body<'_>>) -> Result<Option<usize>, Broken> {
+        let tap = &self.ends.uplink.taps[self.pair];
+        let received = match body {
+            Some(body) => body.receive(tap, &mut self.packet),
+            None => tap.receive(&mut self.packet),
+        };
+        match received {
+            Ok(Some(len)) => {
+                self.pay(RECEIVE, len);
+                self.expects_long = len >= LONG_BYTES;
+                Ok(Some(len))
+            }
+            // Reading also fails if the driver has just disabled this pair.
+            Err(_) if self.is_in_use() => Err(Broken::Host("its tap device was removed")),
+            _ => Ok(None),
+        }
+    }
+
     fn receive(&mut self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         for count in 0..BURST {
             if !self.is_in_use() || self.has_reached_limit(RECEIVE) {
+                return Ok(count);
+            }
+            if queues.features & FEATURE_MERGE != 0 {
+                if self.receive_merged(queues)? {
+                    continue;
+                }
                 return Ok(count);
             }
             // A receive buffer has one descriptor for each page of the longest possible packet. Most packets fit into
@@ -379,33 +422,16 @@ impl Cable {
             let body =
                 self.expects_long.then(|| Body::of(&chain.writable, queues.memory)).flatten();
             let body_len = body.as_ref().map(|body| body.len);
-            let tap = &self.ends.uplink.taps[self.pair];
-            let received = match body {
-                Some(body) => body.receive(tap, &mut self.packet),
-                None => tap.receive(&mut self.packet),
+            let received = self.read_tap(body);
+            let Ok(Some(len)) = received else {
+                queues.unpop(RECEIVE);
+                return received.map(|_| count);
             };
-            let len = match received {
-                Ok(Some(len)) => len,
-                Ok(None) => {
-                    queues.unpop(RECEIVE);
-                    return Ok(count);
-                }
-                // The driver has just disabled this pair.
-                Err(_) if !self.is_in_use() => {
-                    queues.unpop(RECEIVE);
-                    return Ok(count);
-                }
-                Err(_) => {
-                    queues.unpop(RECEIVE);
-                    return Err(Broken::Host("its tap device was removed"));
-                }
-            };
-            self.pay(RECEIVE, len);
             if len > expected {
                 queues.unpop(RECEIVE);
                 chain = queues.pop(RECEIVE)?.ok_or(Broken::Available)?;
             }
-            self.expects_long = len >= LONG_BYTES;
+
             // Set the header's `num_buffers`, which is always 1 without mergeable buffers.
             self.packet[10..HEADER_BYTES].copy_from_slice(&1u16.to_le_bytes());
             let own = if body_len.is_some() { len.min(HEAD_BYTES) } else { len };
@@ -443,6 +469,7 @@ impl VirtioDevice for Net {
         FEATURE_VERSION_1
             | has(queues > QUEUES_WITHOUT_CONTROL, FEATURE_CONTROL | FEATURE_ANNOUNCE)
             | has(queues > queues_of(1), FEATURE_MQ)
+            | self.link.if_revised(FEATURE_EVENT_INDEX | FEATURE_MERGE | FEATURE_MTU)
             | FEATURE_INDIRECT
             | FEATURE_MAC
             | FEATURE_STATUS
@@ -466,13 +493,19 @@ impl VirtioDevice for Net {
         }
     }
 
-    /// The configuration space: mac (6 bytes), status (2) and max_virtqueue_pairs (2). Later fields are not offered.
+    /// The configuration space: mac (6 bytes), status (2), max_virtqueue_pairs (2) and mtu (2).
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let bit = |is_set: bool, bit: u16| if is_set { bit } else { 0 };
         let status = bit(self.ends.uplink.has_link(), STATUS_LINK_UP)
             | bit(self.announce.is_asked(), STATUS_ANNOUNCE);
         let pairs = (self.queues() / 2) as u16;
-        let image = [&self.mac().0[..], &status.to_le_bytes(), &pairs.to_le_bytes()].concat();
+        let image = [
+            &self.mac().0[..],
+            &status.to_le_bytes(),
+            &pairs.to_le_bytes(),
+            &self.mtu().to_le_bytes(),
+        ]
+        .concat();
         read_image(&image, offset, data);
     }
 

@@ -6,6 +6,8 @@
 //! 0xc  interrupt flags, cleared by a read                 0xd   the battery is good
 //! ```
 
+use bellwether_types::vm::CLOCK_OFFSET_MINUTES_MAX;
+
 use super::{DateV1, RtcV1};
 use crate::devices::cmos::Time;
 
@@ -92,6 +94,23 @@ impl RtcV1 {
             control: HOURS_24,
             flags: 0,
         }
+    }
+
+    /// Sets a new clock ahead of UTC.
+    pub(super) fn set_ahead(&mut self, minutes: i32) {
+        self.date = DateV1::of(self.date.seconds().saturating_add_signed(i64::from(minutes) * 60));
+    }
+
+    /// The offset from UTC of the time zone whose time the clock shows, within two minutes. `None` for any other time,
+    /// so that a guest's wrong clock does not outlast its reboot.
+    pub(super) fn zone_minutes(&self) -> Option<i32> {
+        const QUARTER_HOUR: i64 = 900;
+        let ahead = self.date.seconds() as i64 - (self.date_ns / SECOND_NS) as i64;
+        let zone = (ahead + QUARTER_HOUR / 2).div_euclid(QUARTER_HOUR) * QUARTER_HOUR;
+        let minutes = i32::try_from(zone / 60).ok()?;
+        let is_zone =
+            ahead.abs_diff(zone) <= 120 && minutes.unsigned_abs() <= CLOCK_OFFSET_MINUTES_MAX;
+        (is_zone && self.is_counting()).then_some(minutes)
     }
 
     /// Whether the selected register belongs to the clock rather than to the plain CMOS memory.
@@ -233,6 +252,18 @@ impl RtcV1 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_offset_of_a_time_zone_is_reported() {
+        for (ahead, zone) in
+            [(0, Some(0)), (-479, Some(-480)), (345, Some(345)), (67, None), (1440, None)]
+        {
+            let mut clock = RtcV1::new(1_800_000_000 * SECOND_NS);
+            clock.set_ahead(ahead);
+            clock.advance(1_800_004_000 * SECOND_NS);
+            assert_eq!(clock.zone_minutes(), zone);
+        }
+    }
 
     /// 2000-02-28 23:59:59 UTC.
     const START_NS: u64 = 951_782_399 * SECOND_NS;

@@ -37,6 +37,15 @@ impl Rtc {
         Self { state, cmos, line, ticker: Ticker::default() }
     }
 
+    pub fn set_ahead(&self, minutes: i32) {
+        self.lock().set_ahead(minutes);
+    }
+
+    /// The offset of the guest's time zone, which the cluster stores for the next boot.
+    pub fn zone_minutes(&self) -> Option<i32> {
+        self.lock().zone_minutes()
+    }
+
     /// Runs `access` on the clock's registers. Then updates the interrupt line, and reschedules the timer thread if the
     /// time of the next interrupt has changed.
     fn access<T>(&self, state: &mut RtcV1, access: impl FnOnce(&mut RtcV1) -> T) -> T {

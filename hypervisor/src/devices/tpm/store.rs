@@ -20,7 +20,9 @@ const HEADER_BYTES: usize = 32;
 const CHECKED_FROM: usize = 16;
 /// The space for each of the two copies of the TPM's state. It is also the offset of the second copy.
 pub const COPY_BYTES: u64 = AREA_BYTES / 2;
-pub const STATE_BYTES_MAX: usize = COPY_BYTES as usize - HEADER_BYTES;
+/// libtpms needs less than 200 KiB. The rest of each copy's space can hold the VM's firmware.
+pub const COPY_BYTES_USED: u64 = COPY_BYTES / 2;
+pub const STATE_BYTES_MAX: usize = COPY_BYTES_USED as usize - HEADER_BYTES;
 
 /// The TPM's area of the NVRAM disk. A call that fails with `WouldBlock` is repeated when the gate is open.
 pub trait Medium: Send {

@@ -20,15 +20,18 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
-use vm_memory::Bytes;
+use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
-use super::suppression::{Suppressed, wants_interrupt};
+use super::suppression::{Suppressed, negotiate, wants_interrupt};
 use super::{Chain, ChainError, Link, Piece, QueueV1};
 use crate::GuestMemory;
 use crate::devices::warnings::Warnings;
 use crate::gate::Gate;
 use crate::kvm::kick::borrow_event;
+
+/// The most queues that one engine serves.
+const QUEUES_MAX: usize = 8;
 
 /// A fatal device error, usually a malformed queue. The device stops until it is reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,8 +68,8 @@ pub trait Backend: Send {
 /// The device's queues, which the thread borrows while it is inside the vCPU gate.
 pub struct Queues<'a> {
     queues: &'a mut [Option<Queue>],
-    /// A bit for each queue with newly used buffers.
-    used: u64,
+    /// The number of newly used buffers in each queue.
+    used: [usize; QUEUES_MAX],
     /// Whether to suppress the driver's notifications for a queue that is being served.
     suppresses: bool,
     suppressed: Suppressed,
@@ -101,10 +104,34 @@ impl Queues<'_> {
         }
     }
 
+    /// Asks for a notification when the driver adds to a queue from which everything was taken. Returns true if it has
+    /// added something already.
+    pub fn await_more(&mut self, queue: usize) -> bool {
+        let ring =
+            self.queues.get_mut(queue).and_then(Option::as_mut).filter(|it| it.event_idx_enabled());
+        ring.is_some_and(|ring| ring.enable_notification(self.memory).unwrap_or(false))
+    }
+
+    pub fn size(&self, queue: usize) -> usize {
+        self.queues.get(queue).and_then(Option::as_ref).map_or(0, |ring| ring.size().into())
+    }
+
+    /// Like `push`, but the driver sees the chain only together with the next one that is pushed.
+    pub fn stage(&mut self, queue: usize, head: u16, written: u32) -> Result<(), Broken> {
+        let Some(ring) = self.queues.get_mut(queue).and_then(Option::as_mut) else { return Ok(()) };
+        let at = ring.used_ring() + 4 + 8 * u64::from(ring.next_used() % ring.size());
+        self.memory
+            .write_obj([head.into(), written], GuestAddress(at))
+            .map_err(|_| Broken::Used)?;
+        ring.set_next_used(ring.next_used().wrapping_add(1));
+        self.used[queue] += 1;
+        Ok(())
+    }
+
     /// Adds a chain to the used ring, with `written` bytes written into it.
     pub fn push(&mut self, queue: usize, head: u16, written: u32) -> Result<(), Broken> {
         let Some(ring) = self.queues.get_mut(queue).and_then(Option::as_mut) else { return Ok(()) };
-        self.used |= 1 << queue;
+        self.used[queue] += 1;
         if self.suppresses {
             self.suppressed.add(queue, ring, self.memory);
         }
@@ -227,7 +254,8 @@ impl Engine {
         &self.numbers
     }
 
-    pub fn activate(&self, features: u64, queues: Vec<Option<Queue>>) {
+    pub fn activate(&self, features: u64, mut queues: Vec<Option<Queue>>) {
+        negotiate(&mut queues, features);
         *self.active() = Some(Active { features, queues, is_broken: false });
         // Wake the thread, so that it also starts to poll the backend's file descriptor (`Backend::host`).
         self.ring();
@@ -265,7 +293,7 @@ impl Engine {
 
     /// Restores the queues. They must match this device and lie in guest memory.
     pub fn restore(&self, state: &EngineV1) -> Result<(), String> {
-        let queues = match &state.queues {
+        let mut queues = match &state.queues {
             None => None,
             Some(queues) if queues.len() != self.doorbells.len() => {
                 return Err(format!(
@@ -280,6 +308,7 @@ impl Engine {
             }
         };
         let (features, is_broken) = (state.features, state.is_broken);
+        queues.iter_mut().for_each(|queues| negotiate(queues, features));
         *self.active() = queues.map(|queues| Active { features, queues, is_broken });
         Ok(())
     }
@@ -347,7 +376,7 @@ impl Engine {
             return Pass::Done;
         };
         let mut queues = Queues {
-            used: 0,
+            used: [0; QUEUES_MAX],
             suppresses: B::SUPPRESSES,
             suppressed: Suppressed::default(),
             queues: &mut active.queues,
@@ -399,12 +428,12 @@ impl Engine {
     fn notify(&self, queues: &mut Queues<'_>) -> bool {
         let used = std::mem::take(&mut queues.used);
         for (index, queue) in queues.queues.iter().enumerate() {
-            let Some(queue) = queue.as_ref().filter(|_| used & 1 << index != 0) else { continue };
-            if wants_interrupt(queue, &self.memory) {
+            let Some(queue) = queue.as_ref().filter(|_| used[index] > 0) else { continue };
+            if wants_interrupt(queue, &self.memory, used[index]) {
                 self.link.notify_queue(self.numbers[index]);
             }
         }
-        used != 0
+        used != [0; QUEUES_MAX]
     }
 
     /// Whether the device is still working. One broken queue stops the whole device, including the queues that its

@@ -29,6 +29,8 @@ use intx::Intx;
 pub const FEATURE_VERSION_1: u64 = 1 << 32;
 /// `VIRTIO_F_INDIRECT_DESC`
 pub const FEATURE_INDIRECT: u64 = 1 << 28;
+/// `VIRTIO_F_EVENT_IDX`
+pub const FEATURE_EVENT_INDEX: u64 = 1 << 29;
 /// `VIRTIO_MSI_NO_VECTOR`
 pub const NO_VECTOR: u16 = 0xffff;
 
@@ -51,6 +53,8 @@ pub trait VirtioDevice: Send + Sync {
     fn queue_events(&self) -> &[EventFd];
     /// Starts the device with the driver's queues, which have been checked to lie in guest memory.
     fn activate(&self, features: u64, queues: Vec<Option<Queue>>);
+    /// Gives a restored device the negotiated features, in case its own saved state lacks them.
+    fn restore_features(&self, _features: u64) {}
     /// Returns to the state before `activate`. The device no longer accesses guest memory when this returns.
     fn reset(&self);
 }
@@ -67,6 +71,7 @@ pub fn read_image(image: &[u8], offset: u64, data: &mut [u8]) {
 pub struct Link {
     pub(super) msix: Msix,
     intx: OnceLock<Intx>,
+    is_revised: AtomicBool,
     pub(super) isr: AtomicU8,
     pub(super) config_vector: AtomicU16,
     pub(super) queue_vectors: Vec<AtomicU16>,
@@ -83,11 +88,21 @@ impl Link {
         Arc::new(Self {
             msix,
             intx: OnceLock::new(),
+            is_revised: AtomicBool::new(false),
             isr: AtomicU8::new(0),
             config_vector: AtomicU16::new(NO_VECTOR),
             queue_vectors: (0..queues).map(|_| AtomicU16::new(NO_VECTOR)).collect(),
             needs_reset: AtomicBool::new(false),
         })
+    }
+
+    /// Has the device offer the features of machine revision 2. Call this before its transport is made.
+    pub fn revise(&self) {
+        self.is_revised.store(true, Ordering::Relaxed);
+    }
+
+    pub fn if_revised(&self, features: u64) -> u64 {
+        if self.is_revised.load(Ordering::Relaxed) { features } else { 0 }
     }
 
     /// Gives the device an interrupt pin. Call this before its transport is made.

@@ -186,6 +186,7 @@ impl VirtioPci {
         common.device_feature_select = state.device_feature_select;
         common.driver_feature_select = state.driver_feature_select;
         common.driver_features = state.driver_features;
+        self.device.restore_features(state.driver_features);
         common.status = state.status;
         common.queue_select = state.queue_select;
         common.config_vector = state.config_vector;

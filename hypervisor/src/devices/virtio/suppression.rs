@@ -2,6 +2,9 @@
 //!
 //! The flags need no feature bit. A device sets its "do not notify" flag only while its thread has entered the vCPU
 //! gate and holds the queues. So that flag is never set during a save or a reset.
+//!
+//! With the event index, a driver notifies only for the one entry that the device has asked for. The device asks for the
+//! next entry wherever it would clear its flag.
 
 use std::sync::atomic::{Ordering, fence};
 
@@ -13,11 +16,23 @@ use crate::GuestMemory;
 /// `VIRTQ_AVAIL_F_NO_INTERRUPT`
 pub(super) const NO_INTERRUPT: u16 = 1;
 
-/// Whether the driver wants an interrupt for the buffers that were just used.
-pub fn wants_interrupt(queue: &Queue, memory: &GuestMemory) -> bool {
+/// Switches the queues to the event index, if the driver has accepted it.
+pub fn negotiate(queues: &mut [Option<Queue>], features: u64) {
+    for queue in queues.iter_mut().flatten() {
+        queue.set_event_idx(features & super::FEATURE_EVENT_INDEX != 0);
+    }
+}
+
+/// Whether the driver wants an interrupt for the last `used` entries of the used ring.
+pub fn wants_interrupt(queue: &Queue, memory: &GuestMemory, used: usize) -> bool {
     // Make the new used index visible before reading `NO_INTERRUPT`. A driver clears that flag and then checks the
     // index once more, so no completion is missed.
     fence(Ordering::SeqCst);
+    if queue.event_idx_enabled() {
+        let at = GuestAddress(queue.avail_ring() + 4 + 2 * u64::from(queue.size()));
+        let since = |event: u16| queue.next_used().wrapping_sub(event).wrapping_sub(1);
+        return !memory.load(at, Ordering::Acquire).is_ok_and(|it| usize::from(since(it)) >= used);
+    }
     let flags = memory.load(GuestAddress(queue.avail_ring()), Ordering::Acquire);
     !flags.is_ok_and(|flags: u16| flags & NO_INTERRUPT != 0)
 }

@@ -3,7 +3,7 @@
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::dr::{DrChange, Install, Memory, ReplicaVm, Site};
 use bellwether_core::{Member, State};
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{Spec, VmSpec};
 use bellwether_types::{
     Arbiter, BootId, Epoch, MemberRole, NodeId, RestartPolicy, StateFileRef, VmId,
 };
@@ -79,7 +79,7 @@ pub fn state_file(epoch: Epoch) -> StateFileRef {
 }
 
 pub fn install(file: Option<StateFileRef>, start: bool) -> Install {
-    let spec = VmSpec {
+    let spec = Spec::from(VmSpec {
         name: "vm".into(),
         vcpus: 1,
         memory_mib: 256,
@@ -92,7 +92,7 @@ pub fn install(file: Option<StateFileRef>, start: bool) -> Install {
         priority: 0,
         restart: RestartPolicy::Restart,
         options: <_>::default(),
-    };
+    });
     Install {
         id: VM,
         spec,

@@ -1,26 +1,11 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Node } from '../../api/types';
-import { plural, sentence } from '../../format';
+import { plural } from '../../format';
 import { useQuery } from '../../state/query';
 import { can } from '../../state/session';
 import { act, toast } from '../../state/toasts';
-import {
-  Badge,
-  Checkbox,
-  Confirm,
-  Dialog,
-  FormDialog,
-  Loaded,
-  Loading,
-  Notice,
-  openDialog,
-  Table,
-  TextField,
-  useForm,
-  type MenuItem,
-  type Tone,
-} from '../../ui';
+import { Checkbox, Confirm, FormDialog, Loaded, Notice, openDialog, TextField, useForm, type MenuItem } from '../../ui';
 import { ForecastView, useForecast, WhatIf } from './forecast';
 
 const about = (node: Node) => ({ params: { path: { node: node.name } }, body: {} });
@@ -136,40 +121,5 @@ function Labels({ node }: { node: Node }) {
         <TextField label="Rack" {...bind('rack')} />
       </div>
     </FormDialog>
-  );
-}
-
-/** The worst first. */
-const VERDICTS: Record<string, Tone> = { failed: 'error', warning: 'warn', ok: 'ok', off: 'neutral' };
-
-export function Validation() {
-  const query = useQuery(() => ok(api.POST('/cluster/validate', { body: {} })), [], { live: false });
-  const rank = ({ verdict }: { verdict: string }) => Object.keys(VERDICTS).indexOf(verdict);
-  return (
-    <Dialog wide title="Validate the cluster">
-      {query.loading ? (
-        <Loading text="Testing what a failover relies on, node by node…" />
-      ) : (
-        <Loaded query={query}>
-          {({ items }) => (
-            <Table
-              label="Findings"
-              rows={items.toSorted((a, b) => rank(a) - rank(b))}
-              columns={[
-                {
-                  title: 'Result',
-                  cell: ({ verdict }) => (
-                    <Badge tone={VERDICTS[verdict]}>{verdict === 'ok' ? 'OK' : sentence(verdict)}</Badge>
-                  ),
-                },
-                { title: 'Host', cell: (it) => it.node },
-                { title: 'Check', cell: (it) => it.check },
-                { title: 'Details', kind: 'text', cell: (it) => it.text },
-              ]}
-            />
-          )}
-        </Loaded>
-      )}
-    </Dialog>
   );
 }

@@ -7,7 +7,8 @@ import { useQuery } from '../../state/query';
 import { path, usePath } from '../../state/router';
 import { can } from '../../state/session';
 import { Badge, Button, Card, Empty, Loaded, Menu, openDialog, Page, Table, Tag } from '../../ui';
-import { nodeActions, Validation } from './actions';
+import { nodeActions } from './actions';
+import { LiveValidation, Validation } from './validation';
 import { NodePage, place, REFRESH_MS } from './detail';
 import { WhatIf } from './forecast';
 
@@ -24,6 +25,16 @@ function NodeList() {
         <Button icon="check" onClick={() => openDialog(<Validation />)}>
           Validate cluster
         </Button>
+      )}
+      {can('node.maintain') && (
+        <Button icon="play" onClick={() => openDialog(<LiveValidation />)}>
+          Test with a guest…
+        </Button>
+      )}
+      {can('cluster.manage') && (
+        <a class="button" download href="/api/v1/cluster/support-bundle">
+          Support bundle
+        </a>
       )}
       <Button kind="primary" icon="flask" onClick={() => openDialog(<WhatIf />)}>
         What if…

@@ -19,10 +19,23 @@ import {
   TextField,
   useForm,
 } from '../../ui';
-import { DISPLAYS, FIRMWARES } from './machine';
+import { DISPLAYS, FIRMWARES, SECOND_CD_SERIAL } from './machine';
 import { nicOn, pick, poolsToCreateIn, useResources, VM_NAME, within, type Resources } from './resources';
 
 const TITLE = 'Create a VM';
+
+const SYSTEMS = [
+  ['', 'Choose the hardware yourself'],
+  ['windows', 'Windows'],
+  ['linux', 'Linux'],
+  ['other', 'Other'],
+] as const;
+const SYSTEM_HINTS = {
+  '': undefined,
+  windows: 'UEFI with Secure Boot, a TPM, a screen, SATA, e1000 and a clock in local time.',
+  linux: 'UEFI, a screen and virtio devices.',
+  other: 'A BIOS, a screen, SATA and e1000.',
+};
 
 const BLANK = {
   name: '',
@@ -35,6 +48,8 @@ const BLANK = {
   memory_mib: 2048,
   disk_gib: 0,
   from_cd: false,
+  os: '' as (typeof SYSTEMS)[number][0],
+  second_cd: '',
   firmware: 'bios' as Hardware['firmware'],
   display: 'none' as Hardware['display'],
   emulated: false,
@@ -71,24 +86,25 @@ function Create() {
 
 function request(values: Values, { networks, images }: Resources): Schema<'ProvisionRequestInput'> {
   const { name, description, pool, image, storage, vcpus, memory_mib, user, address, gateway, user_data } = values;
-  const { from_cd, firmware, display, emulated } = values;
+  const { from_cd, second_cd, os, firmware, display } = values;
+  const emulated = values.emulated && !os;
   const isPc = from_cd || emulated || firmware !== 'bios' || display !== 'none';
-  const cds = images.filter((it) => from_cd && it.name === image);
+  const cd = (wanted: string, serial: string) =>
+    images
+      .filter((it) => from_cd && it.name === wanted)
+      .map((it) => ({ path: it.path, format: 'raw', bus: 'cdrom', read_only: true, serial }) as const);
   const spec: Schema<'VmSpecInput'> = {
     name,
     vcpus,
     memory_mib,
-    disks: [
-      { format: 'raw', bus: emulated ? 'sata' : '' },
-      ...cds.map((it) => ({ path: it.path, format: 'raw', bus: 'cdrom', read_only: true }) as const),
-    ],
+    disks: [{ format: 'raw', bus: emulated ? 'sata' : '' }, ...cd(image, ''), ...cd(second_cd, SECOND_CD_SERIAL)],
     nics: nicOn(networks, values.network).map((nic) => ({ ...nic, model: emulated ? 'e1000' : '' })),
-    hardware: isPc ? { machine: 'pc-1', firmware, display } : undefined,
+    hardware: isPc && !os ? { machine: 'pc-1', firmware, display } : undefined,
   };
   const ssh_keys = lines(values.ssh_keys);
   const cloud_init = { user, ssh_keys, address, gateway, dns: words(values.dns), user_data: toHex(user_data) };
   return {
-    vm: { spec, pool },
+    vm: { spec, pool, os },
     new_disks: [{ image: from_cd ? '' : image, storage, bytes: values.disk_gib * GIB }],
     cloud_init: from_cd ? undefined : cloud_init,
     edit: { description },
@@ -160,6 +176,17 @@ function CreateForm({ all }: { all: Resources }) {
         onChange={(from_cd) => set(from_cd ? { from_cd, display: 'vga' } : { from_cd })}
       />
       <div class="fields">
+        <SelectField label="Operating system" hint={SYSTEM_HINTS[values.os]} options={SYSTEMS} {...bind('os')} />
+        {values.from_cd && (
+          <SelectField
+            label="Second CD"
+            hint="For drivers or an answer file."
+            options={[['', 'None'], ...images.map((it) => it.name)]}
+            {...bind('second_cd')}
+          />
+        )}
+      </div>
+      <div class="fields">
         <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
         <NumberField label="Memory (MiB)" required min={2} step={2} {...bind('memory_mib')} />
         <NumberField
@@ -174,11 +201,15 @@ function CreateForm({ all }: { all: Resources }) {
         <SelectField label="Storage" options={storages} {...choice('storage')} />
         <TextField label="Description" placeholder="Optional" {...bind('description')} />
       </div>
-      <div class="fields">
-        <SelectField label="Firmware" options={FIRMWARES} {...bind('firmware')} />
-        <SelectField label="Display" options={DISPLAYS} {...bind('display')} />
-      </div>
-      <Checkbox label="SATA disk and e1000 NIC" hint="For guests without virtio drivers." {...bind('emulated')} />
+      {!values.os && (
+        <>
+          <div class="fields">
+            <SelectField label="Firmware" options={FIRMWARES} {...bind('firmware')} />
+            <SelectField label="Display" options={DISPLAYS} {...bind('display')} />
+          </div>
+          <Checkbox label="SATA disk and e1000 NIC" hint="For guests without virtio drivers." {...bind('emulated')} />
+        </>
+      )}
       {!values.from_cd && <CloudInit bind={bind} />}
       {can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
     </FormDialog>

@@ -47,6 +47,10 @@ export function Hardware({ seen }: { seen: Seen }) {
             ['vCPUs', spec.vcpus],
             ['CPU model', spec.cpu || 'common'],
             ['Memory', mib(spec.memory_mib)],
+            (spec.max_vcpus > 0 || spec.max_memory_mib > 0) && [
+              'Can grow to',
+              `${spec.max_vcpus || spec.vcpus} vCPUs, ${mib(spec.max_memory_mib || spec.memory_mib)}`,
+            ],
             spec.memory_target_mib > 0 && ['Balloon target', mib(spec.memory_target_mib)],
             [
               'Boots from',
@@ -64,7 +68,13 @@ export function Hardware({ seen }: { seen: Seen }) {
 
 function EditSize({ seen }: { seen: Seen }) {
   const spec = seen.vm.next_spec ?? seen.vm.spec;
-  const old = { vcpus: spec?.vcpus ?? 1, memory_mib: spec?.memory_mib ?? 0, cpu: spec?.cpu || 'common' };
+  const old = {
+    vcpus: spec?.vcpus ?? 1,
+    memory_mib: spec?.memory_mib ?? 0,
+    cpu: spec?.cpu || 'common',
+    max_vcpus: spec?.max_vcpus ?? 0,
+    max_memory_mib: spec?.max_memory_mib ?? 0,
+  };
   const { values, bind } = useForm(old);
   return (
     <FormDialog
@@ -76,13 +86,28 @@ function EditSize({ seen }: { seen: Seen }) {
         <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
         <NumberField label="Memory (MiB)" required min={2} step={2} {...bind('memory_mib')} />
       </div>
+      <div class="fields">
+        <NumberField label="Maximum vCPUs" placeholder="No growth" min={1} max={64} {...bind('max_vcpus')} />
+        <NumberField
+          label="Maximum memory (MiB)"
+          placeholder="No growth"
+          min={2}
+          step={2}
+          {...bind('max_memory_mib')}
+        />
+      </div>
       <SelectField
         label="CPU model"
         hint="The VM can migrate only to nodes that have all features of its model."
         options={CPU_MODELS}
         {...bind('cpu')}
       />
-      {!isOff(seen.vm) && <Notice>The change takes effect after the VM's next stop.</Notice>}
+      {!isOff(seen.vm) && (
+        <Notice>
+          A running VM grows at once, up to the maximum that it booted with. Any other change takes effect after the
+          VM's next stop.
+        </Notice>
+      )}
     </FormDialog>
   );
 }

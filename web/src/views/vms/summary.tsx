@@ -22,6 +22,7 @@ import {
   type Tone,
 } from '../../ui';
 import { tagLinks } from './list';
+import { Application } from './monitor';
 import { useExplanation } from './placement';
 import { about, changed, unchanged, type Seen } from './requests';
 import { VM_NAME } from './resources';
@@ -47,6 +48,7 @@ export function Summary({ seen }: { seen: Seen }) {
             ['CPU limit', vm.cpu_limit_percent > 0 ? `${vm.cpu_limit_percent}% of one host CPU` : 'No limit'],
             ['Addresses', vm.addresses.length > 0 && <span class="mono">{vm.addresses.join(', ')}</span>],
             ['Guest', <Guest vm={vm} />],
+            ['Application', <Application seen={seen} />],
             !!vm.pool && ['Pool', <a href={path`/vms?pool=${vm.pool}`}>{vm.pool}</a>],
             ['Tags', tagLinks(vm)],
             ['ID', <span class="mono">{vm.id}</span>],

@@ -124,6 +124,14 @@ pub struct CustomRole {
     pub permissions: BTreeSet<String>,
 }
 
+impl CustomRole {
+    /// The first cluster version that knows all its permissions.
+    pub(crate) fn min_version(&self) -> u32 {
+        let added = [Permission::VolumeFetch, Permission::VmMonitor];
+        if added.iter().any(|it| self.permissions.contains(it.name())) { 3 } else { 2 }
+    }
+}
+
 /// A role that a user or a directory group has. The order of the fields keeps a subject's grants together.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Grant {

@@ -50,6 +50,7 @@ permissions! {
     VmMigrate "vm.migrate" Operator Cluster "Migrate VMs, and choose their nodes",
     VmCreate "vm.create" Operator Pool "Create and clone VMs",
     VmEdit "vm.edit" Operator Pool "Change the hardware, rules and tags of VMs",
+    VmMonitor "vm.monitor" Admin Pool "Set the application monitors of VMs, whose commands run as root in the guests",
     VmCheckpoint "vm.checkpoint" Operator Pool "Take, restore and delete checkpoints",
     VmDelete "vm.delete" Operator Pool "Delete VMs",
     VmExport "vm.export" Admin Pool "Download the disks of VMs and the contents of backups",

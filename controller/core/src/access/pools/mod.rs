@@ -15,7 +15,7 @@ use std::path::Path;
 use bellwether_types::VmId;
 use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 
 use crate::command::Rejection;
 use crate::state::{State, Vm};
@@ -246,7 +246,7 @@ impl State {
     }
 
     /// Refuses a revert to a checkpoint's `spec` if that would reattach a disk that is now outside the VM's pool.
-    pub(crate) fn check_disks_in_pool(&self, vm: &Vm, spec: &VmSpec) -> Result<(), Rejection> {
+    pub(crate) fn check_disks_in_pool(&self, vm: &Vm, spec: &Spec) -> Result<(), Rejection> {
         let returning = spec.disks.iter().filter(|disk| !vm.has_disk_at(&disk.path));
         let mut volumes = returning.filter_map(|disk| self.volume_at(&disk.path));
         match volumes.find(|it| it.kind == VolumeKind::Disk && it.pool != vm.profile.pool) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bellwether_types::{Failback, NodeId, PreCopy};
 
 use super::{COOL_DOWN_MS, Mode, SMOOTHING_MS};
-use crate::placement::planner::{PlacementRequest, Planner, keeps_reserve};
+use crate::placement::planner::{PlacementRequest, Planner, check_reserve};
 use crate::state::{ALL, Desired, Place, State, Vm};
 use crate::tasks::task::TaskKind;
 
@@ -96,7 +96,8 @@ pub(super) fn try_move(draft: &mut State, vm: &Vm, to: NodeId) -> bool {
     }
     set_place(draft, vm, Place::Stopped);
     // The migration must preserve the reserved failover capacity, unless the cluster lacks that capacity already.
-    let moves = keeps_reserve(draft, vm, to) || !keeps_reserve(draft, vm, runner.node);
+    let moves =
+        check_reserve(draft, vm, to).is_ok() || check_reserve(draft, vm, runner.node).is_err();
     let mut runner = runner.clone();
     if moves {
         runner.node = to;

@@ -12,7 +12,7 @@ mod run;
 
 use std::collections::BTreeSet;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Arbiter, NodeId, NodePhase, VmId, VmRules};
 
 use super::affinity::Groups;
@@ -35,7 +35,7 @@ pub enum Scenario {
     /// These nodes are to be emptied.
     Drain(BTreeSet<NodeId>),
     /// A VM is created and started.
-    AddVm(Box<(VmSpec, VmRules, Groups)>),
+    AddVm(Box<(Spec, VmRules, Groups)>),
 }
 
 /// The cluster's predicted reaction to a scenario. Times are milliseconds from now.

@@ -39,7 +39,7 @@ use crate::vm::hardware::needs::{reserved_mib, unmet};
 
 pub use self::reason::{Choice, NoNode, Reason};
 pub use self::reserve::admit;
-pub(crate) use self::reserve::keeps_reserve;
+pub(crate) use self::reserve::check_reserve;
 pub use self::spread::Crowding;
 pub(crate) use self::together::destination;
 
@@ -529,7 +529,14 @@ fn waits_for(state: &State, vm: &Vm) -> Option<String> {
     if vm.place.runner().is_some() || vm.rules.start_after.is_empty() {
         return None;
     }
-    let missing = state.start_dependencies(vm).find(|other| !state.is_up(*other))?;
+    let Some(missing) = state.start_dependencies(vm).find(|other| !state.is_up(*other)) else {
+        // A guest that only resumes has found its dependencies already.
+        let mut others = state.start_dependencies(vm).filter(|_| !vm.resumes(false));
+        let name = state.vm_name(others.find(|other| state.awaits_application(*other))?);
+        return Some(format!(
+            "{name}, whose application has not passed its check; see `bell vm show {name}`"
+        ));
+    };
     let name = state.vm_name(missing);
     Some(match state.vms.get(&missing).map(|other| other.desired) {
         Some(crate::Desired::Running) => format!("{name}, which is not running yet"),

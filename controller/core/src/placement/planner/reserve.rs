@@ -30,9 +30,9 @@ pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
     check(&Loss { state, newcomer: vm, home })
 }
 
-/// Whether the failover reserve would hold with `vm` on the node `home`. `state` must not count the VM on any node.
-pub(crate) fn keeps_reserve(state: &State, vm: &Vm, home: NodeId) -> bool {
-    check(&Loss { state, newcomer: vm, home }).is_ok()
+/// Checks that the failover reserve would hold with `vm` on the node `home`. `state` must not count the VM on any node.
+pub(crate) fn check_reserve(state: &State, vm: &Vm, home: NodeId) -> Result<(), String> {
+    check(&Loss { state, newcomer: vm, home })
 }
 
 fn check(loss: &Loss<'_>) -> Result<(), String> {
@@ -145,11 +145,13 @@ impl<'a> Loss<'a> {
     /// A shortcut that needs no planning: whether the displaced VMs would fit even if each were as large as the
     /// largest.
     fn fits_for_certain(&self, lost: &BTreeSet<NodeId>, displaced: &[&Vm]) -> bool {
+        let newest = self.state.newest_revision();
         let ruled = |vm: &&Vm| {
             !(vm.spec.possible_owners.is_empty()
                 && vm.rules.anti_affinity.is_empty()
                 && vm.profile.affinity.is_empty())
                 || vm.spec.options.hardware.is_pc()
+                || vm.spec.ext.revision > newest
         };
         if displaced.iter().any(ruled) {
             return false;

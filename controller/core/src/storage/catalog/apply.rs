@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_types::VmId;
 use bellwether_types::size::describe;
-use bellwether_types::vm::{DiskBus, VmSpec};
+use bellwether_types::vm::{DiskBus, Spec, VmSpec};
 
 use super::{
     CatalogChange, DEFAULT_STORAGE, Finished, Storage, VOLUME_BYTES_MAX, Volume, VolumeKind,
@@ -180,7 +180,7 @@ impl State {
         let marks = std::mem::take(&mut self.catalog.quarantined).into_iter();
         self.catalog.quarantined = marks.map(|(path, mark)| (text(path), mark)).collect();
         for vm in self.vms.values_mut() {
-            let VmSpec { kernel, initrd, disks, .. } = &mut vm.spec;
+            let VmSpec { kernel, initrd, disks, .. } = &mut vm.spec.base;
             let disks = disks.iter_mut().map(|disk| &mut disk.path);
             disks.chain(kernel).chain(initrd).for_each(|path| *path = moved(path));
             for checkpoint in &mut vm.profile.checkpoints {
@@ -315,7 +315,7 @@ impl State {
     }
 
     /// A VM can use only complete volumes, and must not write to images or snapshots.
-    pub(crate) fn check_volumes_usable(&self, spec: &VmSpec) -> Result<(), Rejection> {
+    pub(crate) fn check_volumes_usable(&self, spec: &Spec) -> Result<(), Rejection> {
         let nvram = spec.disk_on(DiskBus::Nvram).map(|disk| disk.path.as_path());
         let disks = spec.disks.iter().map(|disk| (disk.path.as_path(), disk.read_only));
         for (path, read_only) in disks.chain(boot_files(spec).map(|path| (path, true))) {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bellwether_types::network::FirewallRule;
-use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, Spec};
 use bellwether_types::{Epoch, NodeId, VmId};
 
 use crate::command::Rejection;
@@ -300,6 +300,6 @@ impl Vm {
 }
 
 /// The kernel and the initrd.
-pub(crate) fn boot_files(spec: &VmSpec) -> impl Iterator<Item = &Path> {
+pub(crate) fn boot_files(spec: &Spec) -> impl Iterator<Item = &Path> {
     spec.kernel.as_deref().into_iter().chain(spec.initrd.as_deref())
 }

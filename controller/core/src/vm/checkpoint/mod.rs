@@ -21,7 +21,7 @@ pub(crate) mod apply;
 
 use std::collections::BTreeSet;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::Spec;
 use bellwether_types::{Processor, StateFileRef, TaskId};
 
 use crate::Actor;
@@ -54,7 +54,7 @@ pub struct Taken {
     /// The total size of its files.
     pub bytes: u64,
     /// The VM's specification at that time.
-    pub spec: VmSpec,
+    pub spec: Spec,
     /// The CPU features that the guest had seen when the checkpoint was taken.
     pub shown: Option<Processor>,
     /// The capabilities that a node needs to resume the VM from this checkpoint.

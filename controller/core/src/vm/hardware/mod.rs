@@ -13,21 +13,28 @@
 //! ```
 //!
 //! A separate task hotplugs disks and NICs into and out of a running VM (`plug.rs`). `Vm::spec` is then updated
-//! from the devices that the VMM reports. Inserting or ejecting a CD is hotplug too; SATA and NVRAM disks wait.
+//! from the devices that the VMM reports. Inserting or ejecting a CD is hotplug too; SATA and NVRAM disks wait. vCPUs
+//! and memory that are added within their maximum change `Vm::spec` at once (`growth.rs`).
 //!
 //! An automatic restart applies no pending change: a VM that crashed or lost its node restarts with the same
 //! hardware, and so fits the capacity that was reserved for it.
 
 pub mod drives;
+mod growth;
 pub mod needs;
 pub mod plug;
 mod revert;
 pub mod sharing;
+mod text;
 
-use std::fmt;
+pub use text::in_words;
+
+use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
 
-use bellwether_types::vm::{BootDevice, DiskBus, DiskSpec, Display, Firmware, NicSpec, VmSpec};
+use bellwether_types::vm::{
+    BootDevice, DiskBus, DiskSpec, Display, Firmware, MachineType, NicSpec, Revision, Spec,
+};
 use bellwether_types::{Arbiter, CpuModel, DISKS_MAX, Mac, NICS_MAX, VmId};
 
 use crate::command::{Rejection, RejectionKind};
@@ -61,6 +68,15 @@ pub enum HardwareChange {
     Tpm(bool),
     Hyperv(bool),
     BootOrder(Vec<BootDevice>),
+    Machine(MachineType),
+    Revision(Revision),
+    SecureBoot(bool),
+    /// Has the next boot replace the UEFI firmware that the VM keeps.
+    UpdateFirmware,
+    MaxVcpus(u32),
+    MaxMemoryMib(u64),
+    /// Adds a disk with sectors of 4096 bytes.
+    AddLargeDisk(DiskSpec),
 }
 
 /// The disks and NICs that a VMM has, by path and MAC address.
@@ -81,22 +97,9 @@ impl Plugged {
 /// The setting or device that a change affects. A later change of the same subject replaces an earlier one.
 #[derive(PartialEq, Eq)]
 enum Subject<'a> {
-    Memory,
-    Vcpus,
-    Kernel,
-    Initrd,
-    Cmdline,
     Disk(&'a Path),
     Nic(Option<Mac>),
-    Arbiter,
-    Cpu,
-    OemStrings,
-    MemoryTarget,
-    Firmware,
-    Display,
-    Tpm,
-    Hyperv,
-    BootOrder,
+    Setting(Discriminant<HardwareChange>),
 }
 
 impl HardwareChange {
@@ -106,24 +109,24 @@ impl HardwareChange {
 
     fn subject(&self) -> Subject<'_> {
         match self {
-            Self::MemoryMib(_) => Subject::Memory,
-            Self::Vcpus(_) => Subject::Vcpus,
-            Self::Kernel(_) => Subject::Kernel,
-            Self::Initrd(_) => Subject::Initrd,
-            Self::Cmdline(_) => Subject::Cmdline,
-            Self::AddDisk(disk) | Self::SetDisk(disk) => Subject::Disk(&disk.path),
+            Self::AddDisk(disk) | Self::AddLargeDisk(disk) | Self::SetDisk(disk) => {
+                Subject::Disk(&disk.path)
+            }
             Self::RemoveDisk(path) => Subject::Disk(path),
             Self::AddNic(nic) | Self::SetNic(nic) => Subject::Nic(nic.mac),
             Self::RemoveNic(mac) => Subject::Nic(Some(*mac)),
-            Self::Arbiter(_) => Subject::Arbiter,
-            Self::Cpu(_) => Subject::Cpu,
-            Self::OemStrings(_) => Subject::OemStrings,
-            Self::MemoryTarget(_) => Subject::MemoryTarget,
-            Self::Firmware(_) => Subject::Firmware,
-            Self::Display(_) => Subject::Display,
-            Self::Tpm(_) => Subject::Tpm,
-            Self::Hyperv(_) => Subject::Hyperv,
-            Self::BootOrder(_) => Subject::BootOrder,
+            setting => Subject::Setting(discriminant(setting)),
+        }
+    }
+
+    /// Whether the change came with the revisions of the machine types.
+    pub fn is_about_revisions(&self) -> bool {
+        match self {
+            Self::Machine(_) | Self::Revision(_) | Self::SecureBoot(_) | Self::UpdateFirmware => {
+                true
+            }
+            Self::MaxVcpus(_) | Self::MaxMemoryMib(_) | Self::AddLargeDisk(_) => true,
+            other => other.disk().is_some_and(DiskSpec::is_second_cd),
         }
     }
 
@@ -144,8 +147,10 @@ impl HardwareChange {
 
     /// Whether the change adds or removes a device that can be hotplugged.
     pub fn is_pluggable(&self, vm: &Vm) -> bool {
-        let allows_it =
-            |disk: &DiskSpec| matches!(disk.options.bus, DiskBus::Virtio | DiskBus::Cdrom);
+        let allows_it = |disk: &DiskSpec| match disk.options.bus {
+            DiskBus::Cdrom => drives::has_drive_for(&vm.spec, disk.is_second_cd()),
+            bus => bus == DiskBus::Virtio,
+        };
         match self {
             Self::AddDisk(disk) | Self::SetDisk(disk) => {
                 allows_it(disk) && !has_disk(vm, &disk.path)
@@ -179,7 +184,8 @@ impl HardwareChange {
     /// was assigned.
     fn is_waiting(&self, waiting: &Self) -> bool {
         match (self, waiting) {
-            (Self::AddDisk(disk), Self::AddDisk(known)) => {
+            (Self::AddDisk(disk), Self::AddDisk(known))
+            | (Self::AddLargeDisk(disk), Self::AddLargeDisk(known)) => {
                 let mut known = known.clone();
                 known.options.serial.clone_from(&disk.options.serial);
                 known.options.slot = disk.options.slot;
@@ -198,19 +204,23 @@ impl HardwareChange {
     /// the earlier pending changes applied, and `now` is the VM without them.
     fn fitted(self, vm: &Vm, now: &Vm) -> Result<Self, Rejection> {
         let name = &vm.spec.name;
+        let add = |is_large| if is_large { Self::AddLargeDisk } else { Self::AddDisk };
+        let is_large = matches!(self, Self::AddLargeDisk(_));
         match self {
-            Self::AddDisk(disk) if has_disk(vm, &disk.path) => Err(Rejection::new(
-                RejectionKind::AlreadyExists,
-                format!(
-                    "VM {name} already has the disk {}; change its options with `bell vm disk set`",
-                    disk.path.display()
-                ),
-            )),
-            Self::AddDisk(disk) => {
+            Self::AddDisk(disk) | Self::AddLargeDisk(disk) if has_disk(vm, &disk.path) => {
+                Err(Rejection::new(
+                    RejectionKind::AlreadyExists,
+                    format!(
+                        "VM {name} already has the disk {}; change its options with `bell vm disk set`",
+                        disk.path.display()
+                    ),
+                ))
+            }
+            Self::AddDisk(disk) | Self::AddLargeDisk(disk) => {
                 let mut disk = with_serial(disk, &vm.spec.disks);
                 let free = free_slot(disk.path.as_path(), [vm, now].map(disk_slots), DISKS_MAX);
                 disk.options.slot = disk.options.slot.or(free);
-                Ok(Self::AddDisk(disk))
+                Ok(add(is_large)(disk))
             }
             Self::SetDisk(DiskSpec { path, .. }) | Self::RemoveDisk(path)
                 if !has_disk(vm, &path) =>
@@ -221,7 +231,10 @@ impl HardwareChange {
                 )))
             }
             Self::SetDisk(disk) => {
-                drives::check_same_kind(&vm.spec, &disk).map(|()| Self::SetDisk(disk))
+                drives::check_same_kind(&vm.spec, &disk)?;
+                // This replaces a pending addition of the disk, and must keep its sector size.
+                let [next, present] = [vm, now].map(|it| it.spec.has_large_sectors(&disk.path));
+                Ok(if next == present { Self::SetDisk(disk) } else { add(next)(disk) })
             }
             Self::AddNic(nic) => {
                 let mut nic = with_address(nic, vm)?;
@@ -249,14 +262,23 @@ impl HardwareChange {
             Self::MemoryMib(memory_mib) => {
                 let target = &mut spec.options.memory_target_mib;
                 *target = target.filter(|mib| mib < memory_mib);
-                spec.memory_mib = *memory_mib;
+                if std::mem::replace(&mut spec.memory_mib, *memory_mib) != *memory_mib {
+                    spec.ext.added_memory_mib = 0;
+                }
             }
             Self::Vcpus(vcpus) => spec.vcpus = *vcpus,
             Self::Kernel(kernel) => spec.kernel.clone_from(kernel),
             Self::Initrd(initrd) => spec.initrd.clone_from(initrd),
             Self::Cmdline(cmdline) => spec.cmdline.clone_from(cmdline),
-            Self::AddDisk(disk) | Self::SetDisk(disk) => put_disk(&mut spec.disks, disk.clone()),
-            Self::RemoveDisk(path) => remove_disk(&mut spec.disks, path),
+            Self::AddDisk(disk) => put_sized_disk(spec, disk, false),
+            Self::AddLargeDisk(disk) => put_sized_disk(spec, disk, true),
+            Self::SetDisk(disk) => put_sized_disk(spec, disk, spec.has_large_sectors(&disk.path)),
+            Self::RemoveDisk(path) => {
+                spec.ext.keeps_firmware &=
+                    spec.disk_on(DiskBus::Nvram).is_none_or(|it| it.path != *path);
+                spec.set_large_sectors(path, false);
+                remove_disk(&mut spec.disks, path);
+            }
             Self::AddNic(nic) | Self::SetNic(nic) => put_nic(vm, nic.clone()),
             Self::RemoveNic(mac) => remove_nic(vm, *mac),
             Self::Arbiter(arbiter) => vm.arbiter = *arbiter,
@@ -265,75 +287,42 @@ impl HardwareChange {
             Self::MemoryTarget(target) => {
                 spec.options.memory_target_mib = target.filter(|mib| *mib != spec.memory_mib);
             }
-            Self::Firmware(firmware) => spec.options.hardware.firmware = *firmware,
+            Self::Firmware(firmware) => {
+                spec.options.hardware.firmware = *firmware;
+                spec.ext.keeps_firmware &= *firmware == Firmware::Uefi;
+            }
             Self::Display(display) => spec.options.hardware.display = *display,
             Self::Tpm(has) => spec.options.hardware.tpm = *has,
             Self::Hyperv(has) => spec.options.hardware.hyperv = *has,
             Self::BootOrder(order) => spec.options.hardware.boot_order.clone_from(order),
+            Self::Machine(machine) => spec.options.hardware.machine = *machine,
+            Self::Revision(revision) => {
+                spec.ext.revision = *revision;
+                if !spec.is_revised() {
+                    (spec.ext.keeps_firmware, spec.ext.clock_offset_minutes) = (false, 0);
+                }
+            }
+            Self::SecureBoot(is_on) => {
+                spec.ext.keeps_firmware &= spec.ext.secure_boot == *is_on;
+                spec.ext.secure_boot = *is_on;
+            }
+            Self::UpdateFirmware => spec.ext.keeps_firmware = false,
+            Self::MaxVcpus(vcpus) => spec.ext.max_vcpus = *vcpus,
+            Self::MaxMemoryMib(mib) => {
+                if std::mem::replace(&mut spec.ext.max_memory_mib, *mib) != *mib {
+                    spec.ext.added_memory_mib = 0;
+                }
+            }
         }
     }
 
     /// The disk that this change adds or modifies.
     fn disk(&self) -> Option<&DiskSpec> {
         match self {
-            Self::AddDisk(disk) | Self::SetDisk(disk) => Some(disk),
+            Self::AddDisk(disk) | Self::AddLargeDisk(disk) | Self::SetDisk(disk) => Some(disk),
             _ => None,
         }
     }
-}
-
-impl fmt::Display for HardwareChange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let file = |f: &mut fmt::Formatter<'_>, what, path: &Option<PathBuf>| match path {
-            Some(path) => write!(f, "{what} {}", path.display()),
-            None => write!(f, "no {what}"),
-        };
-        let mac_of = |nic: &NicSpec| nic.mac.map(|mac| mac.to_string()).unwrap_or_default();
-        match self {
-            Self::MemoryMib(mib) => write!(f, "{mib} MiB of memory"),
-            Self::Vcpus(1) => write!(f, "1 vCPU"),
-            Self::Vcpus(vcpus) => write!(f, "{vcpus} vCPUs"),
-            Self::Kernel(kernel) => file(f, "kernel", kernel),
-            Self::Initrd(initrd) => file(f, "initrd", initrd),
-            Self::Cmdline(cmdline) => write!(f, "command line `{cmdline}`"),
-            Self::AddDisk(disk) => match disk.options.bus {
-                DiskBus::Cdrom => write!(f, "insert CD {}", disk.path.display()),
-                DiskBus::Nvram => write!(f, "add NVRAM disk {}", disk.path.display()),
-                DiskBus::Virtio | DiskBus::Sata => write!(f, "add disk {}", disk.path.display()),
-            },
-            Self::SetDisk(disk) => write!(f, "change the options of disk {}", disk.path.display()),
-            Self::RemoveDisk(path) => write!(f, "remove disk {}", path.display()),
-            Self::AddNic(nic) => write!(f, "add NIC {}", mac_of(nic)),
-            Self::SetNic(nic) => write!(f, "change the options of NIC {}", mac_of(nic)),
-            Self::RemoveNic(mac) => write!(f, "remove NIC {mac}"),
-            Self::Arbiter(arbiter) => write!(f, "arbiter {arbiter}"),
-            Self::Cpu(model) => write!(f, "CPU model {model}"),
-            Self::OemStrings(strings) => write!(f, "{} OEM strings", strings.len()),
-            Self::MemoryTarget(Some(mib)) => write!(f, "balloon target {mib} MiB"),
-            Self::MemoryTarget(None) => write!(f, "no balloon target"),
-            Self::Firmware(firmware) => write!(f, "firmware {firmware}"),
-            Self::Display(display) => write!(f, "display {display}"),
-            Self::Tpm(has) => write!(f, "TPM {}", on_off(*has)),
-            Self::Hyperv(has) => write!(f, "Hyper-V enlightenments {}", on_off(*has)),
-            Self::BootOrder(order) => write!(f, "boot order {}", order_in_words(order)),
-        }
-    }
-}
-
-fn on_off(is_on: bool) -> &'static str {
-    if is_on { "on" } else { "off" }
-}
-
-fn order_in_words(order: &[BootDevice]) -> String {
-    match order {
-        [] => "default".to_owned(),
-        _ => Vec::from_iter(order.iter().map(|device| device.as_str())).join(","),
-    }
-}
-
-/// Describes changes in one line.
-pub fn in_words(changes: &[HardwareChange]) -> String {
-    changes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 fn has_disk(vm: &Vm, path: &Path) -> bool {
@@ -417,6 +406,13 @@ fn put_disk(disks: &mut Vec<DiskSpec>, mut disk: DiskSpec) {
     set_disks(disks, all);
 }
 
+fn put_sized_disk(spec: &mut Spec, disk: &DiskSpec, has_large_sectors: bool) {
+    // The disk may move to another slot.
+    spec.set_large_sectors(&disk.path, false);
+    put_disk(&mut spec.disks, disk.clone());
+    spec.set_large_sectors(&disk.path, has_large_sectors);
+}
+
 /// Removes a disk. The others keep their slots and serial numbers.
 fn remove_disk(disks: &mut Vec<DiskSpec>, path: &Path) {
     let mut all = named_disks(disks);
@@ -456,8 +452,8 @@ fn with_address(nic: NicSpec, vm: &Vm) -> Result<NicSpec, Rejection> {
 }
 
 /// Whether `spec` has the VM's disks and NICs, no matter which of their defaults it spells out.
-pub(crate) fn has_devices_of(vm: &Vm, spec: &VmSpec) -> bool {
-    let devices = |spec: &VmSpec| (named_disks(&spec.disks), named_nics(vm.id, &spec.nics));
+pub(crate) fn has_devices_of(vm: &Vm, spec: &Spec) -> bool {
+    let devices = |spec: &Spec| (named_disks(&spec.disks), named_nics(vm.id, &spec.nics));
     devices(spec) == devices(&vm.spec)
 }
 
@@ -526,7 +522,7 @@ pub(crate) fn merged(
 
 impl Vm {
     /// The specification that results from applying `wanted` after the pending changes.
-    pub fn spec_with(&self, wanted: &[HardwareChange]) -> Result<VmSpec, Rejection> {
+    pub fn spec_with(&self, wanted: &[HardwareChange]) -> Result<Spec, Rejection> {
         let all = merged(self, &self.changes, self.not_yet_pending(wanted))?;
         Ok(changed(self, &all).spec)
     }

@@ -3,9 +3,10 @@
 use std::fmt;
 
 use bellwether_types::capability::{
-    HYPERV, MACHINE_PC_1, NETWORK_BOOT, PC_HARDWARE, TPM, UEFI, VGA_BIOS,
+    HYPERV, MACHINE_PC_1, MACHINE_REVISION_2, NETWORK_BOOT, PC_HARDWARE, REVISED_HARDWARE,
+    SECURE_BOOT, TPM, UEFI, VGA_BIOS,
 };
-use bellwether_types::vm::{BootDevice, Display, Firmware, VmSpec};
+use bellwether_types::vm::{BootDevice, Display, Firmware, Revision, Spec};
 
 use crate::command::Rejection;
 use crate::state::{Node, State};
@@ -21,6 +22,8 @@ const NAMED_MAX: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Need {
     Pc,
+    Revision,
+    SecureBoot,
     Tpm,
     Hyperv,
     Uefi,
@@ -33,6 +36,8 @@ impl Need {
         let has = |name: &str| node.capabilities.contains(name);
         match self {
             Self::Pc => has(MACHINE_PC_1) && has(PC_HARDWARE),
+            Self::Revision => has(MACHINE_REVISION_2) && has(REVISED_HARDWARE),
+            Self::SecureBoot => has(SECURE_BOOT),
             Self::Tpm => has(TPM),
             Self::Hyperv => has(HYPERV),
             Self::Uefi => has(UEFI),
@@ -46,6 +51,11 @@ impl fmt::Display for Need {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Pc => "lacks the machine type pc-1; upgrade it",
+Self::Revision => "lacks revision 2 of the machine types; upgrade it",
+            Self::SecureBoot => {
+                "has no firmware that enforces Secure Boot; install ovmf, and copy OVMF_CODE_4M.fd from Debian \
+                 12's package ovmf to /usr/local/share/bellwether/OVMF there"
+            }
             Self::Tpm => "cannot emulate a TPM; install the package swtpm there",
             Self::Hyperv => {
                 "lacks KVM's Hyper-V enlightenments; use a kernel with CONFIG_KVM_HYPERV"
@@ -59,17 +69,20 @@ impl fmt::Display for Need {
 
 /// The capabilities that a VM needs to boot or, if `boots` is false, to resume. Resuming needs no firmware, because
 /// that is in the guest's memory.
-pub fn needs(spec: &VmSpec, boots: bool) -> impl Iterator<Item = Need> + use<> {
+pub fn needs(spec: &Spec, boots: bool) -> impl Iterator<Item = Need> + use<> {
     let hardware = &spec.options.hardware;
     let runs_firmware = boots && spec.kernel.is_none();
     let is_uefi = hardware.firmware == Firmware::Uefi;
+    let takes_ovmf = runs_firmware && is_uefi && !spec.ext.keeps_firmware;
     // OVMF has its own drivers, and loads no option ROM.
     let runs_bios = runs_firmware && !is_uefi;
     let all = [
         (Need::Pc, hardware.is_pc()),
+        (Need::Revision, spec.is_revised()),
         (Need::Tpm, hardware.tpm),
         (Need::Hyperv, hardware.hyperv),
-        (Need::Uefi, runs_firmware && is_uefi),
+        (Need::Uefi, takes_ovmf && !spec.ext.secure_boot),
+        (Need::SecureBoot, takes_ovmf && spec.ext.secure_boot),
         (Need::VgaBios, runs_bios && hardware.display == Display::Vga),
         (Need::NetworkBoot, runs_bios && hardware.boot_order.contains(&BootDevice::Network)),
     ];
@@ -77,12 +90,12 @@ pub fn needs(spec: &VmSpec, boots: bool) -> impl Iterator<Item = Need> + use<> {
 }
 
 /// The first need of the VM that the node does not meet.
-pub fn unmet(spec: &VmSpec, boots: bool, node: &Node) -> Option<Need> {
-    spec.options.hardware.is_pc().then(|| needs(spec, boots).find(|it| !it.is_met_by(node)))?
+pub fn unmet(spec: &Spec, boots: bool, node: &Node) -> Option<Need> {
+    needs(spec, boots).find(|it| !it.is_met_by(node))
 }
 
 /// The memory that a VM takes from its node: the guest's, and that of its display, firmware and TPM.
-pub fn reserved_mib(spec: &VmSpec) -> u64 {
+pub fn reserved_mib(spec: &Spec) -> u64 {
     let hardware = &spec.options.hardware;
     let devices = u64::from(hardware.display == Display::Vga) * VIDEO_MIB
         + u64::from(hardware.firmware == Firmware::Uefi) * UEFI_MIB
@@ -91,19 +104,27 @@ pub fn reserved_mib(spec: &VmSpec) -> u64 {
 }
 
 impl State {
+    /// The newest machine revision that the controllers and all registered nodes support.
+    pub fn newest_revision(&self) -> Revision {
+        let mut known = self.nodes.values().filter(|node| node.boot_id.is_some());
+        if self.version >= crate::version::REVISIONS
+            && known.all(|node| Need::Revision.is_met_by(node))
+        {
+            Revision::Second
+        } else {
+            Revision::First
+        }
+    }
+
     /// The nodes that may run a VM and have registered.
-    fn known_owners<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Node> {
+    fn known_owners<'a>(&'a self, spec: &'a Spec) -> impl Iterator<Item = &'a Node> {
         let known = self.nodes.values().filter(|node| node.boot_id.is_some());
         known.filter(move |node| spec.may_run_on(node.id))
     }
 
     /// Refuses hardware that none of the VM's possible owners can boot. A specification is always accepted if it needs
     /// no more than the previous one, `before`.
-    pub(crate) fn check_needs(
-        &self,
-        spec: &VmSpec,
-        before: Option<&VmSpec>,
-    ) -> Result<(), Rejection> {
+    pub(crate) fn check_needs(&self, spec: &Spec, before: Option<&Spec>) -> Result<(), Rejection> {
         let known = Vec::from_iter(before.into_iter().flat_map(|it| needs(it, true)));
         if needs(spec, true).all(|need| known.contains(&need)) {
             return Ok(());
@@ -123,9 +144,10 @@ impl State {
     /// Finds the nodes that are possible owners of a VM but could not boot it. Returns each node's name, and a message
     /// about one such VM.
     pub fn unmet_needs(&self) -> Vec<(String, String)> {
-        let pcs = self.vms.values().map(|vm| &vm.spec).filter(|it| it.options.hardware.is_pc());
+        let newest = self.newest_revision();
+        let may_lack = |it: &&Spec| it.options.hardware.is_pc() || it.ext.revision > newest;
         let mut found = std::collections::BTreeMap::new();
-        for spec in pcs {
+        for spec in self.vms.values().map(|vm| &vm.spec).filter(may_lack) {
             for node in self.known_owners(spec) {
                 let Some(need) = unmet(spec, true, node) else { continue };
                 found.entry((node.name.clone(), need.to_string())).or_insert(&spec.name);

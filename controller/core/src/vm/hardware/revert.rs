@@ -4,9 +4,10 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use bellwether_types::Mac;
-use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, Spec};
 
-use super::{addresses, changed, named_disks, named_nics, on_off, order_in_words};
+use super::text::{on_off, order_in_words};
+use super::{addresses, changed, named_disks, named_nics};
 use crate::state::{State, Vm};
 use crate::vm::checkpoint::Taken;
 
@@ -22,16 +23,17 @@ impl State {
     /// Like [`Self::revert_changes`], without the OEM strings, which can hold secrets.
     pub fn public_revert_changes(&self, vm: &Vm, checkpoint: &Taken) -> Vec<String> {
         let mut checkpoint = checkpoint.clone();
-        checkpoint.spec.options.oem_strings = changed(vm, &vm.changes).spec.options.oem_strings;
+        checkpoint.spec.options.oem_strings =
+            changed(vm, &vm.changes).spec.base.options.oem_strings;
         self.revert_changes(vm, &checkpoint)
     }
 }
 
-fn settings(now: &VmSpec, then: &VmSpec) -> Vec<String> {
+fn settings(now: &Spec, then: &Spec) -> Vec<String> {
     fn or_none(value: Option<impl Display>) -> String {
         value.map_or_else(|| "none".to_owned(), |value| value.to_string())
     }
-    let describe = |spec: &VmSpec| {
+    let describe = |spec: &Spec| {
         let file = |path: &Option<PathBuf>| or_none(path.as_ref().map(|path| path.display()));
         let options = &spec.options;
         [
@@ -43,6 +45,13 @@ fn settings(now: &VmSpec, then: &VmSpec) -> Vec<String> {
             ("initrd", file(&spec.initrd)),
             ("command line", format!("`{}`", spec.cmdline)),
             ("OEM strings", format!("{:?}", options.oem_strings)),
+            ("maximum of vCPUs", or_none(Some(spec.ext.max_vcpus).filter(|it| *it > 0))),
+            (
+                "maximum of memory in MiB",
+                or_none(Some(spec.ext.max_memory_mib).filter(|it| *it > 0)),
+            ),
+            ("machine type", spec.machine_name().to_string()),
+            ("Secure Boot", on_off(spec.ext.secure_boot).into()),
             ("firmware", options.hardware.firmware.to_string()),
             ("display", options.hardware.display.to_string()),
             ("TPM", on_off(options.hardware.tpm).into()),
@@ -54,8 +63,8 @@ fn settings(now: &VmSpec, then: &VmSpec) -> Vec<String> {
     pairs.map(|((what, now), (_, then))| format!("{what}: from {now} to {then}")).collect()
 }
 
-fn disks(now: &VmSpec, then: &VmSpec) -> Vec<String> {
-    let named = |spec: &VmSpec, is_nvram: bool| {
+fn disks(now: &Spec, then: &Spec) -> Vec<String> {
+    let named = |spec: &Spec, is_nvram: bool| {
         let is_wanted = |disk: &DiskSpec| (disk.options.bus == DiskBus::Nvram) == is_nvram;
         let disks = named_disks(&spec.disks).into_iter().filter(is_wanted);
         disks.map(|disk| (format!("disk {}", disk.path.display()), disk)).collect::<Vec<_>>()

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, Spec};
 use bellwether_types::{Mac, VmId};
 
 use super::{addresses, changed};
@@ -24,7 +24,7 @@ pub struct DiskUse {
 
 impl DiskUse {
     /// The disks of a specification.
-    pub fn of(vm: VmId, spec: &VmSpec) -> impl Iterator<Item = Self> {
+    pub fn of(vm: VmId, spec: &Spec) -> impl Iterator<Item = Self> {
         spec.disks.iter().map(move |disk| Self::new(vm, &spec.name, disk))
     }
 
@@ -50,11 +50,11 @@ impl State {
     pub fn check_macs_free(
         &self,
         id: VmId,
-        spec: &VmSpec,
-        requested: &[&VmSpec],
+        spec: &Spec,
+        requested: &[&Spec],
     ) -> Result<(), Rejection> {
         let given =
-            |spec: &VmSpec| spec.nics.iter().filter_map(|nic| nic.mac).collect::<BTreeSet<_>>();
+            |spec: &Spec| spec.nics.iter().filter_map(|nic| nic.mac).collect::<BTreeSet<_>>();
         let own = self.vms.get(&id).map(|vm| self.macs_of(vm)).unwrap_or_default();
         let new = &given(spec) - &own;
         if new.is_empty() {
@@ -140,7 +140,10 @@ mod tests {
         let (a, b) = (model.create("a"), model.create("b"));
         model.begin(a, TaskKind::Start);
         model.settle(3);
-        let spec = VmSpec { nics: vec![nic()], ..model.state.vms[&b].spec.clone() };
+        let spec = model.state.vms[&b]
+            .spec
+            .clone()
+            .map(|it| bellwether_types::vm::VmSpec { nics: vec![nic()], ..it });
         assert_eq!(model.state.check_macs_free(b, &spec, &[]), Ok(()));
         assert!(model.state.check_macs_free(b, &spec, &[&spec]).is_err(), "it is requested");
         add_nic(&mut model, a);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bellwether_types::network::FirewallRule;
-use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, Spec};
 use bellwether_types::{Epoch, Mac, VmId};
 
 use super::{DiskCheckpoint, Profile, ProfileChange};
@@ -88,6 +88,12 @@ impl State {
                 profile = profile.edited(edit)?;
                 format!("the settings of VM {name} were changed")
             }
+            ProfileChange::NoteApplication { verdict, detail } => {
+                return self.note_application(at, id, verdict, &detail);
+            }
+            ProfileChange::NoteMachine { epoch, keeps_firmware, clock_offset_minutes } => {
+                return Ok(self.note_machine(id, epoch, keeps_firmware, clock_offset_minutes));
+            }
             ProfileChange::NoteHeartbeat { lost } => {
                 profile.heartbeat_lost = lost;
                 level = if lost { Level::Warn } else { Level::Info };
@@ -147,6 +153,26 @@ impl State {
         self.vms.entry(id).and_modify(|vm| (vm.profile, vm.epoch) = (profile, epoch));
         self.event(at, level, EventSubject::vm(id), text);
         Ok(Outcome::Done)
+    }
+
+    fn note_machine(
+        &mut self,
+        id: VmId,
+        epoch: Epoch,
+        keeps_firmware: bool,
+        offset: i32,
+    ) -> Outcome {
+        let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.runs_under(epoch)) else {
+            return Outcome::Unchanged;
+        };
+        let mut spec = vm.spec.clone();
+        spec.ext.keeps_firmware |= keeps_firmware;
+        spec.ext.clock_offset_minutes = offset;
+        if spec == vm.spec || spec.validate().is_err() {
+            return Outcome::Unchanged;
+        }
+        vm.spec = spec;
+        Outcome::Done
     }
 
     /// Checks that this checkpoint can be added to a stopped VM. `epoch` is the epoch that the VM had before its disks
@@ -243,7 +269,7 @@ impl State {
 
 impl Vm {
     /// Refuses a specification with a NIC that would escape the VM's quarantine.
-    pub(crate) fn check_stays_quarantined(&self, spec: &VmSpec) -> Result<(), Rejection> {
+    pub(crate) fn check_stays_quarantined(&self, spec: &Spec) -> Result<(), Rejection> {
         if self.profile.quarantine.is_some()
             && spec.nics.iter().any(|nic| !nic.options.tap.is_empty())
         {

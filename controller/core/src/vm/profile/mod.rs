@@ -10,6 +10,7 @@ use bellwether_types::network::{Cidr, FirewallRule};
 use bellwether_types::text::excerpt;
 use bellwether_types::{Epoch, Mac};
 
+use super::monitor::{Monitor, Verdict};
 use crate::backup::{LastBackup, Restoring};
 use crate::command::Rejection;
 use crate::storage::catalog::Finished;
@@ -68,6 +69,8 @@ pub struct Profile {
     pub generation_seed: u64,
     /// The seed from before the last revert. The VM gets it back if that revert is undone.
     pub seed_before_revert: u64,
+    pub monitor: Option<Monitor>,
+    pub application: Option<Verdict>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -104,6 +107,8 @@ pub struct Edit {
     pub heartbeat_restart_s: Option<u32>,
     pub cpu_weight: Option<u32>,
     pub cpu_limit_percent: Option<u32>,
+    /// An empty command removes the monitor.
+    pub monitor: Option<Monitor>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -141,6 +146,16 @@ pub enum ProfileChange {
     NoteThaw {
         overdue: bool,
     },
+    NoteApplication {
+        verdict: Verdict,
+        detail: String,
+    },
+    /// Records the parts of the specification that the runner of `epoch` has changed.
+    NoteMachine {
+        epoch: Epoch,
+        keeps_firmware: bool,
+        clock_offset_minutes: i32,
+    },
 }
 
 impl Profile {
@@ -167,6 +182,13 @@ impl Profile {
         next.cpu_weight = edit.cpu_weight.unwrap_or(next.cpu_weight);
         next.cpu_limit_percent = edit.cpu_limit_percent.unwrap_or(next.cpu_limit_percent);
         next.check_cpu()?;
+        if let Some(monitor) = edit.monitor {
+            monitor.check()?;
+            if self.monitor.as_ref().is_none_or(|old| old.command != monitor.command) {
+                next.application = None;
+            }
+            next.monitor = Some(monitor).filter(|it| !it.command.trim().is_empty());
+        }
         Ok(next)
     }
 

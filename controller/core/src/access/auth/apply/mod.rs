@@ -30,6 +30,10 @@ impl State {
             AuthChange::ChangePassword { key, password } => auth.change_password(&key, password),
             AuthChange::BeginTotp { key, secret } => auth.begin_totp(&key, secret),
             AuthChange::ConfirmTotp { key, secret, step } => auth.confirm_totp(&key, &secret, step),
+            // A leader of release 0.2 can propose this, and rejects it itself.
+            AuthChange::SetRole { role, .. } if self.version == 2 && role.min_version() > 2 => {
+                Err(Rejection::invalid("a permission is too new; upgrade all controllers first"))
+            }
             AuthChange::SetRole { name, role } => auth.set_role(name, role),
             AuthChange::DeleteRole { name } => auth.delete_role(&name),
             AuthChange::AddGrant(grant) => self.add_grant(grant),

@@ -17,6 +17,7 @@ const SCOPE: Scope = Scope::Site;
 pub const OPERATIONS: &[Operation] = &[
     operation!("protection", 4, protection, Need::Release(V0_3)),
     operation!("queries", 2, queries),
+    operation!("validate --live and support-bundle", 1, diagnose, Need::Release(V0_3)),
     operation!("cluster set", 1, set),
     operation!("cluster ha", 1, suspend_failover),
     operation!("cluster balance", 1, balance),
@@ -84,6 +85,15 @@ async fn queries(soak: &mut Soak) -> Result<()> {
         soak.command(EAST, "cluster validate").await?;
     }
     soak.verify(vm.site, SCOPE).await
+}
+
+async fn diagnose(soak: &mut Soak) -> Result<()> {
+    if soak.model.vms.iter().all(Vm::can_run) {
+        soak.command(EAST, "cluster validate --live").await?;
+    }
+    let file = soak.new_directory(EAST, "bundle")?.join("bundle.tar.gz");
+    soak.command(EAST, &format!("support-bundle --to {}", file.display())).await?;
+    soak.verify(EAST, SCOPE).await
 }
 
 /// Compares `disk show` of a VM's disks, and `image show` of its site's images, with the model.

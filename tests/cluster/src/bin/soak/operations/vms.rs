@@ -26,6 +26,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm create", 10, create),
     operation!("vm create --start", 2, create_started, Need::Release(V0_3)),
     operation!("vm set", 14, set),
+    operation!("vm grow and monitor", 1, grow_and_monitor, Need::Release(V0_3)),
     operation!("vm rename", 6, rename),
     operation!("vm set --after", 2, set_start_order),
     operation!("vm screenshot and send-keys", 2, use_screen),
@@ -119,6 +120,28 @@ async fn set(soak: &mut Soak) -> Result<()> {
     let has_both = [AFFINITY, ANTI_AFFINITY].iter().all(|it| changed.settings[it] != json!({}));
     require(line.contains("--") && !has_both)?;
     soak.step(vm.site, line).uninterrupted().changes_vm(&vm, |vm| *vm = changed).await
+}
+
+/// Adds a vCPU to a running VM. Its maximum is removed again, so that the model need not know which changes are immediate.
+async fn grow_and_monitor(soak: &mut Soak) -> Result<()> {
+    create_vm(soak, false).await?;
+    let vm = soak.model.vms.last().context("no VM was created")?.clone();
+    let set = |options: &str| format!("vm set {} {options}", vm.name);
+    let machine = if vm.is_pc { "pc-1" } else { "virt-1" };
+    soak.command(vm.site, &set(&format!("--machine {machine} --max-vcpus 2 --monitor true")))
+        .await?;
+    soak.step(vm.site, format!("vm start {}", vm.name))
+        .uninterrupted()
+        .changes_vm(&vm, Vm::boot)
+        .await?;
+    let grow = |vm: &mut Vm| {
+        vm.settings.insert(VCPUS, json!(2));
+        vm.next.insert(VCPUS, json!(2));
+    };
+    soak.step(vm.site, set("--vcpus 2")).uninterrupted().changes_vm(&vm, grow).await?;
+    let running = soak.model.vm(vm.key).clone();
+    super::power::power_off(soak, &running).await?;
+    soak.command(vm.site, &set("--max-vcpus none --monitor off")).await.map(drop)
 }
 
 async fn rename(soak: &mut Soak) -> Result<()> {

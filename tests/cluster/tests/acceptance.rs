@@ -1,0 +1,105 @@
+//! `bell cluster validate --live`, `bell support-bundle`, and the settings of machine revision 2.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::backup::{SOON, Site};
+use bellwether_cluster_tests::{Cases, Options, wait_for};
+use serde_json::json;
+
+const SECRET: &str = "hunter2";
+
+#[tokio::test]
+async fn a_cluster_is_validated_and_described_beside_a_growing_vm() -> Result<()> {
+    let site = Site::start(Options::patient(2)).await?;
+    let mut cases = Cases::new();
+    cases.run("growth", grows(&site)).await;
+    cases.run("the live validation", validates(&site)).await;
+    cases.run("the support bundle", collects(&site)).await;
+    cases.run("hardware for Windows", suits_windows(&site)).await;
+    cases.finish()?;
+    site.finish().await
+}
+
+async fn grows(site: &Site) -> Result<()> {
+    let kernel = site.cluster.binaries().guest.display();
+    let boot = format!("--kernel {kernel} --cmdline tick_ms=500 --oem-string {SECRET}");
+    site.bell(&format!("vm create db --memory 64M --max-memory 1G --max-vcpus 2 {boot} --start"))
+        .await?;
+    site.bell("vm checkpoint create db --name small").await?;
+    site.refused("vm set db --memory 100M", "steps of 128 MiB").await?;
+    site.bell("vm set db --memory 192M --vcpus 2").await?;
+    has_size(site, 2, 192).await?;
+    site.bell("vm migrate db").await?;
+    has_size(site, 2, 192).await?;
+    site.bell("vm checkpoint restore db small --stop --yes").await?;
+    has_size(site, 1, 64).await?;
+
+    // This guest has no agent.
+    site.bell(&format!(
+        "vm set db --monitor {SECRET} --monitor-failures 1 --monitor-start-period 0s"
+    ))
+    .await?;
+    site.event(&["the application in VM db has failed", "cannot run"]).await
+}
+
+/// Waits until the VMM reports this size.
+async fn has_size(site: &Site, vcpus: u32, mib: u64) -> Result<()> {
+    wait_for("the VM's size", SOON, async || {
+        let machine = site.cluster.admin().vm("db").await?.guest.and_then(|it| it.machine);
+        Ok(machine.filter(|it| (it.vcpus, it.memory_mib) == (vcpus, mib)).map(drop))
+    })
+    .await
+}
+
+async fn validates(site: &Site) -> Result<()> {
+    let epoch = site.cluster.admin().vm("db").await?.epoch;
+    let answer = site.spawn_json("cluster validate --live").answer().await?;
+    let found: serde_json::Value = answer.out.parse().context(answer.err)?;
+    let checks = found["live"].as_array().with_context(|| found.to_string())?;
+    ensure!(checks.len() == 8 && checks.iter().all(|it| it["verdict"] == "ok"), "{checks:?}");
+    ensure!(site.cluster.admin().vm("db").await?.epoch == epoch, "another VM was touched");
+    for list in ["vm list", "disk list"] {
+        let listed = site.bell(list).await?.to_string();
+        ensure!(!listed.contains("validate-"), "{listed}");
+    }
+    wait_for("the test VM's files to go", SOON, async || {
+        let files = bellwether_cluster_tests::backup::files_below(&site.cluster.storage());
+        Ok((!files.iter().any(|it| it.to_string_lossy().contains("/validate-"))).then_some(()))
+    })
+    .await
+}
+
+async fn collects(site: &Site) -> Result<()> {
+    let file = site.cluster.root().join("bundle.tar.gz");
+    let line = format!("support-bundle --to {}", file.display());
+    site.bell(&line).await?;
+    site.refused(&line, "already exists").await?;
+    let text = String::from_utf8(Command::new("zcat").arg(file).output()?.stdout)?;
+    for part in ["node1/controller-", "node2/agent-", "migrate-network", "the application in VM db"]
+    {
+        ensure!(text.contains(part), "the bundle lacks {part}");
+    }
+    let key = std::fs::read_to_string(site.key_file())?;
+    for secret in [SECRET, "PRIVATE KEY", key.trim()] {
+        ensure!(!text.contains(secret), "the bundle has {secret}");
+    }
+    Ok(())
+}
+
+async fn suits_windows(site: &Site) -> Result<()> {
+    let file = site.cluster.root().join("windows.json");
+    // Not every KVM has the enlightenments.
+    let vm = json!({"name": "win", "os": "windows", "memory": "128M", "disks": [{"size": "4M"}],
+        "hardware": {"hyperv": false}, "monitor": {"command": "Get-Service NTDS"}});
+    std::fs::write(&file, json!({"vms": [vm]}).to_string())?;
+    let mut specs = Vec::new();
+    for _ in 0..2 {
+        site.bell(&format!("apply --yes -f {}", file.display())).await?;
+        specs.push(site.bell("vm show win").await?["spec"].take());
+    }
+    let hardware = &specs[0]["hardware"];
+    ensure!(hardware["secure_boot"] == true && hardware["tpm"] == true, "{hardware}");
+    ensure!(specs[0]["disks"][0]["bus"] == "sata" && specs[0] == specs[1], "{specs:?}");
+    site.refused("vm set win --machine pc-1.1", "Secure Boot needs revision 2").await.map(drop)
+}
