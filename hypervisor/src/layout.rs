@@ -175,7 +175,7 @@ pub fn regions_of(spec: &Spec) -> Result<Vec<MemoryRegion>, RamError> {
     Ok(regions)
 }
 
-/// What can still be added to a machine. The memory is the end of its last region.
+/// The vCPUs and memory that can still be added. The memory is the end of its last region.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Room {
     pub vcpus: u8,

@@ -129,7 +129,8 @@ pub struct HardwareArgs {
     /// The number of vCPUs to which `bell vm set --vcpus` can raise the running VM, or `none`
     #[arg(long, value_name = "N", value_parser = parse::max_vcpus)]
     pub max_vcpus: Option<u32>,
-    /// The size to which `bell vm set --memory` can raise the running VM, or `none`; it is not reserved
+    /// The size to which `bell vm set --memory` can raise the running VM, or `none`; it grows in steps of
+    /// 128M or more, and the maximum is not reserved
     #[arg(long, value_name = "SIZE", value_parser = parse::max_memory)]
     pub max_memory: Option<u64>,
     /// Kernel to boot directly, as an absolute path on the shared storage; `none` boots from disk

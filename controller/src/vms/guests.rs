@@ -115,7 +115,7 @@ fn too_small(state: &State, answers: &BTreeMap<String, v1::GuestInfo>) -> Vec<Vm
     answers.iter().filter_map(check).collect()
 }
 
-fn application_news(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<ProfileChange> {
+fn application_change(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<ProfileChange> {
     let verdict = Verdict { epoch, is_healthy: info.application == "ok" };
     let detail = match &*info.application {
         "" => {
@@ -127,7 +127,7 @@ fn application_news(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<Profi
     is_new.then(|| ProfileChange::NoteApplication { verdict, detail: shorten(detail, 200) })
 }
 
-fn machine_news(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<ProfileChange> {
+fn machine_change(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<ProfileChange> {
     let (has, ext) =
         (info.machine.filter(|_| vm.task.is_none() && vm.spec.is_revised())?, &vm.spec.ext);
     let keeps_firmware = has.keeps_firmware || ext.keeps_firmware;
@@ -180,12 +180,13 @@ fn note(
         let command = settings.monitor.as_ref().map(|it| it.command());
         let is_current =
             vm.profile.monitor.as_ref().is_some_and(|it| Some(&*it.command) == command);
-        let news = [
-            application_news(vm, *epoch, &info).filter(|_| is_current),
-            machine_news(vm, *epoch, &info),
+        let reported = [
+            application_change(vm, *epoch, &info).filter(|_| is_current),
+            machine_change(vm, *epoch, &info),
         ];
-        changes
-            .extend(news.into_iter().flatten().map(|change| Change::Profile { vm: *id, change }));
+        changes.extend(
+            reported.into_iter().flatten().map(|change| Change::Profile { vm: *id, change }),
+        );
         let before = controller.inventory.lock().guests.insert(*id, (*epoch, info.clone()));
         if before.is_none_or(|(_, before)| before != info) {
             controller.note_volatile_change();

@@ -88,6 +88,8 @@ impl AdminApi {
         };
         let size = |vm: &Vm| (vm.spec.vcpus, vm.spec.memory_mib);
         if runs && self.controller.state().vms.get(&id).map(size) != Some(size(&vm)) {
+            // The first call makes the VMM grow, and the second reads its new size for the reply.
+            super::guests::sync_now(&self.controller, id).await;
             super::guests::sync_now(&self.controller, id).await;
         }
         self.vm_reply(&vm, task)

@@ -27,7 +27,7 @@ async fn grows(site: &Site) -> Result<()> {
     site.bell(&format!("vm create db --memory 64M --max-memory 1G --max-vcpus 2 {boot} --start"))
         .await?;
     site.bell("vm checkpoint create db --name small").await?;
-    site.refused("vm set db --memory 100M", "steps of 128 MiB").await?;
+    site.refused("vm set db --memory 100M", "steps of 128 mib").await?;
     site.bell("vm set db --memory 192M --vcpus 2").await?;
     has_size(site, 2, 192).await?;
     site.bell("vm migrate db").await?;
@@ -64,7 +64,7 @@ async fn validates(site: &Site) -> Result<()> {
         ensure!(!listed.contains("validate-"), "{listed}");
     }
     wait_for("the test VM's files to go", SOON, async || {
-        let files = bellwether_cluster_tests::backup::files_below(&site.cluster.storage());
+        let files = bellwether_cluster_tests::backup::files_below(site.cluster.storage());
         Ok((!files.iter().any(|it| it.to_string_lossy().contains("/validate-"))).then_some(()))
     })
     .await
@@ -101,5 +101,5 @@ async fn suits_windows(site: &Site) -> Result<()> {
     let hardware = &specs[0]["hardware"];
     ensure!(hardware["secure_boot"] == true && hardware["tpm"] == true, "{hardware}");
     ensure!(specs[0]["disks"][0]["bus"] == "sata" && specs[0] == specs[1], "{specs:?}");
-    site.refused("vm set win --machine pc-1.1", "Secure Boot needs revision 2").await.map(drop)
+    site.refused("vm set win --machine pc-1.1", "secure boot needs revision 2").await.map(drop)
 }

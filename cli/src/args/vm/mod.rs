@@ -37,9 +37,10 @@ pub enum VmCommand {
     /// affinity, anti_affinity, start_after, restarts, arbiter, pre_copy, downtime_ms, pool, tags, description, heartbeat_restart,
     /// cpu_weight, cpu_limit, cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
     /// (each with size, storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops,
-    /// burst_ms, slot, bus), nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot, model),
-    /// cdrom, disk_bus and hardware (machine, firmware, display, boot_order, tpm, hyperv). Options on the command line
-    /// override the file.
+    /// burst_ms, slot, bus, sector_bytes), nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot, model),
+    /// os, cdrom, cdrom2, disk_bus, machine_revision, max_vcpus, max_memory, clock_offset_minutes, monitor (command,
+    /// interval, failures, start_period, restart, delays_dependents) and hardware (machine, firmware, secure_boot,
+    /// display, boot_order, tpm, hyperv). Options on the command line override the file.
     #[command(after_help = "Examples:\n  \
         bell vm create web --image debian --disk-size 20G --ssh-key ~/.ssh/id_ed25519.pub --start\n  \
         bell vm create db --image debian --memory 4G --disk size=100G,storage=fast \\\n      \
@@ -68,7 +69,7 @@ pub enum VmCommand {
     /// Hardware changes (memory, vCPUs, kernel, firmware) apply immediately to a stopped VM. For a running or saved VM they
     /// are pending until the next `bell vm stop` or shutdown, and `bell vm show` lists them. Until then, migration,
     /// failover and restore use the current hardware. To cancel a pending change, set the option to its current
-    /// value.
+    /// value. The exception is growth: a VM that was booted with --max-vcpus or --max-memory gets more at once.
     #[command(after_help = "Examples:\n  \
         bell vm set web-1 --memory 2G --vcpus 4\n  \
         bell vm set web-1 --memory-target 512M\n  \
