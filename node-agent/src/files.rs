@@ -231,7 +231,14 @@ impl HostFiles for FilesService {
         let (this, (sender, frames)) = (self.clone(), mpsc::channel(QUEUED_FRAMES_MAX));
         let send = move |frame: volume::Frame, version: &str| {
             let volume::Frame { offset, data, total_bytes, last } = frame;
-            let frame = v1::DataFrame { offset, data, total_bytes, last, version: version.into() };
+            let frame = v1::DataFrame {
+                offset,
+                data,
+                total_bytes,
+                last,
+                version: version.into(),
+                ..Default::default()
+            };
             sender.blocking_send(frame).map_err(|_| VolumeError::Cancelled)
         };
         let read = move |target: &Target, report: Report| {

@@ -119,8 +119,16 @@ async fn a_disk_is_uploaded_copied_grown_replaced_downloaded_and_removed() {
             total_bytes,
             last: false,
             version: version.clone(),
+            ..Default::default()
         },
-        v1::DataFrame { offset: total_bytes, data: vec![], total_bytes, last: true, version },
+        v1::DataFrame {
+            offset: total_bytes,
+            data: vec![],
+            total_bytes,
+            last: true,
+            version,
+            ..Default::default()
+        },
     ];
     assert_eq!(frames, expected);
     client.remove_file(host.file("disks/b")).await.unwrap();

@@ -1,6 +1,5 @@
 //! `bell cluster validate --live` and `bell support-bundle`.
 
-use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
@@ -66,7 +65,7 @@ pub async fn support_bundle(session: &Session<'_>, to: Option<PathBuf>) -> Resul
         client.get_support_bundle(v1::SupportBundleRequest {}).await
     };
     let mut frames = cluster.change(what, &Subject::Cluster, call).await?;
-    let bytes = loop {
+    let (bytes, missing) = loop {
         let frame = frames
             .message()
             .await
@@ -75,10 +74,9 @@ pub async fn support_bundle(session: &Session<'_>, to: Option<PathBuf>) -> Resul
             frame.map_err(|status| Failure::from_status(what, &Subject::Cluster, &status))?;
         file.write_all(&frame.data).map_err(unwritable)?;
         if frame.last {
-            break frame.total_bytes;
+            break (frame.total_bytes, frame.missing);
         }
     };
-    let missing = file.reopen().and_then(missing_parts).unwrap_or_default();
     for part in &missing {
         session.output.warning(&escape(&format!("The bundle lacks {part}")));
     }
@@ -87,15 +85,4 @@ pub async fn support_bundle(session: &Session<'_>, to: Option<PathBuf>) -> Resul
     session.output.result(&json!({ "path": path, "bytes": bytes, "missing": missing }), || {
         escape(&format!("wrote {path} ({})", describe(bytes)))
     })
-}
-
-/// The lines of a bundle's `missing.txt`.
-fn missing_parts(bundle: File) -> io::Result<Vec<String>> {
-    for entry in tar::Archive::new(flate2::read::GzDecoder::new(bundle)).entries()? {
-        let entry = entry?;
-        if entry.path()?.ends_with("missing.txt") {
-            return Ok(io::read_to_string(entry)?.lines().map(str::to_owned).collect());
-        }
-    }
-    Ok(Vec::new())
 }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use bellwether_proto::v1;
 use bellwether_types::Arbiter;
 use bellwether_types::text::{excerpt, shorten};
+use bellwether_types::vm::check_monitor_limits;
 use bellwether_types::vm::{
     DiskSpec, Hardware, MachineType, Os, Revision, Spec, VmOptions, VmSpec,
 };
@@ -257,6 +258,9 @@ fn edit(args: &CreateArgs, file: &SpecFile) -> Result<Option<v1::EditVmRequest>,
         cpu_limit_percent: given.cpu_limit_percent.or(cpu_limit),
         ..v1::EditVmRequest::default()
     };
+    if let Some(it) = &edit.monitor {
+        check_monitor_limits(it.interval_s, it.failures, it.start_period_s).map_err(invalid)?;
+    }
     Ok(Some(edit).filter(|edit| *edit != v1::EditVmRequest::default()))
 }
 

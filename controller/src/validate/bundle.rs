@@ -76,7 +76,7 @@ impl AdminApi {
             tokio::join!(Box::pin(api.reports()), of_members(&self.controller));
         let now_s = self.controller.clock.now_ms() / 1000;
         let packed = tokio::task::spawn_blocking(move || pack(reports, members, now_s)).await;
-        let packed = packed.map_err(io::Error::from)??;
+        let (packed, missing) = packed.map_err(io::Error::from)??;
         let total_bytes = packed.len() as u64;
         let frames = (0..)
             .step_by(FRAME_BYTES)
@@ -88,6 +88,7 @@ impl AdminApi {
                 data: data.into(),
                 total_bytes,
                 last: data.is_empty(),
+                missing: missing.lines().filter(|_| data.is_empty()).map(str::to_owned).collect(),
                 ..Default::default()
             })
         });
@@ -170,11 +171,12 @@ async fn collect(
     (member, timeout(PART_MAX, call).await.unwrap_or_else(|_| Err("no answer".into())))
 }
 
+/// Returns the archive, and the text of its `missing.txt`.
 fn pack(
     reports: Vec<(&str, Result<Value, Status>)>,
     members: Vec<(String, Result<Files, String>)>,
     now_s: u64,
-) -> io::Result<Vec<u8>> {
+) -> io::Result<(Vec<u8>, String)> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), flate2::Compression::default()));
     let mut add = |name: &str, text: &str| {
         let mut header = tar::Header::new_gnu();
@@ -196,8 +198,9 @@ fn pack(
             add(&format!("hosts/{member}-{}", name.replace(['/', '\0'], "_")), &scrub(&text))?;
         }
     }
-    add("missing.txt", &scrub(&missing))?;
-    archive.into_inner()?.finish()
+    let missing = scrub(&missing);
+    add("missing.txt", &missing)?;
+    Ok((archive.into_inner()?.finish()?, missing))
 }
 
 fn scrub_json(value: Value) -> Value {

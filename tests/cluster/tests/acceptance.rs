@@ -125,6 +125,10 @@ async fn suits_windows(site: &Site) -> Result<()> {
     vm["hardware"]["secure_boot"] = false.into();
     let plan = site.bell(&format!("{} --dry-run", apply(site, &vm)?)).await?;
     ensure!(plan["changes"][0]["disruptive"] == true, "{plan}");
+    vm["disks"] = json!([{"size": "4M", "sector_bytes": 4096, "bus": "virtio"}]);
+    site.refused(&format!("{} --dry-run", apply(site, &vm)?), "depend on its sector size").await?;
+    vm["monitor"]["failures"] = 101.into();
+    site.refused(&format!("{} --dry-run", apply(site, &vm)?), "give 1 to 100").await?;
     site.refused("vm set win --machine pc-1.1", "secure boot needs revision 2").await.map(drop)
 }
 

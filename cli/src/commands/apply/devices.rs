@@ -143,9 +143,8 @@ impl Devices {
             };
             let mut wanted = arg.at(disk.path.clone());
             wanted.slot = wanted.slot.or(disk.slot);
-            if wanted.sector_bytes == 0 || wanted.has_large_sectors() == disk.has_large_sectors() {
-                wanted.sector_bytes = disk.sector_bytes;
-            }
+            check_sector_size(&wanted, disk, &label(disk))?;
+            wanted.sector_bytes = disk.sector_bytes;
             if wanted.serial.is_empty() {
                 wanted.serial.clone_from(&disk.serial);
             }
@@ -286,6 +285,17 @@ impl Devices {
         hardware.remove_nics = self.remove_nics;
         Ok(())
     }
+}
+
+fn check_sector_size(wanted: &v1::Disk, disk: &v1::Disk, name: &str) -> Result<(), Failure> {
+    if wanted.sector_bytes == 0 || wanted.has_large_sectors() == disk.has_large_sectors() {
+        return Ok(());
+    }
+    Err(Failure::new(
+        Exit::Conflict,
+        format!("the partitions on disk {name} depend on its sector size"),
+    )
+    .remedy("to change it anyway, detach the disk first with `bell vm disk remove`"))
 }
 
 /// Fails if it is unsafe to match the unnamed disks of the applied file with the VM's disks by position. It is unsafe

@@ -149,7 +149,7 @@ async fn receive(
 ) -> io::Result<Option<Status>> {
     let mut is_first = true;
     loop {
-        let v1::DataFrame { offset, data, total_bytes, last, version } =
+        let v1::DataFrame { offset, data, total_bytes, last, version, .. } =
             match frames.message().await {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return Ok(Some(Status::unknown("the reply ended early"))),

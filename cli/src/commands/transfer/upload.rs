@@ -341,7 +341,7 @@ fn send(
             data: data.to_vec(),
             total_bytes,
             last,
-            version: String::new(),
+            ..Default::default()
         });
         match frames.blocking_send(v1::UploadFrame { header: None, data }) {
             Ok(()) => ControlFlow::Continue(()),

@@ -1,5 +1,6 @@
 //! Application monitoring. The VMM runs the checks. The cluster stores their settings and the last verdict.
 
+use bellwether_types::vm::check_monitor_limits;
 use bellwether_types::{Epoch, VmId};
 
 use super::profile::check_text;
@@ -34,19 +35,8 @@ impl Default for Monitor {
 impl Monitor {
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         check_text("monitor's command", &self.command)?;
-        let limits = [
-            ("interval", self.interval_s, 1, 3600, " s"),
-            ("number of failures", self.failures, 1, 100, ""),
-            ("start period", self.start_period_s, 0, 86_400, " s"),
-        ];
-        for (what, value, min, max, unit) in limits {
-            if !(min..=max).contains(&value) {
-                return Err(Rejection::invalid(format!(
-                    "the monitor's {what} is out of range; give {min} to {max}{unit}"
-                )));
-            }
-        }
-        Ok(())
+        check_monitor_limits(Some(self.interval_s), Some(self.failures), Some(self.start_period_s))
+            .map_err(Rejection::invalid)
     }
 }
 

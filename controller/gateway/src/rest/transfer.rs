@@ -134,7 +134,7 @@ async fn send_body(
         if data.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()]) {
             data.clear();
         }
-        let frame = DataFrame { offset, data, total_bytes, last, version: String::new() };
+        let frame = DataFrame { offset, data, total_bytes, last, ..Default::default() };
         let _sent = frames.send(encode(None, Some(frame))).await;
         if last {
             return Ok(());

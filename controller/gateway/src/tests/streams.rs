@@ -125,6 +125,7 @@ async fn a_raw_download_fills_holes_and_aborts_if_incomplete() {
         total_bytes: 6,
         last,
         version: "v".into(),
+        ..Default::default()
     };
     let it = fixture(move |_| {
         replies([frame(1, b"ab", false), frame(4, b"c", false), frame(0, b"", true)])

@@ -7,6 +7,7 @@
 pub(crate) mod disk;
 mod extensions;
 mod hardware;
+mod monitor;
 pub(crate) mod nic;
 mod os;
 pub(crate) mod spec;
@@ -16,6 +17,7 @@ pub use extensions::{CLOCK_OFFSET_MINUTES_MAX, LARGE_SECTOR_BYTES, SECOND_CD_SER
 pub use extensions::{Extensions, MachineName, Revision, Spec};
 pub use hardware::{BootDevice, DiskBus, Display, Firmware, Hardware, MachineType, NicModel};
 pub use hardware::{NVRAM_BYTES, OVMF_PATHS};
+pub use monitor::check_monitor_limits;
 pub use nic::{NicOptions, NicSpec};
 pub use os::Os;
 pub use spec::{VmOptions, VmSpec};
