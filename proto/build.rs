@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "task.proto",
         "transfer.proto",
         "diagnostics.proto",
+        "managed_ceph.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");
@@ -49,9 +50,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Write the descriptors as protox encodes them, because only that form keeps the custom options.
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    let secrets =
-        ["InstallIdentityRequest", "RepositorySecrets", "MemorySealed", "MirrorJob", "ReceiveJob"]
-            .map(|name| format!(".bellwether.v1.{name}"));
+    let secrets = [
+        "InstallIdentityRequest",
+        "RepositorySecrets",
+        "MemorySealed",
+        "MirrorJob",
+        "ReceiveJob",
+        "CephConfig",
+    ]
+    .map(|name| format!(".bellwether.v1.{name}"));
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
     let builder = tonic_prost_build::configure().btree_map(".").skip_debug(secrets);

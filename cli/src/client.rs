@@ -36,6 +36,7 @@ pub type Client = v1::admin_client::AdminClient<Connection>;
 pub type ConfigurationBackups =
     v1::configuration_backups_client::ConfigurationBackupsClient<Connection>;
 pub type Directories = v1::directories_client::DirectoriesClient<Connection>;
+pub type Ceph = v1::managed_ceph_client::ManagedCephClient<Connection>;
 pub type Diagnostics = v1::diagnostics_client::DiagnosticsClient<Connection>;
 pub type Machines = v1::machines_client::MachinesClient<Connection>;
 pub type Maintenance = v1::maintenance_client::MaintenanceClient<Connection>;
@@ -83,7 +84,7 @@ macro_rules! services {
 services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Shutdowns, Sites);
 services!(ChannelTimes::default() => Directories, Monitoring, Notifications, Pools, Sessions, Users);
 services!(ChannelTimes::default() => Availability, Tasks);
-services!(ChannelTimes::bulk() => ConfigurationBackups, Diagnostics);
+services!(ChannelTimes::bulk() => Ceph, ConfigurationBackups, Diagnostics);
 services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);
 services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Screens, Storages, Transfers);

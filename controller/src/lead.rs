@@ -30,6 +30,8 @@ use crate::{
 const JOBS: &[&tasks::Job] = &[
     &storage::move_default::MOVE_STORAGE,
     &storage::volumes::CREATE_DISK,
+    &storage::ceph::disks::ADD,
+    &storage::ceph::disks::REMOVE,
     &vms::clone::CLONE,
     &vms::disk_checkpoints::DISK_CHECKPOINT,
     &vms::disk_checkpoints::REVERT,
@@ -68,6 +70,7 @@ const LOOPS: &[Loop] = &[
     ("controller-reachability", |it| Box::pin(reachability::watch(it))),
     ("guests", |it| Box::pin(guests::reconcile_guests(it))),
     ("networks", |it| Box::pin(network::nodes::reconcile_networks(it))),
+    ("ceph", |it| Box::pin(storage::ceph::reconcile_ceph(it))),
     ("ownership-probes", |it| Box::pin(owner_probe::run_probes(it))),
     ("volume-clean-up", |it| Box::pin(storage::clean_up::clean_up(it))),
     ("export-expiry", |it| Box::pin(transfer::export::expire(it))),
@@ -95,6 +98,7 @@ pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
         // After this, the local state includes everything that was acknowledged before this term.
         match controller.raft.confirm_leadership().await {
             Ok(confirmed) => {
+                let leaderless_ms = controller.raft.leaderless_ms(confirmed.term);
                 let (term, since) = (confirmed.term, controller.clock.now_ms());
                 // Discard the observations from an earlier leadership, which are stale.
                 let leader_timing = LeaderTiming {
@@ -102,10 +106,7 @@ pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
                     lease_ms: controller.timing.lease_ms,
                     leading_since: since,
                 };
-                controller.note(|observed| {
-                    observed.forget();
-                    observed.leader_timing = Some(leader_timing);
-                });
+                controller.note(|observed| observed.begin_leading(leader_timing, leaderless_ms));
                 let leadership = Leadership { controller: Arc::clone(&controller), term };
                 tracing::info!(term, "became the leader");
                 Leader::new(&controller, leadership).lead().await;
@@ -164,7 +165,8 @@ impl Leader {
             () = recovery::finish(&self.controller) => {}
             _ = &mut deposed => return,
         }
-        let _loops = self.start_loops(LOOPS);
+        let mut loops = self.start_loops(LOOPS);
+        loops.spawn(reachability::probe_predecessor(Arc::clone(&self.controller)));
         while self.leadership.still_leads() {
             let next_round = Instant::now() + pace::between_rounds(&self.controller.state());
             states.mark_unchanged();

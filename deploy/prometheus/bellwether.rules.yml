@@ -129,6 +129,20 @@ groups:
         annotations:
           summary: "Storage {{ $labels.storage }} is nearly full"
           description: "Enlarge it, or delete disks, images or checkpoints that are not needed."
+      - alert: BellwetherCephUnavailable
+        expr: min by (cluster) (bellwether_ceph_available) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Ceph cannot be written"
+          description: "VMs on it are stalled. See `bell storage ceph status`."
+      - alert: BellwetherCephAtRisk
+        expr: min by (cluster) (bellwether_ceph_redundant) == 0 or max by (cluster) (bellwether_ceph_problems) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Ceph has a problem, or would not survive the failure of a host"
+          description: "See `bell storage ceph status`."
       - alert: BellwetherBackupFailed
         expr: max by (cluster, vm) (bellwether_vm_backup_failed) == 1
         labels: {severity: warning}

@@ -17,6 +17,7 @@ use bellwether_proto::v1::host_commands_server::HostCommandsServer;
 use bellwether_proto::v1::host_faults_server::HostFaultsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
+use bellwether_proto::v1::host_managed_ceph_server::HostManagedCephServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
 use bellwether_proto::v1::host_screens_server::HostScreensServer;
 use bellwether_proto::v1::host_usage_server::HostUsageServer;
@@ -30,6 +31,7 @@ use tonic::transport::Server;
 
 use crate::backups::BackupsService;
 use crate::capacity;
+use crate::ceph::managed::{Managed, ManagedCephService};
 use crate::ceph::{Ceph, CephService};
 use crate::config::AgentConfig;
 use crate::diagnostics::DiagnosticsService;
@@ -61,6 +63,16 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit of a network configuration, which holds the firewall rules of all VMs of the cluster.
 const NETWORK_CONFIG_BYTES_MAX: usize = 64 << 20;
 
+/// A witness gets no VMs, copies, backups or networks.
+const WITNESS_CAPABILITIES: [&str; 6] = [
+    capability::WITNESS,
+    capability::RESUMABLE_FILES,
+    capability::MANAGED_CEPH,
+    capability::IDENTITY,
+    capability::HANDOVER_HOLD,
+    capability::HOST_COMMANDS,
+];
+
 /// Runs the agent of a data directory until it receives SIGTERM or SIGINT. The VMs keep running afterwards.
 pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let (member, files) = load_member(data_dir)?;
@@ -70,7 +82,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let node = Arc::new(make_node(&member, &config, data_dir, &capabilities)?);
     crate::recovery::notice::recall(&node)?;
     let recoveries = crate::recovery::notice::watch(Arc::clone(&node), member.storage.clone());
-    let capacity =
+    let mut capacity =
         capacity::capacity(&config).context("read this host's memory size and CPU count")?;
     // Adopt first: every reply and report must include the VMs that an earlier agent left.
     let registry = Registry::adopt(Arc::clone(&node)).await.context("adopt this node's VMs")?;
@@ -91,7 +103,8 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
             report.send_replace(controllers);
         }
     });
-    let ceph = Ceph::new(&config);
+    let managed = Managed::open(Arc::clone(&node), &config)?;
+    let ceph = Ceph::new(&config, Some(Arc::clone(&managed)));
     let services = services(&node, &registry, &ceph, &config, data_dir);
     let server = Server::builder()
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -100,13 +113,18 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         .layer(InterceptorLayer::new(crate::recovery::notice::refuse_replaced(Arc::clone(&node))))
         .add_routes(services)
         .add_service(guarded(own_identity))
+        .add_service(guarded(HostManagedCephServer::new(ManagedCephService(Arc::clone(&managed)))))
         .serve_with_incoming(serve_tls(listener, tls, ServeLimits::default()));
     let client_tls = identity.tls(client_config).context("set up TLS")?;
     let handover_after = Duration::from_millis(config.handover_after_ms);
     let handover_after = Some(handover_after).filter(|after| !after.is_zero());
     let heartbeat = HeartbeatTask::new(Arc::clone(&node), registry, handover_after);
-    let processor = capacity::processor(&node.launcher.vmm).await;
+    let mut processor = capacity::processor(&node.launcher.vmm).await;
     capabilities.extend(own_capabilities(&config));
+    if managed.is_witness() {
+        (capacity.memory_mib, capacity.vcpus, processor) = (0, 0, None);
+        capabilities = WITNESS_CAPABILITIES.map(String::from).into();
+    }
     let (update_capabilities, capabilities) = tokio::sync::watch::channel(capabilities);
     let vmm = node.launcher.vmm.clone();
     // Check for installed packages less often on slow hosts. Each check starts a process, which can take seconds there.
@@ -125,6 +143,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
             anyhow::bail!("the task that watches for new packages exited")
         }
         () = networks::reattach_taps() => anyhow::bail!("the task that watches the taps exited"),
+        () = Box::pin(managed.run()) => anyhow::bail!("the task for managed Ceph exited"),
         () = ceph.run() => anyhow::bail!("the Ceph task exited"),
         signal = shutdown_signal() => {
             let name = signal?;
@@ -180,6 +199,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::HOST_COMMANDS,
         capability::PC_HARDWARE,
         capability::REVISED_HARDWARE,
+        capability::MANAGED_CEPH,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));

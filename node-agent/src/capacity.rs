@@ -25,10 +25,7 @@ pub struct Capacity {
 pub fn capacity(config: &AgentConfig) -> io::Result<Capacity> {
     let memory_mib = match config.memory_mib {
         Some(memory_mib) => memory_mib,
-        None => {
-            let text = std::fs::read_to_string("/proc/meminfo")?;
-            total_mib(&text)?.saturating_sub(config.memory_reserve_mib)
-        }
+        None => host_memory_mib()?.saturating_sub(config.memory_reserve_mib),
     };
     let cpus = u32::try_from(std::thread::available_parallelism()?.get()).unwrap_or(u32::MAX);
     Ok(Capacity { memory_mib, vcpus: cpus.saturating_mul(config.vcpu_overcommit) })
@@ -141,6 +138,10 @@ async fn ask<T: DeserializeOwned>(vmm: &Path, command: &str) -> Result<T, NoAnsw
     answer.inspect_err(|why| {
         tracing::warn!(vmm = %vmm.display(), command, %why, "cannot query the VMM for host information");
     })
+}
+
+pub(crate) fn host_memory_mib() -> io::Result<u64> {
+    total_mib(&std::fs::read_to_string("/proc/meminfo")?)
 }
 
 fn total_mib(meminfo: &str) -> io::Result<u64> {

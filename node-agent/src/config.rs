@@ -68,6 +68,8 @@ pub struct AgentConfig {
     pub ceph_keyring: Option<PathBuf>,
     /// Ceph's configuration file. Default: where `ceph` looks for it.
     pub ceph_conf: Option<PathBuf>,
+    /// Whether managed Ceph has short timers, and is told of lost hosts.
+    pub ceph_fast_failover: bool,
     /// The commands that `bell cluster maintain --run` can name.
     pub commands: BTreeMap<String, CommandConfig>,
     /// The command that `bell cluster maintain --reboot` runs. Default: `systemctl reboot` if the agent runs as the
@@ -103,6 +105,7 @@ impl Default for AgentConfig {
             ceph_user: "bellwether".into(),
             ceph_keyring: None,
             ceph_conf: None,
+            ceph_fast_failover: true,
             commands: BTreeMap::new(),
             reboot_command: None,
             proxy: ProxySettings::default(),

@@ -9,6 +9,7 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use bellwether_ceph::CephDir;
 use bellwether_member::{MEMBER_FILE, STORAGE_MARK};
 use bellwether_proto::v1;
 use bellwether_types::BIOS_PATHS;
@@ -101,6 +102,7 @@ impl OwnFiles {
     fn places(&self, storage: &Path) -> Vec<Place> {
         vec![
             (self.data_dir.clone(), KEYS),
+            (CephDir::beside(&self.data_dir).path().into(), "Ceph's keys and databases"),
             (self.runtime_dir.clone(), "the agent's sockets and records"),
             ("/etc/bellwether".into(), "the settings"),
             (storage.join("claims"), "the claims"),

@@ -74,6 +74,8 @@ pub struct Renewal {
     pub processor: Option<Processor>,
     pub capabilities: watch::Receiver<Vec<String>>,
     ceph: Arc<Ceph>,
+    /// The memory that the last registration offered.
+    registered_mib: u64,
     tls: Reloadable<Arc<ClientConfig>>,
     rotation: Rotation<KnownController>,
     /// The list of controllers that a leader has sent to this agent's port.
@@ -102,7 +104,8 @@ impl Renewal {
     ) -> Self {
         let rotation = Rotation::new(member.controllers.clone(), node.id);
         Self {
-            ceph: Ceph::new(&config),
+            ceph: Ceph::new(&config, None),
+            registered_mib: 0,
             node,
             config,
             member,
@@ -297,11 +300,12 @@ impl Renewal {
     /// then be repeated, and names that ID as the boot that it replaces.
     async fn register(&mut self) -> Result<bool, Status> {
         let mut client = self.client()?;
+        self.registered_mib = self.offered_mib();
         let request = v1::RegisterRequest {
             boot_id: self.node.boot_id.to_string(),
             address: self.member.address.to_string(),
             agent_port: self.member.ports.agent.into(),
-            memory_mib: self.capacity.memory_mib,
+            memory_mib: self.registered_mib,
             vcpus: self.capacity.vcpus,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             vms: self.observations(),
@@ -398,7 +402,13 @@ impl Renewal {
         self.node.session.record_pulse(Pulse { term: reply.term, ms: reply.pulse_ms });
         self.node.session.watch(reply.watch.into_iter().map(NodeId).collect());
         self.learn(&reply.controllers);
-        Ok(false)
+        Ok(self.offered_mib() != self.registered_mib)
+    }
+
+    /// The memory for VMs. Ceph's daemons reduce it, unless the settings give the amount.
+    fn offered_mib(&self) -> u64 {
+        let reserved = if self.config.memory_mib.is_some() { 0 } else { self.ceph.reserved_mib() };
+        self.capacity.memory_mib.saturating_sub(reserved)
     }
 
     /// Remembers the controllers, also for the next start of this agent.

@@ -40,6 +40,7 @@ mod agent;
 mod availability;
 mod backups;
 mod cancel;
+pub mod ceph;
 mod controller;
 pub mod coverage;
 pub mod crashes;

@@ -55,6 +55,10 @@ pub struct Maintain {
 }
 
 impl Maintain {
+    pub(crate) fn rebooting() -> Self {
+        Self { reboot: true, ..Self::default() }
+    }
+
     pub(crate) fn parse(words: &mut Words<'_>) -> words::Result<Self> {
         let mut request = Self::default();
         while let Some(word) = words.next() {
@@ -153,6 +157,9 @@ pub fn run_command(
 }
 
 fn start(world: &Shared, id: NodeId, name: Option<&str>) {
+    if name.is_none() {
+        crate::ceph::note_reboot(world, id);
+    }
     if let Some(vm) =
         world.committed(|state| state.vms_of(id).next().map(|vm| vm.spec.name.clone()))
     {

@@ -313,6 +313,7 @@ fn cluster(rng: &mut Rng) -> Cluster {
         policy: Default::default(),
         is_latest: false,
         tries_home: true,
+        overlaps_election: true,
         tpm_nodes: 0,
         handover_after_ms: rng.within(1_000, 8_000),
         drift_ppm: i64::try_from(rng.below(500)).unwrap_or(0),

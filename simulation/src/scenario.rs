@@ -63,6 +63,8 @@ pub struct Cluster {
     pub is_latest: bool,
     /// Whether agents try to switch to their preferred ("home") controller.
     pub tries_home: bool,
+    /// Whether a new leader's waits overlap its election. It is off for scenario files, whose recorded logs must hold.
+    pub overlaps_election: bool,
     /// Nodes 1 to this number can emulate a TPM, and every second VM has a TPM. This requires `is_latest`.
     pub tpm_nodes: u64,
     /// How long a node may be cut off before it hands over its VMs. 0 disables handover.
@@ -135,6 +137,7 @@ impl Cluster {
             policy: PolicyPatch::default(),
             is_latest: false,
             tries_home: true,
+            overlaps_election: false,
             tpm_nodes: 0,
             handover_after_ms: HANDOVER_AFTER_MS,
             drift_ppm: 0,

@@ -116,6 +116,8 @@ pub struct World {
     pub recovery: RefCell<crate::recovery::Recovery>,
     /// The CAs and certificates, in a run that rotates the CA.
     pub identities: RefCell<Option<crate::rotation::Identities>>,
+    /// The model of managed Ceph, in a run that has it.
+    pub(crate) ceph: RefCell<Option<crate::ceph::Model>>,
     /// The missing disks and the reported readiness, in a run that tests readiness.
     pub(crate) readiness: RefCell<Option<crate::readiness::Readiness>>,
     /// The state of the long-running work, in a run that has some.
@@ -168,6 +170,7 @@ impl World {
             recovery: RefCell::default(),
             identities: RefCell::default(),
             readiness: RefCell::default(),
+            ceph: RefCell::default(),
             works: RefCell::default(),
             trigger: RefCell::default(),
             seed,

@@ -94,3 +94,43 @@ fn no_ceph_eviction_of_a_writing_host_or_during_a_stall() {
         assert!(result.coverage.count("eviction", why) > 0, "{faults:?}");
     }
 }
+
+#[test]
+fn a_rolling_reboot_waits_for_ceph_under_every_leader() {
+    for seed in 0..4 {
+        let (result, reboots) = bellwether_simulation::ceph::rolling_reboot(seed);
+        assert_eq!((result.verdict, reboots), (RunResult::Held, 3), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_waits_overlap_the_election_when_the_leaders_host_is_lost() {
+    let slowest_ms = |overlaps_election| {
+        let lose = |node| {
+            let storage = StorageKind::Network { lease_ms: 90_000 };
+            let mut scenario = Scenario::calm(Cluster {
+                overlaps_election,
+                storage,
+                ownership_nodes: 3,
+                ..Cluster::of(3, &["web"])
+            });
+            scenario.events = vec![
+                Timed {
+                    at_ms: 6_000,
+                    event: Event::Request(Request::Migrate { vm: "web".into(), node: Some(node) }),
+                },
+                Timed {
+                    at_ms: FAULT_AT_MS,
+                    event: Event::Fault(Fault::Power { node, for_ms: 20_000 }),
+                },
+            ];
+            scenario.heal_at_ms = 40_000;
+            let result = run(&scenario);
+            assert_eq!(result.verdict, RunResult::Held);
+            failover_ms(&result).expect("a failover")
+        };
+        (1..=3).map(lose).max().expect("three runs")
+    };
+    let (with, without) = (slowest_ms(true), slowest_ms(false));
+    assert!(with + 500 < without, "{with} ms against {without} ms");
+}

@@ -225,6 +225,18 @@ pub enum Torture {
 pub enum Bench {
     Backup(BenchBackup),
     Dr(BenchDr),
+    /// Measure the loss of a host that runs managed Ceph, beside Ceph's stock settings.
+    ///
+    /// Three hosts run in namespaces, with real daemons on loop devices. It needs root, but no KVM: processes that lock
+    /// and write files stand for the VMs. It takes about 25 minutes.
+    Failover {
+        /// Print the result as one JSON object on standard output
+        #[arg(long)]
+        json: bool,
+        /// How long to look for false failovers under CPU and disk load [default: 15]
+        #[arg(long, value_name = "N")]
+        load_minutes: Option<String>,
+    },
     Migrate(BenchMigrate),
     Scale(scale::Args),
     Vmm(bench_vmm::Args),
@@ -261,6 +273,17 @@ pub fn soak(args: &Soak) -> Result<()> {
         ("round", &args.round),
     ];
     launch("bellwether-soak", Profile::Dev, &forwarded(&flags, &options))
+}
+
+/// Timers and Ceph decide these times, so a debug build is enough.
+fn bench_failover(arguments: &[String]) -> Result<()> {
+    const PROGRAM: &str = "bellwether-bench-failover";
+    setup::ensure(&crate::web::CEPH)?;
+    build_programs(
+        Profile::Dev,
+        &[&CLUSTER_PROGRAMS[..], &[PROGRAM, "bellwether-lock-writer"]].concat(),
+    )?;
+    run(std::process::Command::new(Profile::Dev.directory().join(PROGRAM)).args(arguments))
 }
 
 fn bench_dr(args: &BenchDr) -> Result<()> {
@@ -302,6 +325,12 @@ pub fn bench(which: &Bench) -> Result<()> {
     let args = match which {
         Bench::Backup(args) => return bench_backup(args),
         Bench::Dr(args) => return bench_dr(args),
+        Bench::Failover { json, load_minutes } => {
+            return bench_failover(&forwarded(
+                &[("json", *json)],
+                &[("load-minutes", load_minutes)],
+            ));
+        }
         Bench::Scale(args) => return scale::bench(args),
         Bench::Vmm(args) => return bench_vmm::bench(args),
         Bench::Migrate(args) => args,

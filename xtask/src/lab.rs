@@ -29,12 +29,12 @@ Usage: cargo xtask lab [--profile PROFILE] [--hosts SYSTEM] <command> [options]
 Commands:
   up         Boot the hosts, form a cluster, and open a prompt
              [--nodes N]  hosts besides the storage server, 1 to 5 (default 3)
-             [--storage nfs|ceph]  the shared storage (default nfs); Ceph needs root
+             [--storage nfs|ceph|own]  the shared storage (default nfs); ceph needs root; own is managed Ceph
              [--keep]     leave it running in the background
              [--debian]   with the image for the step `vm NAME from a debian image`
              [--cloud]    with the image for `import cloud image NAME`, and the network `default`
   run        Run scenarios: `run power-loss freeze-and-thaw`, `run FILE`, `run --standard`, `run --all`
-             [--nodes N] [--storage nfs|ceph]  as for `up`
+             [--nodes N] [--storage nfs|ceph|own]  as for `up`
              [--json]     print what was measured
              [--times N]  run each of them N times
   scenarios  List the scenarios
@@ -155,7 +155,12 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         if arguments.iter().any(|word| matches!(*word, "ceph" | "--storage=ceph")) {
             setup::ensure(&CEPH_PACKAGES)?;
         }
-        let images = suites.iter().map(|suite| ensure_image(&place, suite));
+        let with = if arguments.iter().any(|word| matches!(*word, "own" | "--storage=own")) {
+            "+ceph"
+        } else {
+            ""
+        };
+        let images = suites.iter().map(|suite| ensure_image(&place, &format!("{suite}{with}")));
         let image = std::env::join_paths(images.collect::<Result<Vec<_>>>()?)?;
         make_layer(&place, profile, released)?;
         if arguments == ["image"] {

@@ -113,6 +113,9 @@ fn prepare(scope: Scope) -> Result<bool> {
     let started = Instant::now();
     let kvm = setup::check_kvm();
     setup::ensure_test_packages()?;
+    if scope == Scope::ManagedCeph {
+        setup::ensure(&web::CEPH)?;
+    }
     match &kvm {
         Ok(()) if scope.needs_browser() => web::ensure_browser()?,
         Ok(()) => {}

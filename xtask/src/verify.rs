@@ -29,7 +29,24 @@ pub fn quick_checks() -> Result<()> {
     run(&mut guest_cargo(&["fmt", "--all", "--check"]))?;
     check_deps::run()?;
     check_licences()?;
+    check_python()?;
     web::verify()
+}
+
+/// Ceph's Python modules have no type hints, and need not be installed.
+fn check_python() -> Result<()> {
+    for (program, requirement, arguments) in [
+        ("ruff", "ruff>=0.14,<0.15", "check --no-cache"),
+        (
+            "mypy",
+            "mypy>=1.18,<2",
+            "--strict --ignore-missing-imports --cache-dir=target/tools/mypy",
+        ),
+    ] {
+        let mut check = Command::new(web::ensure_python_tool(program, requirement)?.join(program));
+        run(check.args(arguments.split(' ')).arg("node-agent/src").current_dir(root()))?;
+    }
+    Ok(())
 }
 
 /// Runs cargo-deny, but skips the advisories: their database is in no package registry, and it changes independently of

@@ -12,17 +12,19 @@ use crate::setup;
 
 const NODE: [(&str, &[&str]); 2] = [("node", &["nodejs"]), ("npm", &["npm"])];
 const BROWSER: [(&str, &[&str]); 1] = [("/usr/bin/chromium", &["chromium"])];
-const SERVERS: [(&str, &[&str]); 10] = [
+pub const CEPH: [(&str, &[&str]); 5] = [
+    ("ceph-mgr", &["ceph-mgr"]),
     ("ceph-mon", &["ceph-mon", "ceph-common"]),
     ("ceph-osd", &["ceph-osd"]),
     ("ceph-mds", &["ceph-mds"]),
     ("ceph-fuse", &["ceph-fuse"]),
+];
+const SERVERS: [(&str, &[&str]); 5] = [
     ("/usr/sbin/slapd", &["slapd"]),
     ("/usr/share/doc/samba-ad-dc/copyright", &["samba-ad-dc", "samba-ad-provision"]),
     ("ldbmodify", &["ldb-tools"]),
     ("prometheus", &["prometheus"]),
     ("/usr/lib/python3/dist-packages/aiosmtpd/smtp.py", &["python3-aiosmtpd"]),
-    ("/usr/share/doc/python3-venv/copyright", &["python3-venv"]),
 ];
 
 /// Check the web console's source, and rebuild web/dist.
@@ -72,6 +74,7 @@ pub fn ensure_browser() -> Result<()> {
 
 /// Installs Ceph, slapd, Samba, Prometheus, a mail server, schemathesis and PowerShell.
 pub fn ensure_servers() -> Result<()> {
+    setup::ensure(&CEPH)?;
     setup::ensure(&SERVERS)?;
     ensure_modules()?;
     let tools = root().join("target/tools");
@@ -84,6 +87,7 @@ pub fn ensure_python_tool(program: &str, requirement: &str) -> Result<PathBuf> {
     let (bin, python) = (root().join("target/tools/bin"), root().join("target/tools/python"));
     fs::create_dir_all(&bin).context("create target/tools/bin")?;
     if !bin.join(program).exists() {
+        setup::ensure(&[("/usr/share/doc/python3-venv/copyright", &["python3-venv"])])?;
         run(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(&python))?;
         output(Command::new(python.join("bin/pip")).args(["install", requirement]))?;
         symlink(python.join("bin").join(program), bin.join(program))

@@ -36,7 +36,13 @@ pub enum NodeCommand {
         visible_alias = "maintenance",
         after_help = "Examples:\n  bell node drain n1\n  bell node drain n1 --timeout 10m\n  bell node drain n1 --no-wait"
     )]
-    Drain(NodeName),
+    Drain {
+        #[command(flatten)]
+        name: NodeName,
+        /// Drain it even if managed Ceph cannot do without its host; do not switch the host off then
+        #[arg(long)]
+        force: bool,
+    },
     /// Take a node out of maintenance, or cancel its drain, so that it can run VMs again
     ///
     /// With --return, the VMs that the drain moved away migrate back, and the command waits for them. A VM that an

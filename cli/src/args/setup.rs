@@ -17,12 +17,16 @@ use clap::Args;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell setup\n  \
     bell setup --storage /srv/bellwether --address 10.0.0.1\n  \
+    bell setup --ceph-disk /dev/sdb --ceph-network 10.0.1.0/24\n  \
     bell setup --dir /home/ada/bw --no-network")]
 pub struct SetupArgs {
     /// An existing directory for disks and VM state; further hosts must mount it at the same path [default: a new
     /// local directory, /var/lib/bellwether/storage]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", conflicts_with = "ceph_disk")]
     pub storage: Option<PathBuf>,
+    /// The subnet for Ceph's traffic, in which every host needs an address [default: the hosts' own addresses]
+    #[arg(long, value_name = "CIDR", requires = "ceph_disk")]
+    pub ceph_network: Option<Cidr>,
     /// IPv4 subnet of the network `default`, from /16 to /29 [default: a free /24]
     #[arg(long, value_name = "CIDR", value_parser = subnet, conflicts_with = "no_network")]
     pub subnet: Option<Cidr>,
@@ -36,13 +40,15 @@ pub struct SetupArgs {
 /// Add this host to a cluster
 ///
 /// Get the token with `bell cluster join-token` on the cluster's first host, and mount the cluster's storage here at
-/// the same path. This host becomes a node, and also a controller if the cluster had fewer than three when the token
+/// the same path, unless it is managed Ceph.
+/// This host becomes a node, and also a controller if the cluster had fewer than three when the token
 /// was made. A token made with --role gives only that role. Run it as root, unless you give --dir.
 ///
 /// All preconditions are checked before the token is used. If the command fails later, run it again to finish. On a
 /// host that has already joined, it only checks the host and starts its services.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell join TOKEN\n  \
+    bell join TOKEN --ceph-disk /dev/sdb\n  \
     bell join TOKEN --name n4 --address 10.0.0.4 --no-controller\n  \
     bell join -   # reads the token from standard input")]
 pub struct JoinArgs {
@@ -56,6 +62,9 @@ pub struct JoinArgs {
     /// Become only a node
     #[arg(long)]
     pub no_controller: bool,
+    /// Become the third vote for two hosts with managed Ceph: a controller and a Ceph monitor, without VMs or data
+    #[arg(long, conflicts_with_all = ["ceph_disk", "no_controller"])]
+    pub witness: bool,
     #[command(flatten)]
     pub host: HostArgs,
 }
@@ -72,6 +81,14 @@ pub struct HostArgs {
     /// needs no root. The absolute path can have at most 32 bytes
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
+    /// A blank device of at least 5 GiB for the cluster's replicated storage; can be repeated. It needs the packages
+    /// ceph-mon, ceph-mgr, ceph-osd and ceph-mds. Once Ceph has a disk, a failure undoes nothing: run the command
+    /// again
+    #[arg(long, value_name = "DEVICE")]
+    pub ceph_disk: Vec<String>,
+    /// Destroy the data on this --ceph-disk; can be repeated
+    #[arg(long, value_name = "DEVICE", requires = "ceph_disk")]
+    pub erase: Vec<String>,
 }
 
 fn subnet(text: &str) -> Result<Cidr, String> {

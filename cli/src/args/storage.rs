@@ -46,6 +46,16 @@ pub enum StorageCommand {
         #[arg(long, value_name = "DIR", value_parser = node_directory)]
         to: PathBuf,
     },
+    /// Run a replicated storage on the nodes' own disks
+    ///
+    /// The cluster installs nothing: each node needs the packages ceph-mon, ceph-mgr, ceph-osd and ceph-mds. It keeps
+    /// one copy of the data on each host with a disk, up to three. These commands never touch a Ceph cluster that
+    /// you have set up yourself.
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  bell storage ceph disks\n  bell storage ceph add-disk n1 /dev/sdb\n  bell storage ceph status"
+    )]
+    Ceph(super::CephCommand),
 }
 
 /// Requires an absolute path, because this machine's working directory means nothing on the nodes.

@@ -5,6 +5,7 @@ mod apply;
 mod audit;
 mod availability;
 mod backup;
+mod ceph;
 mod checkpoint;
 mod cluster;
 mod context;

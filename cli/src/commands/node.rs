@@ -28,8 +28,8 @@ pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Fail
             session.output.result(&node.to_json(), || node_sheet(&node))
         }
         NodeCommand::Set(args) => set(session, &cluster, args).await,
-        NodeCommand::Drain(name) => {
-            let request = v1::NodeRequest { node: name.node, ..Default::default() };
+        NodeCommand::Drain { name, force } => {
+            let request = v1::NodeRequest { node: name.node, force, ..Default::default() };
             let reply = act(&cluster, "drain", &request, async |mut client, request| {
                 client.drain_node(request).await
             });
@@ -177,7 +177,7 @@ async fn confirm_down(
         ))
         .remedy(format!("type `{}` if you are certain that the node is powered off", node.name)));
     }
-    let request = v1::NodeRequest { node: args.node, confirm: typed, return_vms: None };
+    let request = v1::NodeRequest { node: args.node, confirm: typed, ..Default::default() };
     let reply = act(cluster, "confirm the power-off of", &request, async |mut client, request| {
         client.confirm_node_down(request).await
     });

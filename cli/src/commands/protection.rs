@@ -7,7 +7,7 @@ use serde_json::json;
 use super::Session;
 use crate::client::Monitoring;
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::Table;
+use crate::output::{Table, escape};
 
 const WHAT: &str = "test the protection of the VMs";
 
@@ -22,8 +22,12 @@ pub async fn run(session: &Session<'_>, vms: Vec<String>) -> Result<(), Failure>
         all.push(vm);
     }
     let exposed = all.iter().filter(|vm| statuses(vm).any(|(_, it)| is_problem(it))).count();
-    let json = json!({ "ok": exposed == 0, "vms": Vec::from_iter(all.iter().map(to_json)) });
+    let ceph = super::ceph::find(&cluster).await?;
+    let json = json!({ "ok": exposed == 0, "ceph": ceph.as_ref().map(to_json), "vms": Vec::from_iter(all.iter().map(to_json)) });
     let shown = output.table(&json, &table(&all), "there are no VMs; see `bell vm create --help`");
+    if let Some(ceph) = ceph {
+        output.note(&escape(&format!("Ceph is {}. Redundancy: {}.", ceph.health, ceph.redundancy)));
+    }
     if exposed == 0 {
         return shown;
     }

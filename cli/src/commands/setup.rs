@@ -11,6 +11,7 @@
 
 mod address;
 mod admin;
+mod ceph;
 mod checks;
 mod console;
 mod create;

@@ -21,6 +21,7 @@ pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), F
             let call = async |mut client: Storages| client.add_storage(request.clone()).await;
             show(session, &cluster.change(&what, &Subject::Cluster, call).await?)
         }
+        StorageCommand::Ceph(command) => super::ceph::run(session, &cluster, command).await,
         StorageCommand::List => list(session, &find(&cluster, "").await?),
         StorageCommand::Show { name } => show(session, &get(&cluster, &name).await?),
         StorageCommand::Remove { name } => {
@@ -58,17 +59,25 @@ async fn move_default(
     to: &Path,
 ) -> Result<(), Failure> {
     let (old, path) = (get(cluster, name).await?.path, to.display().to_string());
-    let (what, detach) = (format!("move the {name} storage"), session.global.detach);
-    let request = v1::MoveStorageRequest { path: path.clone(), keep_running: true, detach };
-    let call = async |mut client: Storages| client.move_default_storage(request.clone()).await;
-    let stream = cluster.change(&what, &Subject::Cluster, call).await?;
-    work::follow(session, cluster, &what, &Subject::Cluster, stream).await?;
+    run_move(session, cluster, path.clone()).await?;
     let json = json!({ "name": name, "path": path, "old_path": old });
     session.output.result(&json, || escape(&format!("storage {name} moved to {path}")))?;
     if Path::new(&old) != to {
         session.output.note(&escape(&format!("the old directory {old} can now be deleted")));
     }
     Ok(())
+}
+
+pub(super) async fn run_move(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    path: String,
+) -> Result<(), Failure> {
+    let (what, detach) = ("move the default storage", session.global.detach);
+    let request = v1::MoveStorageRequest { path, keep_running: true, detach };
+    let call = async |mut client: Storages| client.move_default_storage(request.clone()).await;
+    let stream = cluster.change(what, &Subject::Cluster, call).await?;
+    work::follow(session, cluster, what, &Subject::Cluster, stream).await.map(drop)
 }
 
 fn list(session: &Session<'_>, storages: &[v1::Storage]) -> Result<(), Failure> {

@@ -29,6 +29,7 @@ use crate::placement::topology::TopologyChange;
 use crate::readiness::ReadinessChange;
 use crate::state::{Dirtying, Member};
 use crate::storage::catalog::{CatalogChange, CopiedAt, Finished};
+use crate::storage::ceph::ManagedChange;
 use crate::storage::disk_move::DiskMoveChange;
 use crate::tasks::task::{StepEvent, TaskRequest};
 use crate::tasks::work::{WorkChange, WorkStep};
@@ -258,6 +259,7 @@ pub enum Change {
     Notification(NotificationChange),
     /// Records a node's Ceph client, or its eviction.
     Ceph(CephChange),
+    ManagedCeph(ManagedChange),
     /// Rotates the CA, or records a controller's new address.
     Identity(IdentityChange),
     /// Begins, resumes or advances a rolling maintenance.
@@ -340,6 +342,7 @@ impl Change {
             | Self::Audit(_)
             | Self::Notification(_)
             | Self::Ceph(_)
+            | Self::ManagedCeph(_)
             | Self::Identity(_)
             | Self::Maintain(_)
             | Self::Ha(_)

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
 //! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
-//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors |
+//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors; managed Ceph |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -68,6 +68,8 @@ pub const KEPT_CHANGES: u32 = 3;
 pub const GUESTS: u32 = 3;
 /// From this version on, machine types have revisions and can be changed, and applications can be monitored.
 pub const REVISIONS: u32 = 3;
+/// From this version on, the cluster can run Ceph on its own disks.
+pub const MANAGED_CEPH: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -125,6 +127,7 @@ impl Change {
                 change.as_ref().map_or(TASKS, |it| it.min_version().max(TASKS))
             }
             Self::CancelTask { .. } | Self::Work(_) => MAINTENANCE,
+            Self::ManagedCeph(_) => MANAGED_CEPH,
             Self::Ceph(_) => STORAGE_FENCING,
             Self::Ha(_) => MAINTENANCE,
             Self::Readiness(_) | Self::Auth(AuthChange::AnnounceExpiry) => READINESS,

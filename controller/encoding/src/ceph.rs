@@ -1,11 +1,24 @@
-//! Maps the nodes' Ceph clients to the messages of `ceph.proto`.
+//! Maps the nodes' Ceph clients and managed Ceph to the messages of `ceph.proto`.
 
 use bellwether_core::fencing::eviction::{CephChange, CephClient};
+use bellwether_core::storage::ceph::{CephCondition, CephHost, Health, ManagedCeph, ManagedChange};
+use bellwether_types::{BootId, NodeId};
 
-use crate::pb;
+use crate::{Convert, pb};
 
 message!(CephClient => CephClient { node, boot_id, fsid, id });
 oneof!(CephChange => CephChange in ceph_change { Mounted(client), Evicted(client), Gone(client) });
+
+enumeration!(CephCondition { Starting, Healthy, Degraded, Full, Unavailable });
+pair!((NodeId, BootId) => CephMount { node, boot_id });
+message!(CephHost => CephHost { node, address, is_monitor });
+message!(Health => CephHealth { condition, copies, problems, mounted, serving, needed });
+message!(ManagedCeph => ManagedCeph { fsid, keys, path, network, is_new, hosts, retired, health });
+oneof!(ManagedChange => ManagedCephChange in managed_ceph_change {
+    Create { fsid, keys, path, network },
+    Note { is_new, hosts, health },
+    Retire { node, is_retired },
+});
 
 #[cfg(test)]
 mod tests {

@@ -24,6 +24,8 @@ enumeration!(Operation {
     Import,
     Export,
     Validate,
+    AddCephDisk,
+    RemoveCephDisk,
     DeleteVm,
     RestoreBackup,
     Upload,

@@ -326,6 +326,7 @@ oneof!(Change => Change in change {
     Audit(change),
     Notification(change),
     Ceph(change),
+    ManagedCeph(change),
     Identity(change),
     Maintain(change),
     Recovery(change),

@@ -23,6 +23,7 @@ use crate::network::{Connect, NetworkFactory};
 use crate::server::RaftService;
 use crate::status::{RaftStatus, StatusWatch, Stopped};
 use crate::store::{Store, StoreOptions};
+use crate::succession::Succession;
 use crate::types::{Applied, ControllerNode, Proposal, TypeConfig};
 use crate::versions::Release;
 
@@ -46,6 +47,7 @@ pub struct RaftHandle {
     store: Store,
     view: watch::Receiver<StateView>,
     is_snapshot_requested: Arc<AtomicBool>,
+    succession: Arc<Succession>,
     pub(crate) config: Arc<RaftConfig>,
 }
 
@@ -85,13 +87,20 @@ impl RaftHandle {
         let (timers, limits) = (config.timers.clone(), config.limits.clone());
         let (id, connector) = (config.node_id, Arc::new(connector));
         let network = NetworkFactory::new(id, connector, timers, limits, store.versions());
-        let directory = network.directory();
+        let (directory, succession) = (network.directory(), network.succession());
         let started =
             openraft::Raft::new(config.node_id, openraft, network, store.clone(), machine).await;
         match started {
             Ok(raft) => {
                 directory.get_or_init(|| raft.metrics());
-                Ok(Self { raft, store, view, is_snapshot_requested, config: Arc::new(config) })
+                Ok(Self {
+                    raft,
+                    store,
+                    view,
+                    is_snapshot_requested,
+                    succession,
+                    config: Arc::new(config),
+                })
             }
             Err(fatal) => Err(give_up(&store, StartError::Raft(fatal_text(&fatal))).await),
         }
@@ -100,7 +109,13 @@ impl RaftHandle {
     /// The service for other controllers.
     pub fn service(&self) -> RaftService {
         let idle = self.config.timers.snapshot_idle_timeout;
-        RaftService::new(self.raft.clone(), self.config.limits.clone(), idle, self.own_release())
+        RaftService::new(
+            self.raft.clone(),
+            self.config.limits.clone(),
+            idle,
+            self.own_release(),
+            Arc::clone(&self.succession),
+        )
     }
 
     fn own_release(&self) -> Release {
@@ -199,12 +214,31 @@ impl RaftHandle {
     /// with the read index. Only replies to messages sent after this call began count; a clock-based leader lease is
     /// never used.
     pub async fn confirm_leadership(&self) -> Result<ConfirmedLeadership, ConfirmError> {
+        let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
+        self.succession.note_support(term, self.config.node_id);
         let waited = self.config.timers.confirm_timeout;
         let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(waited);
         let confirmed = timeout(waited, self.raft.ensure_linearizable(option)).await;
         let Ok(confirmed) = confirmed else { return Err(ConfirmError::NoQuorum { waited }) };
         let read = confirmed.map_err(|error| ConfirmError::from_read(error, waited))?;
         Ok(ConfirmedLeadership { term: read.committed_leader_id().term, read_index: read.index() })
+    }
+
+    /// For how long no leader before this one can have been confirmed. Call it after a confirmation in `term`.
+    pub fn leaderless_ms(&self, term: u64) -> u64 {
+        let metrics = self.raft.server_metrics();
+        let membership = Arc::clone(&metrics.borrow_watched().membership_config);
+        match &membership.membership().get_joint_config()[..] {
+            [voters] => {
+                self.succession.leaderless_ms(term, self.config.node_id, voters.iter().copied())
+            }
+            _ => 0,
+        }
+    }
+
+    /// The last leader that this controller knew before the present one.
+    pub fn predecessor(&self) -> Option<u64> {
+        self.succession.predecessor()
     }
 
     /// The controller that leads, as far as this one knows.

@@ -19,6 +19,7 @@ mod network;
 mod server;
 mod status;
 mod store;
+mod succession;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::codec;
 use crate::config::Limits;
 use crate::machine::StateMachine;
 use crate::messages::Message;
+use crate::succession::Succession;
 use crate::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::versions::Release;
 
@@ -30,6 +31,7 @@ pub struct RaftService {
     limits: Limits,
     idle_timeout: Duration,
     release: Release,
+    succession: Arc<Succession>,
     /// Allows only one incoming snapshot at a time, because a snapshot may use a large part of the host's memory.
     receiving: Arc<Semaphore>,
 }
@@ -40,8 +42,16 @@ impl RaftService {
         limits: Limits,
         idle_timeout: Duration,
         release: Release,
+        succession: Arc<Succession>,
     ) -> Self {
-        Self { raft, limits, idle_timeout, release, receiving: Arc::new(Semaphore::new(1)) }
+        Self {
+            raft,
+            limits,
+            idle_timeout,
+            release,
+            succession,
+            receiving: Arc::new(Semaphore::new(1)),
+        }
     }
 
     /// The tonic service, with bounded messages.
@@ -88,7 +98,15 @@ impl RaftApi for RaftService {
         let payload = request.into_inner().payload;
         let (encoding, request) = decode("append entries", &payload)?;
         check_consecutive(&request)?;
-        self.answer("append entries", encoding, self.raft.append_entries(request).await)
+        let leader = request.vote.leader_id;
+        self.succession.note_support(leader.term, leader.voted_for);
+        let reply =
+            self.answer("append entries", encoding, self.raft.append_entries(request).await)?;
+        Ok(reply.map(|it| RaftEnvelope {
+            term: leader.term,
+            quiet_ms: self.succession.quiet_ms(leader.term),
+            ..it
+        }))
     }
 
     async fn vote(&self, request: Request<RaftEnvelope>) -> Answer {
@@ -114,6 +132,7 @@ impl RaftApi for RaftService {
         let max = self.limits.snapshot_bytes;
         let (encoding, vote, snapshot) =
             receive(request.into_inner(), max, self.idle_timeout).await?;
+        self.succession.note_support(vote.leader_id.term, vote.leader_id.voted_for);
         codec::verify_snapshot(&snapshot.snapshot)
             .map_err(|error| Status::invalid_argument(format!("snapshot: {error}")))?;
         self.answer(

@@ -26,7 +26,7 @@ impl Release {
 
     pub(crate) fn reply(&self, payload: Vec<u8>) -> RaftEnvelope {
         let (release, max_cluster_version) = (self.name.clone(), self.max_cluster_version);
-        RaftEnvelope { payload, release, max_cluster_version }
+        RaftEnvelope { payload, release, max_cluster_version, ..RaftEnvelope::default() }
     }
 }
 

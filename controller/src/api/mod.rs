@@ -14,6 +14,7 @@ use bellwether_proto::v1::diagnostics_server::DiagnosticsServer;
 use bellwether_proto::v1::join_server::JoinServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::maintenance_server::MaintenanceServer;
+use bellwether_proto::v1::managed_ceph_server::ManagedCephServer;
 use bellwether_proto::v1::networks_server::NetworksServer;
 use bellwether_proto::v1::nodes_server::NodesServer;
 use bellwether_proto::v1::recovery_plans_server::RecoveryPlansServer;
@@ -50,6 +51,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(DiagnosticsServer::new(api.clone()))
         .add_service(MachinesServer::new(api.clone()))
         .add_service(MaintenanceServer::new(api.clone()))
+        .add_service(ManagedCephServer::new(api.clone()))
         .add_service(NetworksServer::new(api.clone()))
         .add_service(RecoveryServer::new(api.clone()))
         .add_service(RecoveryPlansServer::new(api.clone()))

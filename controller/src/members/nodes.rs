@@ -17,6 +17,10 @@ use crate::scope::handler::AdminApi;
 /// How long resuming a node waits for the drain's cancelled migrations to end.
 const CLEAN_UP_MAX: Duration = Duration::from_secs(3);
 
+/// Held from a drain's check until its commit, so that two drains do not both count on the other's host.
+#[derive(Default)]
+struct Draining(tokio::sync::Mutex<()>);
+
 impl AdminApi {
     pub async fn list_nodes(&self, _: v1::ListNodesRequest) -> Result<v1::ListNodesReply, Status> {
         let state = self.controller.state();
@@ -52,6 +56,12 @@ impl AdminApi {
 
     pub async fn drain_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
         let node = self.find_node(&request.node)?.id;
+        let _turn = self.controller.part::<Draining>().0.lock().await;
+        if !request.force {
+            self.controller.state().check_ceph_drain(node).map_err(|why| {
+                Status::failed_precondition(format!("{why}. VMs could stall if this host went down; to only move its VMs away, give --force"))
+            })?;
+        }
         commit(&self.controller, Change::Cordon { node, cordoned: true }).await?;
         self.node(&request.node)
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
+use bellwether_core::members::voters::controller_on;
 use bellwether_core::notifications::NotificationChange;
 use bellwether_core::version;
 use tokio::time::{Instant, sleep};
@@ -46,4 +47,26 @@ fn reachability_changes(
             .then_some(NotificationChange::NoteController { id: *id, is_reachable })
     };
     state.controllers.keys().filter_map(changed).collect()
+}
+
+/// Finds out whether the previous leader's node has gone with it. Other nodes get the full time to find this leader.
+pub async fn probe_predecessor(controller: Arc<Controller>) {
+    let node = controller.raft.predecessor().and_then(|id| {
+        let state = controller.state();
+        state
+            .nodes
+            .values()
+            .find(|it| controller_on(&state, it.id).is_some_and(|it| it.id == id))
+            .cloned()
+    });
+    let Some(node) = node else { return };
+    let connect = tokio::net::TcpStream::connect((node.address.as_str(), node.agent_port));
+    let limit = Duration::from_millis(controller.timing.suspect_after_ms / 6);
+    // A host that refuses the connection is up, and its agent may only be restarting.
+    let is_up = tokio::time::timeout(limit, connect).await.is_ok_and(|it| {
+        it.err().is_none_or(|it| it.kind() == std::io::ErrorKind::ConnectionRefused)
+    });
+    if !is_up {
+        controller.note(|observed| observed.lost_with_leader = Some(node.id));
+    }
 }

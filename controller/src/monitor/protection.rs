@@ -71,8 +71,15 @@ impl<'a> Protections<'a> {
 
     fn failover(&self, state: &State, vm: &Vm) -> Status {
         let host = vm.runs_on().and_then(|node| self.hosts.get(&node)).copied().unwrap_or_default();
+        let on_ceph = vm.runs_on().filter(|_| state.uses_ceph(vm));
         let survey = lock(&self.controller.part::<Readiness>().survey);
-        match survey.status(state, vm, host, self.now_ms) {
+        let status = survey.status(state, vm, host, self.now_ms);
+        if status.is_ready()
+            && let Some(Err(why)) = on_ceph.map(|it| state.check_ceph_survives(it))
+        {
+            return Status::NotReady(why);
+        }
+        match status {
             Status::Ready(_) if !survey.is_tested_since(vm.id, self.tests.since_ms) => {
                 Status::Unknown("its test has not finished; a node or a storage is slow".into())
             }

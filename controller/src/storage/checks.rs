@@ -76,7 +76,9 @@ fn due<'a>(
         let access = node.access.as_ref();
         access.and_then(|access| access.trial.as_ref()).is_some_and(Result::is_ok)
     };
-    let online = || state.nodes.values().filter(|node| node.is_online());
+    // An agent mounts managed Ceph only after it has registered.
+    let is_mounted = |node: &Node| !state.is_default_on_ceph() || state.has_ceph(node.id);
+    let online = || state.nodes.values().filter(|node| node.is_online() && is_mounted(node));
     let last = |node: &Node| tried.get(&(node.id, node.boot_id?)).copied();
     let is_due = |node: &Node| {
         !has_passed(node) && last(node).is_none_or(|at| now >= at.saturating_add(RETRY_INTERVAL_MS))

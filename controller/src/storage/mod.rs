@@ -1,5 +1,6 @@
 //! Storages, and the managed files on them.
 
+pub mod ceph;
 pub mod checks;
 pub mod clean_up;
 pub mod move_default;

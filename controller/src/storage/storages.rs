@@ -33,6 +33,7 @@ impl AdminApi {
         let check = async |node: &Node| Worker::on(&self.controller, node)?.check(storage).await;
         let answers = join_all(nodes.iter().map(check)).await;
         let space = answers.iter().flatten().next().copied().unwrap_or_default();
+        let space = super::ceph::limit_space(&self.controller, &storage.path, space);
         let checks = nodes.iter().zip(answers).map(|(node, answer)| v1::StorageCheck {
             node: node.name.clone(),
             problem: answer.err().map(|status| status.message().into()).unwrap_or_default(),

@@ -86,12 +86,17 @@ long_requests!(VerifyBackupsRequest, PruneBackupsRequest, BackupChoice, RestoreB
 long_requests!(ImportRequest, ExportRequest);
 long_requests!(SwitchoverRequest, FailoverRequest, RecoveryTestRequest, RunRecoveryPlanRequest);
 
-/// A validation always outlives its leader, because someone must delete its VM.
-impl LongRequest for v1::ValidateLiveRequest {
-    fn mode(&self) -> Mode {
-        if self.detach { Mode::Detach } else { Mode::KeepRunning }
-    }
+/// Work that always outlives its leader, because it must be finished or cleaned up.
+macro_rules! lasting_requests {
+    ($($request:ident),*) => {$(
+        impl LongRequest for v1::$request {
+            fn mode(&self) -> Mode {
+                if self.detach { Mode::Detach } else { Mode::KeepRunning }
+            }
+        }
+    )*};
 }
+lasting_requests!(ValidateLiveRequest, AddCephDiskRequest, RemoveCephDiskRequest);
 
 impl LongRequest for v1::CreateBackupRequest {
     fn mode(&self) -> Mode {

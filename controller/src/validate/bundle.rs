@@ -112,6 +112,7 @@ impl AdminApi {
             ("nodes", self.list_nodes(<_>::default()).await.map(json)),
             ("networks", self.list_networks(<_>::default()).await.map(json)),
             ("storages", self.list_storages(<_>::default()).await.map(json)),
+            ("ceph", self.get_ceph(<_>::default()).await.map(json)),
             ("tasks", self.list_tasks(v1::ListTasksRequest { all: true }).await.map(json)),
             ("events", all(self.list_events(<_>::default()).await).await),
             ("validate", all(self.validate_cluster(<_>::default()).await).await),

@@ -4,6 +4,7 @@
 //! bwh1:<cluster ID>:<controllers>:<base64url of the storage path>:<agent token>:<controller token>:<checksum>
 //! ```
 //!
+//! A cluster with managed Ceph adds `<whether it has the default storage>:<base64url of its network>` before the checksum.
 //! As in a join token, the checksum detects copying mistakes, not forgery.
 
 use std::fmt;
@@ -14,6 +15,7 @@ use std::str::FromStr;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bellwether_types::ClusterId;
+use bellwether_types::network::Cidr;
 use ring::digest::{SHA256, digest};
 
 use crate::MemberError;
@@ -34,6 +36,15 @@ pub struct HostToken {
     pub storage: PathBuf,
     pub agent_token: String,
     pub controller_token: String,
+    pub ceph: Option<CephOffer>,
+}
+
+/// The facts that a joining host needs about the cluster's managed Ceph.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CephOffer {
+    /// Whether the default storage is on it, so that the host cannot see that storage before it has joined.
+    pub has_default: bool,
+    pub network: Option<Cidr>,
 }
 
 impl HostToken {
@@ -44,18 +55,34 @@ impl HostToken {
 
     /// The text that an administrator copies. It contains secrets.
     pub fn to_text(&self) -> String {
-        let Self { cluster, controllers, storage, agent_token, controller_token } = self;
+        let Self { cluster, controllers, storage, agent_token, controller_token, ceph } = self;
         let storage = URL_SAFE_NO_PAD.encode(storage.as_os_str().as_bytes());
-        let covered =
+        let mut covered =
             format!("{PREFIX}{cluster}:{controllers}:{storage}:{agent_token}:{controller_token}");
+        covered.extend(ceph.map(|it| {
+            let network = it.network.map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
+            format!(":{}:{}", it.has_default, network.unwrap_or_default())
+        }));
         format!("{covered}:{}", checksum(&covered))
     }
 
     fn from_fields(fields: &str) -> Option<Self> {
         let fields: Vec<_> = fields.split(':').collect();
-        let [cluster, controllers, storage, agent, controller] = fields[..] else { return None };
-        let storage = String::from_utf8(URL_SAFE_NO_PAD.decode(storage).ok()?).ok()?;
+        let [cluster, controllers, storage, agent, controller, ref ceph @ ..] = fields[..] else {
+            return None;
+        };
+        let decode = |text: &str| String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok();
+        let ceph = match ceph {
+            [] => None,
+            [has_default, network] => Some(CephOffer {
+                has_default: has_default.parse().ok()?,
+                network: decode(network)?.parse().ok(),
+            }),
+            _ => return None,
+        };
+        let storage = decode(storage)?;
         Some(Self {
+            ceph,
             cluster: cluster.parse().ok()?,
             controllers: controllers.parse().ok()?,
             storage: Some(PathBuf::from(storage)).filter(|path| path.is_absolute())?,
@@ -104,6 +131,7 @@ mod tests {
 
     fn token() -> HostToken {
         HostToken {
+            ceph: Some(CephOffer { has_default: true, network: "fd00::/64".parse().ok() }),
             cluster: "01890a5d-ac96-774b-bcce-b302099a8057".parse().unwrap(),
             controllers: 2,
             storage: "/srv/it's: $(mine)".into(),

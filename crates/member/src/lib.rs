@@ -39,7 +39,7 @@ pub use config::{
 };
 pub use error::MemberError;
 pub use files::{check_data_dir_free, create_private_dir, write_atomic};
-pub use host_token::{HostToken, TOKEN_LEN_MAX};
+pub use host_token::{CephOffer, HostToken, TOKEN_LEN_MAX};
 pub use init::{
     AdminFiles, CERTIFICATE_DAYS, InitOptions, InitReport, check_new_storage, init_cluster,
     make_admin,

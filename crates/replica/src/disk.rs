@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use bellwether_broker::fs::DataMap;
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::{DiskLock, open_undelegated};
 use bellwether_proto::v1;
@@ -122,7 +123,7 @@ impl Disk {
     }
 
     pub fn next_data(&self, within: Range<u64>) -> Result<Option<Range<u64>>> {
-        Ok(next_extent(&self.file, &self.path, within)?)
+        Ok(next_extent(&DataMap::default(), &self.file, &self.path, within)?)
     }
 
     /// The ranges of data in `within`, in order.

@@ -52,6 +52,10 @@ pub const OF_VMM: &[&str] = &[
 pub const PC_HARDWARE: &str = "pc-hardware";
 /// The agent passes the settings of revision 2 on to its VMM.
 pub const REVISED_HARDWARE: &str = "revised-hardware";
+/// The agent can run and mount managed Ceph.
+pub const MANAGED_CEPH: &str = "managed-ceph";
+/// The node runs only a Ceph monitor, and no VMs.
+pub const WITNESS: &str = "witness";
 /// The host has an OVMF that enforces Secure Boot without SMM, and Microsoft's keys for it.
 pub const SECURE_BOOT: &str = "secure-boot";
 /// The host has OVMF.

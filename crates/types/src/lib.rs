@@ -7,6 +7,7 @@
 pub mod audit;
 pub mod backoff;
 pub mod capability;
+pub mod ceph;
 pub mod cpu;
 pub mod disk;
 pub mod feature;

@@ -50,6 +50,16 @@ impl Cidr {
         Some(((address.to_bits() & !hosts).into(), (address.to_bits() | hosts).into()))
     }
 
+    /// Whether an address lies in this subnet.
+    pub fn contains(self, address: IpAddr) -> bool {
+        let common_bits = match (self.address, address) {
+            (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+            (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
+            _ => return false,
+        };
+        common_bits >= self.prefix.into()
+    }
+
     /// Whether both are IPv4 subnets with an address in common.
     pub fn overlaps(self, other: Self) -> bool {
         let both = self.ipv4_bounds().zip(other.ipv4_bounds());

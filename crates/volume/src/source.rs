@@ -4,8 +4,9 @@ use std::fs::{File, Metadata};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
-use bellwether_broker::fs::{self, Kind};
+use bellwether_broker::fs::{self, DataMap, Kind};
 use bellwether_claim::{DiskLock, may_be_cephfs};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -25,6 +26,8 @@ pub struct Source {
     pub(crate) bytes_per_s: u64,
     /// The offset at which reading starts; earlier data is skipped.
     pub(crate) start: u64,
+    /// Made at the first read, when the caller holds its locks.
+    pub(crate) data: OnceLock<DataMap>,
 }
 
 impl Source {
@@ -39,12 +42,25 @@ impl Source {
         let file = DiskLock::open(path, true, 0).context("open", path)?;
         let metadata = file.metadata().context("read the size of", path)?;
         let bytes = seek(&file, SeekFrom::End(0)).context("read the size of", path)?;
-        Ok(Self { file, path: path.into(), metadata, bytes, bytes_per_s: 0, start: 0 })
+        Ok(Self {
+            file,
+            path: path.into(),
+            metadata,
+            bytes,
+            bytes_per_s: 0,
+            start: 0,
+            data: OnceLock::new(),
+        })
     }
 
     /// The first range of data at or after `offset`.
     pub(crate) fn next_extent(&self, offset: u64) -> Result<Option<Range<u64>>> {
-        next_extent(&self.file, &self.path, offset..self.bytes)
+        next_extent(
+            self.data.get_or_init(|| DataMap::of(&self.file)),
+            &self.file,
+            &self.path,
+            offset..self.bytes,
+        )
     }
 
     /// Calls `visit` with each range of data in ascending order, in chunks of at most `bytes_max`.
@@ -78,9 +94,9 @@ impl Source {
     /// Whether the source's holes can be found only by reading it: on a block device, on CephFS, or on NFS before
     /// version 4.2.
     pub(crate) fn hides_holes(&self) -> Result<bool> {
-        // CephFS reports every file as fully allocated, so any file there may be sparse.
-        let may_be_sparse = self.allocated_bytes() < self.bytes || may_be_cephfs(&self.file);
-        Ok(may_be_sparse && self.next_extent(0)? == Some(0..self.bytes))
+        // On CephFS, even the extents of a `DataMap` can contain holes.
+        let is_sparse = self.allocated_bytes() < self.bytes;
+        Ok(may_be_cephfs(&self.file) || (is_sparse && self.next_extent(0)? == Some(0..self.bytes)))
     }
 
     /// The space that a copy of the source takes. For a block device the space is unknown, and 0 is returned.
@@ -103,9 +119,15 @@ pub(crate) fn allocated_bytes(metadata: &Metadata) -> u64 {
 }
 
 /// The first range of data in `within`. The path is for messages only.
-pub fn next_extent(file: &File, path: &Path, within: Range<u64>) -> Result<Option<Range<u64>>> {
-    let extent =
-        fs::seek_data(file, within.start).and_then(|start| Ok(start..fs::seek_hole(file, start)?));
+pub fn next_extent(
+    data: &DataMap,
+    file: &File,
+    path: &Path,
+    within: Range<u64>,
+) -> Result<Option<Range<u64>>> {
+    let extent = data
+        .seek_data(file, within.start)
+        .and_then(|start| Ok(start..data.seek_hole(file, start)?));
     let extent = match extent.as_ref().err().and_then(Errno::from_io_error) {
         Some(Errno::NXIO) => return Ok(None),
         // Block devices do not report holes, so the whole range counts as data.

@@ -217,10 +217,12 @@ impl PointDisk {
             Some(changed) => changed.blocks_from(offset).next(),
             None => Some(offset..self.bytes()),
         };
+        // Changed blocks are few, and not worth a listing on Ceph.
+        let map = if changed.is_none() { fs::DataMap::of(file) } else { fs::DataMap::default() };
         let (mut offset, mut data) = (0, 0..0);
         while let Some(candidate) = next_candidate(offset).filter(|_| offset < self.bytes()) {
             if data.end <= candidate.start {
-                data = next_extent(file, candidate.start);
+                data = next_extent(&map, file, candidate.start);
             }
             let end = candidate.end.min(data.end).min(self.bytes());
             wanted.set(&(candidate.start.max(data.start)..end));
@@ -239,7 +241,7 @@ impl PointDisk {
 }
 
 /// The first range at or after `offset` that may have data.
-fn next_extent(file: &File, offset: u64) -> Range<u64> {
-    let Some(start) = data_from(file, offset) else { return u64::MAX..u64::MAX };
-    start..fs::seek_hole(file, start).map_or(u64::MAX, |end| end.max(start + 1))
+fn next_extent(map: &fs::DataMap, file: &File, offset: u64) -> Range<u64> {
+    let Some(start) = data_from(map, file, offset) else { return u64::MAX..u64::MAX };
+    start..map.seek_hole(file, start).map_or(u64::MAX, |end| end.max(start + 1))
 }

@@ -28,6 +28,7 @@ pub mod lease;
 pub mod machine;
 pub mod observe;
 pub mod quiet;
+pub mod reach;
 pub mod refusal;
 pub mod rotation;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -20,8 +21,10 @@ const DAEMONS_MAX: usize = 32;
 const ERROR_CHARS_MAX: usize = 300;
 
 #[derive(Deserialize)]
-struct FsDump {
+pub(super) struct FsDump {
     filesystems: Vec<FileSystem>,
+    #[serde(default)]
+    standbys: Vec<Daemon>,
 }
 
 #[derive(Deserialize)]
@@ -42,6 +45,8 @@ struct MdsMap {
 
 #[derive(Deserialize)]
 struct Daemon {
+    #[serde(default)]
+    gid: u64,
     name: String,
     rank: i64,
     state: String,
@@ -49,15 +54,22 @@ struct Daemon {
 }
 
 #[derive(Deserialize)]
-struct Session {
-    id: u64,
+pub(super) struct Session {
+    pub id: u64,
     /// The client's name and address, such as `client.4156 10.0.0.2:0/3599801099`.
     inst: String,
 }
 
 impl FsDump {
+    /// The IDs of the running MDS daemons with this name. A daemon gets a new one at each start.
+    pub(super) fn gids_of(&self, name: &str) -> impl Iterator<Item = u64> {
+        let all =
+            self.filesystems.iter().flat_map(|it| it.mdsmap.info.values()).chain(&self.standbys);
+        all.filter(move |it| it.name == name).map(|it| it.gid)
+    }
+
     /// The MDS daemon that serves each rank. Fails during an MDS failover.
-    fn serving(&self) -> Result<Vec<String>, String> {
+    pub(super) fn serving(&self) -> Result<Vec<String>, String> {
         let mut names = Vec::new();
         for MdsMap { ranks, info, .. } in self.filesystems.iter().map(|it| &it.mdsmap) {
             for rank in ranks {
@@ -81,7 +93,7 @@ impl FsDump {
 impl Session {
     /// The client's address with its nonce. Blocklisting an address without a nonce would block everything on that
     /// host, including its Ceph daemons.
-    fn address(&self) -> Result<String, String> {
+    pub(super) fn address(&self) -> Result<String, String> {
         let address = self.inst.split_once(' ').map_or("", |(_, address)| address);
         let address =
             ["v1:", "v2:"].iter().find_map(|it| address.strip_prefix(it)).unwrap_or(address);
@@ -98,7 +110,7 @@ impl Session {
 }
 
 /// The `ceph` command, with this node's settings.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct CephCommand {
     options: Vec<OsString>,
     timeout: Duration,
@@ -113,6 +125,11 @@ impl CephCommand {
             }
         }
         Self { options, timeout: TIMEOUT.saturating_mul(config.patience) }
+    }
+
+    /// The same command for managed Ceph, which has this configuration file.
+    pub fn for_managed(&self, conf: PathBuf) -> Self {
+        Self { options: vec!["--conf".into(), conf.into()], timeout: self.timeout }
     }
 
     async fn spawn(&self, words: &[&str]) -> Result<Child, String> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bellwether_agent_core::quiet::{EvictionWatch, Silence};
 use bellwether_claim::{Open, claim_path, open_undelegated};
 use bellwether_proto::v1;
+use bellwether_types::NodeId;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
@@ -52,9 +53,13 @@ impl Ceph {
         let storage = self.admit(&request)?;
         let files = request.watch.as_ref().map(|it| watched_files(&storage, it)).transpose()?;
         let quiet_ms = request.watch.as_ref().map_or(0, |it| it.quiet_ms);
-        let prepare = async {
-            tokio::try_join!(self.command.connect(), self.command.sessions_of(&request.clients))
-        };
+        if let Some(evicted) = self.evict_if_gone(&request).await? {
+            tokio::spawn(hasten_recovery(self.probe.clone(), storage));
+            return Ok(v1::EvictReply { alive: false, evicted });
+        }
+        let command = self.command();
+        let prepare =
+            async { tokio::try_join!(command.connect(), command.sessions_of(&request.clients)) };
         let prepare = prepare.fuse();
         tokio::pin!(prepare);
         let mut prepared = None;
@@ -84,13 +89,23 @@ impl Ceph {
             None => prepare.await.map_err(Status::unavailable)?,
         };
         let addresses: Vec<&str> = sessions.iter().map(|(_, address)| address.as_str()).collect();
-        let blocklisted = self.command.blocklist(connected, &addresses, BLOCKLIST_S).await;
+        let blocklisted = command.blocklist(connected, &addresses, BLOCKLIST_S).await;
         blocklisted.map_err(Status::unavailable)?;
         if !addresses.is_empty() {
             tracing::warn!(?addresses, "blocklisted the Ceph clients of a lost node");
             tokio::spawn(hasten_recovery(self.probe.clone(), storage));
         }
         Ok(v1::EvictReply { alive: false, evicted: sessions.iter().map(|(id, _)| *id).collect() })
+    }
+
+    /// On managed Ceph, evicts a host that has left the storage network. Its files cannot be watched, because Ceph stalls
+    /// without its daemons.
+    async fn evict_if_gone(&self, request: &v1::EvictRequest) -> Result<Option<Vec<u64>>, Status> {
+        let managed = self.managed.as_ref().filter(|_| self.managed_conf().is_some());
+        let Some((managed, watch)) = managed.zip(request.watch.as_ref()) else { return Ok(None) };
+        let evicted =
+            managed.evict_if_gone(NodeId(watch.node), &request.clients, watch.quiet_ms).await;
+        evicted.map_err(|error| Status::unavailable(error.0))
     }
 
     /// Checks that this node can carry out the eviction, and returns the default storage.

@@ -7,6 +7,7 @@
 mod checks;
 mod command;
 mod evict;
+pub mod managed;
 mod probe;
 
 use std::fs::File;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use self::command::CephCommand;
+use self::managed::Managed;
 use self::probe::Probe;
 use crate::config::AgentConfig;
 use crate::lookups::{Found, Lookups};
@@ -118,6 +120,7 @@ impl Known {
 #[derive(Debug)]
 pub struct Ceph {
     command: CephCommand,
+    managed: Option<Arc<Managed>>,
     known: Mutex<Known>,
     storages_changed: Notify,
     mounts: Lookups<Option<Client>>,
@@ -126,8 +129,9 @@ pub struct Ceph {
 }
 
 impl Ceph {
-    pub fn new(config: &AgentConfig) -> Arc<Self> {
+    pub fn new(config: &AgentConfig, managed: Option<Arc<Managed>>) -> Arc<Self> {
         Arc::new(Self {
+            managed,
             command: CephCommand::new(config),
             known: Mutex::default(),
             storages_changed: Notify::new(),
@@ -139,6 +143,22 @@ impl Ceph {
 
     fn known(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The configuration file of managed Ceph, if the default storage is there.
+    fn managed_conf(&self) -> Option<PathBuf> {
+        self.managed.as_ref()?.conf_for(self.known().storages.first()?)
+    }
+
+    /// The `ceph` command for the default storage.
+    fn command(&self) -> CephCommand {
+        self.managed_conf()
+            .map_or_else(|| self.command.clone(), |conf| self.command.for_managed(conf))
+    }
+
+    /// The memory that the daemons of managed Ceph need on this node.
+    pub fn reserved_mib(&self) -> u64 {
+        self.managed.as_ref().map_or(0, |it| it.reserved_mib())
     }
 
     /// Takes the cluster's storages from a renewal's reply.
@@ -180,7 +200,10 @@ impl Ceph {
                 // this node evicts a lost node, it writes to the file to test that Ceph works.
                 let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.touch(&storage)).await;
                 let last = self.known().can_evict.clone();
-                if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)
+                if self.managed_conf().is_some() {
+                    // This node is the administrator of managed Ceph.
+                    self.known().can_evict = Some((Instant::now(), Ok(())));
+                } else if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)
                     && let Err(reason) = self.check_eviction(&fsid).await
                 {
                     tracing::warn!(reason, "this node cannot evict Ceph clients");
@@ -219,7 +242,7 @@ impl Ceph {
     }
 
     async fn check_eviction(&self, fsid: &str) -> Result<(), String> {
-        let result = checks::can_evict(&self.command, fsid).await;
+        let result = checks::can_evict(&self.command(), fsid).await;
         self.known().can_evict = Some((Instant::now(), result.clone()));
         result
     }
@@ -228,16 +251,25 @@ impl Ceph {
         let problems = self.refresh_clients().await;
         let Some((_, fsid)) = self.default_storage() else { return Vec::new() };
         let mounts = if problems.is_empty() {
-            self.known().check_client_kinds().map_err(|why| ("warning", why))
+            // The agent itself chooses the settings of a managed mount.
+            let checked = if self.managed_conf().is_some() {
+                Ok(())
+            } else {
+                self.known().check_client_kinds()
+            };
+            checked.map_err(|why| ("warning", why))
         } else {
             Err(("failed", problems.join("; ")))
         };
         let eviction = self.check_eviction(&fsid).await;
-        let blocklist = match checks::blocklists(&self.command).await {
-            Ok(()) => checks::blocklist_lasts(&self.command).await.map_err(|why| ("warning", why)),
+        let blocklist = match checks::blocklists(&self.command()).await {
+            Ok(()) => {
+                checks::blocklist_lasts(&self.command()).await.map_err(|why| ("warning", why))
+            }
             Err(why) => Err(("failed", why)),
         };
-        let sizes = checks::allows_large_files(&self.command).await.map_err(|why| ("warning", why));
+        let sizes =
+            checks::allows_large_files(&self.command()).await.map_err(|why| ("warning", why));
         let failed = |why| ("failed", why);
         vec![
             finding("ceph-mount", mounts, "the mount options are safe"),

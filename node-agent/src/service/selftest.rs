@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use bellwether_ceph::CephDir;
 use bellwether_proto::v1;
 use serde::Deserialize;
 use tokio::process::Command;
@@ -33,6 +34,9 @@ struct Check {
 }
 
 pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::SelftestReply, Status> {
+    if CephDir::beside(&node.own_files.data_dir).is_witness() {
+        return Ok(v1::SelftestReply::default());
+    }
     let root = PathBuf::from(request.storage);
     let mut command = Command::new(&node.launcher.vmm);
     command.args(["selftest", "--json"]).stdin(Stdio::null()).kill_on_drop(true);

@@ -42,8 +42,16 @@ pub async fn run(this: This) {
                     leading_since: this.now_ms(),
                 };
                 this.note(|observed| {
-                    observed.forget();
-                    observed.leader_timing = Some(leader_timing);
+                    let overlaps = this.world.cluster.overlaps_election;
+                    observed.begin_leading(
+                        leader_timing,
+                        if overlaps { this.raft.leaderless_ms(term) } else { 0 },
+                    );
+                    observed.lost_with_leader = this
+                        .raft
+                        .lost_predecessor()
+                        .filter(|_| overlaps)
+                        .map(bellwether_types::NodeId);
                 });
                 fence_devices::learn(&this);
                 recover(&this, term).await;
@@ -55,6 +63,7 @@ pub async fn run(this: This) {
                     this.process,
                 );
                 crate::readiness::start(&this.world, &leader.leadership, this.process);
+                crate::ceph::start(&this.world, &leader.leadership, this.process);
                 crate::work::start(&this.world, &leader.leadership);
                 crate::sites::begin(&this.world, &leader.leadership).await;
                 leader.lead().await;

@@ -2,9 +2,11 @@
 
 use std::rc::Rc;
 
+use bellwether_core::members::succession::leaderless_ms;
 use bellwether_core::{Command, Outcome};
 
 use super::{Applied, CONFIRM_MAX, Entry, Message, PROPOSE_MAX, ProposeError, Raft, Role};
+use crate::kernel::{HostId, MS};
 use crate::sync::{Promise, within};
 
 impl Raft {
@@ -33,6 +35,27 @@ impl Raft {
         };
         drop(core);
         self.send(peer, message);
+    }
+
+    pub(super) fn note_support(&self, term: u64, leader: u64) {
+        self.core.borrow_mut().support.note(term, leader, self.kernel.monotonic(self.host()) / MS);
+    }
+
+    pub(super) fn quiet_ms(&self, term: u64) -> u64 {
+        self.core.borrow().support.quiet_ms(term, self.kernel.monotonic(self.host()) / MS)
+    }
+
+    /// For how long no earlier leader can have granted a lease.
+    pub fn leaderless_ms(&self, term: u64) -> u64 {
+        let of_peer =
+            |id| self.core.borrow().quiet.get(id).filter(|it| it.0 == term).map_or(0, |it| it.1);
+        leaderless_ms(self.peers.iter().map(of_peer).chain([self.quiet_ms(term)]).collect())
+    }
+
+    /// The previous leader, if its host is down or frozen.
+    pub fn lost_predecessor(&self) -> Option<u64> {
+        let is_lost = |host| !self.kernel.is_up(host) || self.kernel.is_frozen(host);
+        self.core.borrow().support.predecessor().filter(|id| is_lost(HostId(*id)))
     }
 
     /// Commits the entries of this term that a quorum has synced.
@@ -126,6 +149,7 @@ impl Raft {
             }
             (core.image.term, core.commit.max(core.first_of_term), core.round + 1)
         };
+        self.note_support(term, self.me);
         self.replicate();
         let raft = self.clone();
         let confirmed = self.changed.until(move || {

@@ -22,6 +22,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use bellwether_core::members::succession::Support;
 use bellwether_core::{Command, Outcome, State};
 use log::{Batch, decode};
 
@@ -82,6 +83,7 @@ pub enum Message {
         matched: Option<u64>,
         hint: u64,
         round: u64,
+        quiet_ms: u64,
     },
     Install {
         from: u64,
@@ -176,6 +178,9 @@ struct Core {
     round: u64,
     answered: BTreeMap<u64, u64>,
     first_of_term: u64,
+    support: Support,
+    /// The term and the `quiet_ms` of each peer's last reply.
+    quiet: BTreeMap<u64, (u64, u64)>,
     last_contact_at: Nanos,
     election_timeout: Nanos,
     beat_at: Nanos,
@@ -251,6 +256,8 @@ impl Raft {
             round: 0,
             answered: BTreeMap::new(),
             first_of_term: 0,
+            support: Support::new(kernel.monotonic(HostId(parts.me)) / MS),
+            quiet: BTreeMap::new(),
             last_contact_at: kernel.now(),
             election_timeout: 0,
             beat_at: 0,
@@ -462,12 +469,15 @@ impl Raft {
                 }
             }
             Message::Append { from, term, previous, entries, commit, round } => {
+                self.note_support(term, from);
                 self.append(from, term, Batch { previous, entries, commit, round });
             }
-            Message::Appended { from, term, matched, hint, round } => {
+            Message::Appended { from, term, matched, hint, round, quiet_ms } => {
+                self.core.borrow_mut().quiet.insert(from, (term, quiet_ms));
                 self.appended(from, term, matched, hint, round);
             }
             Message::Install { from, term, snapshot, round } => {
+                self.note_support(term, from);
                 self.install(from, term, snapshot, round);
             }
         }
@@ -499,7 +509,14 @@ impl Raft {
             let hint = 0;
             return self.send(
                 from,
-                Message::Appended { from: me, term: current, matched: None, hint, round: 0 },
+                Message::Appended {
+                    from: me,
+                    term: current,
+                    matched: None,
+                    hint,
+                    round: 0,
+                    quiet_ms: 0,
+                },
             );
         }
         self.follow(from);
@@ -508,8 +525,17 @@ impl Raft {
         let Some((matched, changed)) = core.take(&batch) else {
             let hint = core.last().0.min(batch.previous.0.saturating_sub(1));
             drop(core);
-            return self
-                .send(from, Message::Appended { from: me, term, matched: None, hint, round });
+            return self.send(
+                from,
+                Message::Appended {
+                    from: me,
+                    term,
+                    matched: None,
+                    hint,
+                    round,
+                    quiet_ms: self.quiet_ms(term),
+                },
+            );
         };
         let commit = batch.commit.min(matched);
         drop(core);
@@ -517,7 +543,14 @@ impl Raft {
             if raft.term() == term {
                 raft.send(
                     from,
-                    Message::Appended { from: me, term, matched: Some(matched), hint: 0, round },
+                    Message::Appended {
+                        from: me,
+                        term,
+                        matched: Some(matched),
+                        hint: 0,
+                        round,
+                        quiet_ms: raft.quiet_ms(term),
+                    },
                 );
                 raft.commit_to(commit);
             }
@@ -588,7 +621,14 @@ impl Raft {
                 let me = raft.me;
                 raft.send(
                     from,
-                    Message::Appended { from: me, term, matched: Some(matched), hint: 0, round },
+                    Message::Appended {
+                        from: me,
+                        term,
+                        matched: Some(matched),
+                        hint: 0,
+                        round,
+                        quiet_ms: raft.quiet_ms(term),
+                    },
                 );
             }
         });

@@ -68,6 +68,8 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         RecoveryPlan => job(Plan, &[Note, Copy, Note, Copy, Note]),
         Reboot => job(Vm, &[Note, Copy, Final, Copy]),
         Validate => job(Nothing, &[Note, Copy]),
+        AddCephDisk => job(Nothing, &[Final, Copy]),
+        RemoveCephDisk => job(Storage, &[Note, Copy, Final, Copy]),
         Import => job(Nothing, &[Volume, Copy, Note, Copy, Finish]),
         Export => job(ReadsDisks, &[Note, Volume, Copy, Finish]),
         // These operations never run as long work.

@@ -6,6 +6,7 @@
 
 pub mod backup;
 pub mod cases;
+pub mod ceph_hosts;
 pub mod dr;
 pub mod file_server;
 pub mod measure;

@@ -36,6 +36,7 @@ mod logins;
 mod lost_seal;
 mod mac_addresses;
 mod maintain;
+mod managed_ceph;
 mod metrics;
 mod migration_faults;
 mod notifications;

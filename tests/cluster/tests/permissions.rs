@@ -24,7 +24,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
-    HostFaults MemberDiagnostics \
+    HostManagedCeph HostFaults MemberDiagnostics \
     HostRecovery HostScreens Peers Presence Raft SiteLink Vmm VmmUsage";
 
 /// The callers that are allowed for each RPC. `pool` stands for an administrator of one pool. The table is deliberately
@@ -39,7 +39,8 @@ const EXPECTED: &[(&str, &str)] = &[
     ),
     (
         "viewer operator admin",
-        "GetClusterStatus ListNodes GetNode WhatIf ExplainVm GetMetrics GetNodeUsage ListStorages ListRepositories
+        "GetCeph ListCephDisks
+        GetClusterStatus ListNodes GetNode WhatIf ExplainVm GetMetrics GetNodeUsage ListStorages ListRepositories
         ListBackups ListBackupPolicies GetBackupStatus ListSites ListReplications ListRecoveryPoints
         ListRecoveryTests ListRecoveryPlans ListRecoveryReports",
     ),
@@ -62,7 +63,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ("admin", "PlanMaintenance StartMaintenance"),
     ("admin", "CreateRecoveryKey BackUpConfiguration"),
     ("admin pool", "Download ExportVm DownloadExport"),
-    ("admin", "ImportUrl GetSupportBundle"),
+    ("admin", "ImportUrl GetSupportBundle AddCephDisk RemoveCephDisk"),
     (
         "admin",
         "ListUsers GetUser CreateUser EditUser DeleteUser EndSessions SetRole DeleteRole ListGrants AddGrant

@@ -3,14 +3,15 @@
 #
 #   image.sh OUT SUITE    ->  OUT/vmlinux, OUT/initrd, OUT/root.ext4
 #
-# SUITE is bookworm, or trixie, which gets the newest kernel of its backports.
+# SUITE is bookworm, or trixie, which gets the newest kernel of its backports. SUITE+ceph adds Ceph's daemons.
 #
 # Needs no root, no loop device, no chroot: packages are unpacked and not configured (what their
 # scripts would have done is below), and the file system is made from a directory.
 # The same packages give the same bytes. Programs of ours are not in here: see layer.sh.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
-out=$(readlink -f "$1") suite=$2
+out=$(readlink -f "$1") suite=${2%+ceph} with_ceph=
+[ "$suite" = "$2" ] || with_ceph=yes
 work=$(mktemp -d "$out/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 tree=$work/root
@@ -20,7 +21,7 @@ words() { sed 's/#.*//' "$here/$1" | tr -s ' \n' ' '; }
 
 unpack_packages() {
     local mirror=${LAB_MIRROR:-http://deb.debian.org/debian} packages options=() backports=()
-    packages=$(words packages | xargs | tr ' ' ,)
+    packages=$(words packages | xargs | tr ' ' ,)${with_ceph:+,ceph-mon,ceph-mgr,ceph-osd,ceph-mds}
     if [ "$suite" = bookworm ]; then
         options=(--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr)
     else
@@ -71,8 +72,9 @@ needed_modules() {
 }
 
 drop_what_no_host_needs() {
+    [ -n "$with_ceph" ] || rm -rf "$tree"/usr/lib/python3*
     rm -rf "$tree"/usr/share/{doc,man,locale,perl,perl5,bash-completion,zsh,python3,lintian,info,bug} \
-        "$tree"/usr/lib/{python3*,x86_64-linux-gnu/{perl,perl-base,perl5,gconv}} \
+        "$tree"/usr/lib/x86_64-linux-gnu/{perl,perl-base,perl5,gconv} \
         "$tree"/usr/lib/tmpfiles.d/{[!sv]*,systemd-[!t]*} \
         "$tree"/var/{cache,lib/{apt,dpkg}} "$tree"/boot "$tree"/etc/{rc?.d,cron.*,init.d}
 }
@@ -100,6 +102,16 @@ configure() {
     mkdir -p "$tree"/{proc,sys,dev,run,mnt,root,srv,export,var/{log,tmp,lib/nfs/{rpc_pipefs,v4recovery},lib/bellwether}}
     : >"$tree/var/lib/nfs/etab"
     find "$tree" -newermt "@$SOURCE_DATE_EPOCH" -exec touch -h -d "@$SOURCE_DATE_EPOCH" {} +
+}
+
+configure_ceph() {
+    echo 'ceph:x:64045:64045::/var/lib/ceph:/usr/sbin/nologin' >>"$tree/etc/passwd"
+    echo 'ceph:x:64045:' >>"$tree/etc/group"
+    # The layer hides /usr/bin/ceph.
+    install -D "$tree/usr/bin/ceph" "$tree/usr/local/bin/ceph"
+    local libraries=$tree/lib/x86_64-linux-gnu
+    PYTHONHOME=$tree/usr "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries" "$tree/usr/bin/python3" \
+        -m compileall -qq --invalidation-mode unchecked-hash "$tree"/usr/lib/python3* "$tree/usr/share/ceph" || true
 }
 
 make_root() {
@@ -160,6 +172,7 @@ make_initrd
 drop_what_no_host_needs
 drop_generators
 configure
+[ -z "$with_ceph" ] || configure_ceph
 make_root
 mv "$work/vmlinux" "$out/vmlinux"
 mv "$work/initrd.cpio" "$out/initrd"

@@ -18,6 +18,8 @@ const PORT: (&str, u8) = ("ceph", 101);
 pub enum Storage {
     Nfs,
     Ceph,
+    /// Managed Ceph, on the nodes' own disks.
+    Own,
 }
 
 impl Storage {
@@ -25,6 +27,7 @@ impl Storage {
         match self {
             Self::Nfs => "nfs",
             Self::Ceph => "ceph",
+            Self::Own => "own",
         }
     }
 }

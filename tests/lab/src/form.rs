@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::ceph::Storage;
 use crate::cluster::{
     COMMAND, DATA, STORAGE_PATH, await_fencing, await_online, bell, bell_within, retry,
 };
@@ -54,15 +55,19 @@ fn prepare_storage(lab: &Lab, nodes: &[String]) -> Result<()> {
 /// default route from which `bell` could derive them.
 fn form_by_host(lab: &Lab, first: &str, others: &[String], with_network: bool) -> Result<()> {
     let own = address(first)?;
-    let mut setup = vec!["setup", "--storage", STORAGE_PATH, "--address", &own];
+    let disk = (lab.storage() == Storage::Own).then_some(["--ceph-disk", "/dev/loop0"]);
+    let limit = if disk.is_some() { 3 * SETUP } else { SETUP };
+    let mut setup = vec!["setup", "--address", &own];
+    setup.extend(disk.unwrap_or(["--storage", STORAGE_PATH]));
     setup.extend((!with_network).then_some("--no-network"));
-    bell_within(lab, first, &setup, SETUP)?;
+    bell_within(lab, first, &setup, limit)?;
     lab.note(&format!("{first} is set up"));
     for (members, node) in (1..).zip(others) {
         let (token, own) = (bell(lab, first, &["cluster", "join-token"])?, address(node)?);
         let mut join = vec!["join", token.trim(), "--address", &own];
+        join.extend(disk.into_iter().flatten());
         join.extend((members >= DEFAULT_CONTROLLERS).then_some("--controller"));
-        bell_within(lab, node, &join, SETUP)?;
+        bell_within(lab, node, &join, limit)?;
         lab.note(&format!("{node} has joined"));
     }
     Ok(())

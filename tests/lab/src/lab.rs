@@ -41,6 +41,7 @@ const MIB_PER_GUEST_IMAGE: u64 = 2048;
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub nodes: u8,
+    pub storage: Storage,
     pub image: Image,
     /// The images of Debian guests that the storage host is to have.
     pub guest_images: Vec<ExtraDisk>,
@@ -54,6 +55,7 @@ pub struct Lab {
     hosts: BTreeMap<String, Host>,
     fabric: Fabric,
     ceph: Option<Ceph>,
+    storage: Storage,
     /// A directory with a short path, because the length of a socket's address is limited.
     sockets: PathBuf,
     directory: PathBuf,
@@ -80,6 +82,7 @@ impl Lab {
             bail!("a lab has 1 to {NODES_MAX} nodes");
         }
         let mut lab = Self::empty(&plan.directory)?;
+        lab.storage = plan.storage;
         if let Some(script) = &plan.ceph_script {
             let directory = plan.directory.join("ceph");
             lab.ceph = Some(Ceph::start(script, &directory, &lab.fabric, &lab.sockets)?);
@@ -88,7 +91,11 @@ impl Lab {
         storage.disk_mib += MIB_PER_GUEST_IMAGE * plan.guest_images.len() as u64;
         lab.add(plan, Spec { extra_disks: plan.guest_images.clone(), ..storage })?;
         for index in 1..=plan.nodes {
-            lab.add(plan, Spec::of(Role::Node, &format!("node{index}"), index))?;
+            let mut node = Spec::of(Role::Node, &format!("node{index}"), index);
+            if plan.storage == Storage::Own {
+                (node.memory_mib, node.disk_mib) = (4096, 8192);
+            }
+            lab.add(plan, node)?;
         }
         Ok(lab)
     }
@@ -111,6 +118,7 @@ impl Lab {
             hosts: BTreeMap::new(),
             fabric: Fabric::default(),
             ceph: None,
+            storage: Storage::Nfs,
             sockets,
             directory: directory.to_owned(),
             timeline: Timeline::create(&directory.join("timeline.log"))?,
@@ -168,7 +176,7 @@ impl Lab {
     }
 
     pub fn storage(&self) -> Storage {
-        if self.ceph.is_some() { Storage::Ceph } else { Storage::Nfs }
+        self.storage
     }
 
     /// Runs a subcommand of `tests/lab/ceph.sh`.

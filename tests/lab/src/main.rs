@@ -219,12 +219,17 @@ fn up(arguments: &Arguments, shape: Shape, needs: &Needs) -> Result<Lab> {
     let images = needs.images.iter().map(|variant| guest_image(arguments, *variant));
     let guest_images = images.collect::<Result<_>>()?;
     let ceph_script = match shape.storage {
-        Storage::Nfs => None,
+        Storage::Nfs | Storage::Own => None,
         Storage::Ceph => {
             Some(arguments.ceph_script.clone().context("start the lab with `cargo xtask lab`")?)
         }
     };
-    let mut lab = Lab::make(&Plan { guest_images, ceph_script, ..plan(arguments, shape.nodes) })?;
+    let mut lab = Lab::make(&Plan {
+        storage: shape.storage,
+        guest_images,
+        ceph_script,
+        ..plan(arguments, shape.nodes)
+    })?;
     eprintln!("timeline of all hosts: {}", lab.timeline.path().display());
     for host in lab.hosts() {
         lab.switch_on(&host)?;
@@ -255,6 +260,7 @@ fn plan(arguments: &Arguments, nodes: u8) -> Plan {
         guest_images: Vec::new(),
         directory: arguments.directory.clone(),
         ceph_script: None,
+        storage: Storage::Nfs,
     }
 }
 

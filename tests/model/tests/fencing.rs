@@ -2,7 +2,10 @@
 //! cover, and expose every injected flaw.
 #![allow(clippy::print_stdout)]
 
-use bellwether_model::fencing::{ONE_GUEST, ONE_WRITER, WRITER_STAYS, files, promise};
+use bellwether_model::fencing::{
+    LIVE_HOST_STAYS, NO_LATER_LEASE, ONE_GUEST, ONE_WRITER, WRITER_STAYS, files, lost_host,
+    promise, succession,
+};
 use bellwether_model::sites::{Findings, RECOVERS};
 
 fn finds(findings: &Findings) -> (Option<&'static str>, Vec<&'static str>) {
@@ -51,5 +54,30 @@ fn every_injected_flaw_in_the_pause_promise_is_detected() {
         (Flaw::StallCountsAsQuiet, WRITER_STAYS),
     ] {
         assert_eq!(finds(&promise::explore(Some(flaw))).0, Some(property), "{flaw:?}");
+    }
+}
+
+#[test]
+fn managed_ceph_blocklists_only_a_host_that_has_lost_both_networks() {
+    use lost_host::{Flaw, explore};
+    assert_eq!(finds(&explore(None, false)), (None, vec!["blocklisted"]));
+    assert_eq!(finds(&explore(None, true)), (None, vec![]));
+    for flaw in [
+        Flaw::WrongNetwork,
+        Flaw::DaemonsAnswer,
+        Flaw::NoMajority,
+        Flaw::UnseenIsSilent,
+        Flaw::NoSecondCheck,
+    ] {
+        assert_eq!(finds(&explore(Some(flaw), false)).0, Some(LIVE_HOST_STAYS), "{flaw:?}");
+    }
+}
+
+#[test]
+fn a_new_leader_counts_from_no_earlier_than_the_last_lease() {
+    use succession::{Flaw, explore};
+    assert_eq!(finds(&explore(None)), (None, vec!["overlapped"]));
+    for flaw in [Flaw::OwnTimeOnly, Flaw::LeaderForgetsItself, Flaw::RestartForgets] {
+        assert_eq!(finds(&explore(Some(flaw))).0, Some(NO_LATER_LEASE), "{flaw:?}");
     }
 }

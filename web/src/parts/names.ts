@@ -28,6 +28,8 @@ export const OPERATIONS: Record<string, string> = {
   revert: 'Revert to a disk checkpoint',
   'move-disk': 'Move disks',
   'move-storage': 'Move the default storage',
+  'add-ceph-disk': 'Add a disk to Ceph',
+  'remove-ceph-disk': 'Remove a disk from Ceph',
   reboot: 'Reboot or reset a VM',
   upload: 'Upload',
   import: 'Import from a URL',

@@ -41,6 +41,7 @@ const PARTS: &[Part] = &[
     Part("slow-migrations", WithKvm, Tests(Scope::SlowMigrations)),
     Part("slow-clusters", WithKvm, Tests(Scope::SlowClusters)),
     Part("servers", WithKvm, Xtask(&["test --servers"])),
+    Part("managed-ceph", Any, Tests(Scope::ManagedCeph)),
     Part("simulator-1", Any, Simulator { seeds: 10_000 }),
     Part("simulator-2", Any, Xtask(&["sim --from 10001 --seeds 10000"])),
     Part("soak", WithKvm, Xtask(&["soak --minutes 20"])),
@@ -78,6 +79,8 @@ const PARTS: &[Part] = &[
     Part("lab-ceph", Any, Xtask(&["lab run --storage ceph power-loss freeze-and-thaw both-networks-cut storage-frozen handover"])),
     Part("lab-ceph-migrations", Any, Xtask(&["lab run --storage ceph migrate-and-takeovers migrate-and-outages"])),
     Part("lab-ceph-daemons", Any, Xtask(&["lab run --storage ceph ceph-daemons disk-move"])),
+    Part("lab-own-disks", Any, Xtask(&["lab run --storage own --nodes 1 own-disks"])),
+    Part("lab-13-own-disks", Any, Xtask(&["lab --hosts debian-13 run --storage own --nodes 1 own-disks"])),
     Part("lab-debian", Any, Xtask(&["lab run debian"])),
     Part("lab-uefi", Any, Xtask(&["lab run uefi"])),
     Part("lab-first-vm", Any, Xtask(&["lab run first-vm"])),
@@ -236,7 +239,13 @@ mod tests {
     /// The arguments of all `xtask` command lines in `PARTS` that begin with `command`.
     fn words_after(command: &str) -> BTreeSet<&'static str> {
         let rests = lines().filter_map(|line| line.strip_prefix(command));
-        rests.flat_map(|rest| rest.trim_start_matches("--storage ceph ").split(' ')).collect()
+        rests
+            .flat_map(|rest| {
+                rest.trim_start_matches("--storage ceph ")
+                    .trim_start_matches("--storage own --nodes 1 ")
+                    .split(' ')
+            })
+            .collect()
     }
 
     #[test]

@@ -51,6 +51,7 @@ const SLOW_TESTS: &str = "\
 
 const CLUSTER_TESTS: &str = "package(bellwether-cluster-tests) & kind(test)";
 const MIGRATION_TESTS: &str = "test(/^(cancel|change_places|migration_faults|pre_copy|torture)::/)";
+const MANAGED_CEPH: &str = "test(managed_ceph::with_servers_)";
 /// Part of the name of each test that needs the programs of `cargo xtask setup --servers`.
 pub const WITH_SERVERS: &str = "with_servers_";
 
@@ -65,6 +66,7 @@ pub enum Scope {
     SlowMigrations,
     SlowClusters,
     Servers,
+    ManagedCeph,
 }
 
 impl Scope {
@@ -77,7 +79,8 @@ impl Scope {
             Self::SlowCrates => format!("{slow} - {clusters}"),
             Self::SlowMigrations => format!("{slow} & {clusters} & {MIGRATION_TESTS}"),
             Self::SlowClusters => format!("({slow} & {clusters}) - {MIGRATION_TESTS}"),
-            Self::Servers => return format!("test({WITH_SERVERS})"),
+            Self::Servers => return format!("test({WITH_SERVERS}) - {MANAGED_CEPH}"),
+            Self::ManagedCeph => return MANAGED_CEPH.into(),
         };
         format!("({chosen}) - test({WITH_SERVERS})")
     }
@@ -91,6 +94,7 @@ impl Scope {
             Self::SlowMigrations => "the slow cluster tests of migration",
             Self::SlowClusters => "the other slow cluster tests",
             Self::Servers => "the tests against real servers",
+            Self::ManagedCeph => "the tests of managed Ceph",
         }
     }
 

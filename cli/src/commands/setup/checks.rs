@@ -67,7 +67,9 @@ pub fn check_host(host: &Host, services: &Services, roles: &[MemberRole], proble
         }
     }
     if roles.contains(&MemberRole::Agent) {
-        problems.check(check_kvm());
+        if !host.is_witness {
+            problems.check(check_kvm());
+        }
         problems.check(check_dir_length(&host.layout));
     }
 }

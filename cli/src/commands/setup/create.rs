@@ -15,12 +15,12 @@ use serde_json::json;
 use tokio::net::TcpStream;
 
 use super::admin::{self, ADMIN_NAME, CLUSTER_NAME};
-use super::checks::{Problems, check_cluster_storage, check_host, nearest_existing, storage_class};
+use super::checks::{Problems, check_host, nearest_existing, storage_class};
 use super::console::{self, Console};
 use super::host::{Host, absolute};
 use super::run::{Interrupt, Made, Run};
 use super::services::Services;
-use super::{conflict, network};
+use super::{ceph, conflict, network};
 use crate::args::SetupArgs;
 use crate::client::Cluster;
 use crate::command_line::cluster_options;
@@ -63,6 +63,10 @@ pub async fn setup(session: &Session<'_>, args: SetupArgs) -> Result<(), Failure
     let storage = problems.check(choose_storage(session, &host, args.storage.as_deref()));
     let context_name = problems.check(admin::context_name(session, &host));
     problems.check(network::check_subnet(args.subnet, host.address));
+    if !args.host.ceph_disk.is_empty() {
+        session.refuse_detach("the setup continues after its tasks", "omit --detach")?;
+        ceph::check(&host, &args.host, args.ceph_network, &mut problems);
+    }
     problems.into_result()?;
 
     let plan = Plan {
@@ -129,7 +133,8 @@ fn same_storage(member: &MemberConfig, given: Option<PathBuf>) -> Result<PathBuf
 }
 
 async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
-    run.begin(plan.is_finished)?;
+    let adds_ceph = !plan.args.host.ceph_disk.is_empty();
+    run.begin(plan.is_finished, adds_ceph)?;
     let controller = match &run.host.controller {
         Some(controller) => controller.clone(),
         None => create_cluster(run, plan)?,
@@ -144,14 +149,21 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
         // it would keep them from forming a quorum.
         run.keep();
     }
-    let status = run.wait(Controller, async || serving(&cluster, plan.is_finished).await).await?;
-    check_cluster_storage(Path::new(&status.storage), controller.cluster_id)?;
+    let mut status =
+        run.wait(Controller, async || serving(&cluster, plan.is_finished).await).await?;
+    run.await_storage(Path::new(&status.storage), controller.cluster_id).await?;
     let agent = match &run.host.agent {
         Some(agent) => agent.clone(),
         None => add_node(run, &cluster).await?,
     };
     run.start(Agent).await?;
     let node = run.wait(Agent, async || online(&cluster, &agent, plan.is_finished).await).await?;
+    if adds_ceph {
+        if plan.is_finished {
+            ceph::check_is_on_ceph(&run.host.layout, &status.storage)?;
+        }
+        status.storage = ceph::create(run, &cluster, &plan.args, &status.storage).await?;
+    }
     let is_supported = status.cluster_version >= VERSION_NEEDED;
     if is_supported && !plan.is_finished {
         set_policy(&cluster).await?;

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
+use bellwether_ceph::CephDir;
 use bellwether_member::{MemberConfig, MemberError, MemberRole};
 use bellwether_types::text::shell_word;
 
@@ -33,6 +34,10 @@ impl Layout {
 
     pub fn data_dir(&self, role: MemberRole) -> PathBuf {
         self.base.join(role.as_str())
+    }
+
+    pub fn ceph_dir(&self) -> CephDir {
+        CephDir::beside(&self.data_dir(MemberRole::Agent))
     }
 
     pub fn default_storage(&self) -> PathBuf {
@@ -77,6 +82,8 @@ pub struct Host {
     pub agent: Option<MemberConfig>,
     /// Whether an earlier run of the setup began and did not finish.
     pub is_unfinished: bool,
+    /// Whether it runs no VMs, and so needs no KVM.
+    pub is_witness: bool,
 }
 
 impl Host {
@@ -101,7 +108,15 @@ impl Host {
             ),
         };
         let is_unfinished = layout.unfinished_mark().exists();
-        Ok(Self { layout, name, address, controller, agent, is_unfinished })
+        Ok(Self {
+            is_witness: layout.ceph_dir().is_witness(),
+            layout,
+            name,
+            address,
+            controller,
+            agent,
+            is_unfinished,
+        })
     }
 
     pub const fn member(&self, role: MemberRole) -> Option<&MemberConfig> {

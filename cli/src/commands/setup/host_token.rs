@@ -1,10 +1,11 @@
 //! `bell cluster join-token` without `--role`.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use bellwether_claim::{StorageClass, check_mount};
-use bellwether_member::{HostToken, storage_owner};
+use bellwether_member::{CephOffer, HostToken, storage_owner};
 use bellwether_proto::v1;
 use serde_json::json;
 
@@ -24,6 +25,10 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
     let id = status.cluster_id.parse().map_err(|_| {
         Failure::new(Exit::Refused, format!("the cluster reported the ID `{}`", status.cluster_id))
     })?;
+    let ceph = crate::commands::ceph::find(&cluster).await?.map(|it| CephOffer {
+        has_default: Path::new(&status.storage).starts_with(&it.path),
+        network: it.network.parse().ok(),
+    });
     let created = if status.cluster_version >= ONE_TOKEN_VERSION {
         create_token(&cluster, "host", ttl).await?
     } else {
@@ -36,6 +41,7 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
     };
     let token = HostToken {
         cluster: id,
+        ceph,
         controllers: status.controllers.len(),
         storage: status.storage.clone().into(),
         agent_token: created.token,
@@ -45,6 +51,7 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
     let text = token.to_text();
     let json = json!({ "token": text, "role": "host", "expires_at_ms": created.expires_at_ms });
     session.output.result(&json, || text.clone())?;
+    let disk = if ceph.is_some() { " --ceph-disk DEVICE" } else { "" };
     let left = coarse(created.expires_at_ms.saturating_sub(now_ms()));
     let roles = if token.controllers < CONTROLLERS_WANTED {
         "a node and a controller"
@@ -53,7 +60,7 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
     };
     session.output.note(&format!(
         "The token admits one host as {roles}, and is valid for {left}.\n\
-         On the new host, run as root:\n  bell join TOKEN"
+         On the new host, run as root:\n  bell join TOKEN{disk}"
     ));
     warn_of_obstacles(session.output, &token, &status);
     Ok(())

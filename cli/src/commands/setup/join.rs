@@ -11,11 +11,11 @@ use serde_json::json;
 use tonic::Code;
 
 use super::checks::{Problems, check_cluster_storage, check_host};
-use super::conflict;
 use super::host::Host;
 use super::run::{Interrupt, Run};
 use super::services::Services;
 use super::ticket::{self, CONTROLLERS_WANTED, Ticket};
+use super::{ceph, conflict};
 use crate::args::JoinArgs;
 use crate::commands::Session;
 use crate::commands::cluster::member_failure;
@@ -24,7 +24,9 @@ use crate::exit::{Exit, Failure};
 pub async fn join(session: &Session<'_>, args: JoinArgs) -> Result<(), Failure> {
     let ticket = args.token.as_deref().map(Ticket::read).transpose()?;
     let mut problems = Problems::default();
-    let host = Host::find(&args.host, session.output, &mut problems)?;
+    let mut host = Host::find(&args.host, session.output, &mut problems)?;
+    let uses_ceph = check_ceph(&host, ticket.as_ref(), &args, &mut problems)?;
+    host.is_witness |= args.witness;
     check_is_not_first(&host)?;
     let roles = ticket::roles(&host, ticket.as_ref(), &args)?;
     let services = Services::detect(&host.layout);
@@ -37,11 +39,47 @@ pub async fn join(session: &Session<'_>, args: JoinArgs) -> Result<(), Failure> 
     let mut interrupt = Interrupt::listen(session.global.timeout)?;
     let mut run = Run::new(session, &host, services);
     let mut members = Vec::new();
-    let outcome = carry_out(&mut run, &mut interrupt, ticket.as_ref(), &roles, &mut members).await;
+    let outcome = async {
+        run.begin(host.is_finished(&roles), uses_ceph)?;
+        if uses_ceph {
+            run.will_create([host.layout.ceph_dir().path().to_owned()]);
+            ceph::prepare(&host.layout, args.witness)?;
+        }
+        carry_out(&mut run, &mut interrupt, ticket.as_ref(), &roles, &mut members).await?;
+        interrupt.guard(ceph::add_disks(&mut run, &args.host)).await
+    }
+    .await;
     run.finish(outcome).await.map_err(|failure| {
         if members.is_empty() { failure } else { with_how_to_finish(failure) }
     })?;
     show(&run, &roles, &members)
+}
+
+/// Checks what managed Ceph needs, and returns whether the cluster has it.
+fn check_ceph(
+    host: &Host,
+    ticket: Option<&Ticket>,
+    args: &JoinArgs,
+    problems: &mut Problems,
+) -> Result<bool, Failure> {
+    let offered = ticket.and_then(|it| it.host_token.as_ref()?.ceph);
+    let uses_ceph = offered.is_some() || host.layout.ceph_dir().path().exists();
+    if args.witness && host.agent.is_some() && !host.is_witness {
+        return Err(conflict("this host has already joined as an ordinary node", "omit --witness"));
+    }
+    if host.is_witness && !args.host.ceph_disk.is_empty() {
+        return Err(conflict("this host is a witness, which stores no data", "omit --ceph-disk"));
+    }
+    if uses_ceph {
+        ceph::check_joining(host, &args.host)?;
+        ceph::check(host, &args.host, offered.and_then(|it| it.network), problems);
+    } else if args.witness || !args.host.ceph_disk.is_empty() {
+        return Err(conflict(
+            "--ceph-disk and --witness need a token of a cluster with managed Ceph",
+            "create Ceph with `bell storage ceph add-disk`, and then a token without --role",
+        ));
+    }
+    Ok(uses_ceph)
 }
 
 fn check_is_not_first(host: &Host) -> Result<(), Failure> {
@@ -59,7 +97,11 @@ fn check_is_not_first(host: &Host) -> Result<(), Failure> {
 
 async fn check_ticket(ticket: &Ticket, host: &Host, roles: &[MemberRole], problems: &mut Problems) {
     problems.check(ticket.check_same_cluster(host));
-    if let Some(token) = ticket.host_token.as_ref().filter(|_| host.agent.is_none()) {
+    if let Some(token) = ticket
+        .host_token
+        .as_ref()
+        .filter(|it| host.agent.is_none() && !it.ceph.is_some_and(|it| it.has_default))
+    {
         problems.check(check_cluster_storage(&token.storage, token.cluster));
     }
     if roles.iter().any(|role| host.member(*role).is_none()) {
@@ -81,7 +123,7 @@ async fn carry_out(
     members: &mut Vec<MemberConfig>,
 ) -> Result<(), Failure> {
     let host = run.host;
-    run.begin(host.is_finished(roles))?;
+
     if host.controller.is_some() {
         start_controller(run).await?;
     }
@@ -142,7 +184,7 @@ async fn become_member(
 async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Failure> {
     // Check the storage here too, because `check_ticket` can check it only with a host token. A token made with
     // `--role` does not name the storage.
-    check_cluster_storage(&agent.storage, agent.cluster_id)?;
+    run.await_storage(&agent.storage, agent.cluster_id).await?;
     let path = agent.storage.join("heartbeats").join(agent.id.to_string());
     let before = std::fs::read(&path).unwrap_or_default();
     run.start(Agent).await?;
@@ -201,7 +243,8 @@ fn show(run: &Run<'_>, roles: &[MemberRole], members: &[MemberConfig]) -> Result
         "storage": member.storage, "services": run.services.kind(), "changed": is_changed,
     });
     output.result(&json, || {
-        let noun = |role: &MemberRole| if *role == Agent { "a node" } else { "a controller" };
+        let node = if host.is_witness { "a witness" } else { "a node" };
+        let noun = |role: &MemberRole| if *role == Agent { node } else { "a controller" };
         let nouns: Vec<_> = roles.iter().map(noun).collect();
         let verb = if is_changed { "has joined" } else { "had already joined" };
         let (name, cluster) = (&host.name, &member.cluster_name);

@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_member::MemberRole;
+use bellwether_types::ClusterId;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::checks::check_cluster_storage;
 use super::host::Host;
 use super::services::Services;
 use super::{admin, conflict, io_failure, network, process};
@@ -53,10 +55,13 @@ impl<'a> Run<'a> {
 
     /// Creates and locks the host's directory. Unless the host is already set up, also creates the marker file for an
     /// unfinished setup.
-    pub fn begin(&mut self, is_finished: bool) -> Result<(), Failure> {
+    pub fn begin(&mut self, is_finished: bool, uses_ceph: bool) -> Result<(), Failure> {
         let layout = &self.host.layout;
-        // Under systemd the controller runs as its own user, who must be able to traverse this directory.
-        self.create_dirs(&layout.base, if layout.is_private { 0o700 } else { 0o755 })?;
+        // Ceph and, under systemd, the controller have users of their own, who must be able to traverse this directory.
+        self.create_dirs(
+            &layout.base,
+            if layout.is_private && !uses_ceph { 0o700 } else { 0o755 },
+        )?;
         let failed = |error| io_failure("lock", &layout.base, &error);
         let lock = File::open(&layout.base).map_err(failed)?;
         lock.try_lock().map_err(|error| match error {
@@ -136,6 +141,19 @@ impl<'a> Run<'a> {
         Err(Failure::new(Exit::Unreachable, message)
             .details(self.services.log_tail(role))
             .remedy("check that the hosts reach each other on TCP ports 7400 to 7402 and 7410"))
+    }
+
+    /// Checks that this host sees the cluster's storage. Managed Ceph appears only after the agent has started.
+    pub async fn await_storage(&mut self, path: &Path, cluster: ClusterId) -> Result<(), Failure> {
+        if !self.host.layout.ceph_dir().path().exists() {
+            return check_cluster_storage(path, cluster);
+        }
+        self.start(MemberRole::Agent).await?;
+        // Ceph may come to depend on this host's daemons.
+        self.keep();
+        let why = |it: Failure| format!("{}; see `bell storage ceph status`", it.message);
+        self.wait(MemberRole::Agent, async || check_cluster_storage(path, cluster).map_err(why))
+            .await
     }
 
     /// On success, removes the marker file for an unfinished setup. On failure, undoes this run's changes.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use bellwether_ceph::CephDir;
 use bellwether_member::{MEMBER_FILE, MemberConfig, MemberRole};
 use bellwether_pki::IdentityFiles;
 use bellwether_types::text::shell_word;
@@ -31,6 +32,18 @@ pub async fn set_address(session: &Session<'_>, args: &SetAddressArgs) -> Result
     for controller in &args.controllers {
         if let Some(doubt) = controller.check_known(&members).map_err(|it| member_failure(&it))? {
             session.output.warning(&doubt);
+        }
+    }
+    for Edit { data_dir, old, .. } in edits.iter().filter(|it| it.old.address != it.new.address) {
+        if CephDir::beside(data_dir).has_monitor_at(old.address) {
+            let remedy = format!(
+                "take the host out of Ceph first with `bell storage ceph remove-disk {} --all`",
+                old.name
+            );
+            return Err(super::conflict(
+                "a Ceph monitor uses this host's address, and cannot change it",
+                remedy,
+            ));
         }
     }
     for edit in &edits {

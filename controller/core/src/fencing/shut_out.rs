@@ -163,7 +163,9 @@ pub fn commit_at(
     now: u64,
 ) -> u64 {
     let leading_since = observed.leader_timing.as_ref().map_or(now, |it| it.leading_since);
-    stopped_at(promise, timing.lease_ms, observed.silent_since(old.node, leading_since), now)
+    let granted_at =
+        observed.silent_since(old.node, observed.last_earlier_grant.unwrap_or(leading_since));
+    stopped_at(promise, timing.lease_ms, granted_at, now)
 }
 
 /// The shortest time from a node's last contact to the fence proof, if the storage can shut the node out.

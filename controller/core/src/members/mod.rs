@@ -6,4 +6,5 @@ pub mod contact;
 pub mod leading;
 pub mod removal;
 pub mod rotation;
+pub mod succession;
 pub mod voters;

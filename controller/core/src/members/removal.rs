@@ -51,6 +51,11 @@ impl State {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         };
         let name = node.name.clone();
+        if self.serves_ceph(id) {
+            return Err(Rejection::conflict(format!(
+                "cannot remove {name}: it runs Ceph; move its data away first with `bell storage ceph remove-disk {name} --all`"
+            )));
+        }
         if node.is_online() && !node.cordoned {
             let text = format!(
                 "cannot remove {name}: it is online and available for placement; drain it first with `bell node \

@@ -34,6 +34,7 @@ pub(crate) fn without_placement(
     let is_eligible = |node: &&Node| {
         node.id != old.node
             && node.is_online()
+            && !node.is_witness()
             && node.storage_refusal().is_none()
             && !request.tried.contains(&node.id)
     };

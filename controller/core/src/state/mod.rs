@@ -35,6 +35,7 @@ use crate::placement::topology::Topology;
 use crate::readiness::Readiness;
 use crate::recovery::Recovery;
 use crate::storage::catalog::Catalog;
+use crate::storage::ceph::ManagedCeph;
 use crate::tasks::actor::Actor;
 use crate::tasks::cluster_task::ClusterTask;
 use crate::tasks::task::{Task, TaskKind};
@@ -86,6 +87,7 @@ pub struct State {
     pub shutdown: Shutdown,
     /// The nodes' CephFS mounts that may still have a session with the Ceph cluster.
     pub ceph_clients: BTreeSet<CephClient>,
+    pub ceph: Option<ManagedCeph>,
     /// The rotation of the cluster's CA.
     pub authorities: Authorities,
     /// The rolling maintenance that is under way, or has failed and can be resumed.
@@ -128,6 +130,7 @@ impl Default for State {
             notifications: Notifications::default(),
             shutdown: Shutdown::default(),
             ceph_clients: BTreeSet::new(),
+            ceph: None,
             authorities: Authorities::default(),
             maintenance: None,
             ha: Ha::default(),
@@ -251,6 +254,11 @@ impl Node {
             (Liveness::Online, true) => NodePhase::Maintenance,
             (Liveness::Online, false) => NodePhase::Online,
         }
+    }
+
+    /// Whether it is only a third vote for managed Ceph, and runs no VMs.
+    pub fn is_witness(&self) -> bool {
+        self.capabilities.contains(bellwether_types::capability::WITNESS)
     }
 
     pub fn is_online(&self) -> bool {

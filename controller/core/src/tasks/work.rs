@@ -49,6 +49,8 @@ pub enum Operation {
     Import,
     Export,
     Validate,
+    AddCephDisk,
+    RemoveCephDisk,
     /// The operations from here on take one commit, and never become tasks. They exist only for the table in
     /// `exclusion.rs`.
     DeleteCheckpoint,
@@ -83,6 +85,8 @@ impl Operation {
             Self::Import => "import",
             Self::Export => "export",
             Self::Validate => "validate",
+            Self::AddCephDisk => "add-ceph-disk",
+            Self::RemoveCephDisk => "remove-ceph-disk",
             Self::DeleteVm => "delete-vm",
             Self::DeletePlan => "delete-plan",
         }

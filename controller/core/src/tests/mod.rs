@@ -21,6 +21,7 @@ mod forecast;
 mod ha;
 mod hardware;
 mod maintain;
+mod managed_ceph;
 pub mod model;
 mod packing;
 mod pc;

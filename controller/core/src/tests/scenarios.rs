@@ -540,7 +540,7 @@ fn a_leader_whose_clock_is_behind_restarts_a_vm_that_is_gone() {
     model.kill_vmm(node, vm, epoch);
     model.hosts.get_mut(&node).unwrap().vmms.clear();
     model.now -= SKEW_MS;
-    model.observed.forget();
+    model.observed = Default::default();
     model.settle(20);
     assert_eq!(model.running(vm), [(node, epoch.next())]);
 }

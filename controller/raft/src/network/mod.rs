@@ -28,6 +28,7 @@ use crate::codec;
 use crate::config::{Limits, Timers};
 use crate::messages::Message;
 use crate::status::MetricsReceiver;
+use crate::succession::Succession;
 use crate::types::{ControllerNode, Snapshot, TypeConfig, Vote};
 use crate::versions::Versions;
 
@@ -51,6 +52,7 @@ struct Links {
     connector: Arc<dyn Connect>,
     connect_timeout: Duration,
     directory: Directory,
+    succession: Arc<Succession>,
     versions: Arc<Versions>,
     links: Mutex<HashMap<(u64, Lane), Arc<Link>>>,
 }
@@ -95,6 +97,7 @@ impl NetworkFactory {
             connector,
             connect_timeout: timers.connect_timeout,
             directory: Directory::default(),
+            succession: Arc::default(),
             versions,
             links: Mutex::default(),
         };
@@ -105,6 +108,10 @@ impl NetworkFactory {
     /// members' current addresses from them.
     pub fn directory(&self) -> Directory {
         Arc::clone(&self.links.directory)
+    }
+
+    pub fn succession(&self) -> Arc<Succession> {
+        Arc::clone(&self.links.succession)
     }
 
     fn network(&self, target: u64, node: &ControllerNode, lane: Lane) -> Network {
@@ -207,6 +214,7 @@ impl Network {
         match tokio::time::timeout_at(deadline, sent).await {
             Ok(Ok(answer)) => {
                 link.succeeded();
+                self.links.succession.note_reply(self.target, &answer);
                 self.links.versions.note_peer(self.target, asked_at, &answer);
                 Ok(decode(&answer)?)
             }

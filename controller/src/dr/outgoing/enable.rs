@@ -142,7 +142,8 @@ fn members(
 }
 
 fn outdated_nodes(state: &State) -> Option<String> {
-    let registered = state.nodes.values().filter(|node| node.boot_id.is_some());
+    let registered =
+        state.nodes.values().filter(|node| node.boot_id.is_some() && !node.is_witness());
     let outdated = registered.filter(|node| !node.capabilities.contains(REPLICATION));
     let names = Vec::from_iter(outdated.map(|node| node.name.as_str())).join(", ");
     (!names.is_empty())

@@ -72,6 +72,7 @@ fn collect(controller: &Arc<Controller>) -> Page {
     protection::tasks(&mut page, controller);
     protection::backups(&mut page, controller);
     protection::sites(&mut page, controller);
+    protection::ceph(&mut page, controller);
     protection::notifications(&mut page, controller);
     vms::vms(&mut page, controller, fresh_since_ms);
     page

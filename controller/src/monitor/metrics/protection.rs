@@ -1,4 +1,4 @@
-//! Metrics of migrations, failovers, backups, replication and notifications.
+//! Metrics of migrations, failovers, backups, replication, Ceph and notifications.
 
 use std::sync::Arc;
 
@@ -92,6 +92,20 @@ pub fn sites(page: &mut Page, controller: &Arc<Controller>) {
     .gauge("replication_backlog_bytes", "Changed data that is still to be sent.", |it| {
         it.1.backlog_bytes
     });
+}
+
+pub fn ceph(page: &mut Page, controller: &Controller) {
+    let state = controller.state();
+    page.table(state.ceph.as_slice(), |_| Vec::new())
+        .gauge("ceph_available", "1 if managed Ceph can be read and written.", |it| {
+            it.health.condition.serves()
+        })
+        .gauge("ceph_redundant", "1 if it would survive the failure of any one host.", |it| {
+            it.health.tolerates_host_loss()
+        })
+        .gauge("ceph_problems", "The problems that its status lists.", |it| {
+            it.health.problems.len() as u64
+        });
 }
 
 pub fn notifications(page: &mut Page, controller: &Controller) {

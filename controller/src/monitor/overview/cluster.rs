@@ -150,6 +150,23 @@ pub fn storages(controller: &Arc<Controller>) -> Vec<Attention> {
     low.collect()
 }
 
+pub fn ceph(controller: &Arc<Controller>) -> Vec<Attention> {
+    let state = controller.state();
+    let health = state.ceph.iter().map(|it| &it.health);
+    let items =
+        health.filter(|it| !it.tolerates_host_loss() || !it.problems.is_empty()).map(|it| {
+            let text = format!("{}. Redundancy: {}.", it.summary(), it.redundancy());
+            item(
+                if it.condition.serves() { Warn } else { Error },
+                "storage",
+                "",
+                text,
+                "See `bell storage ceph status`.".into(),
+            )
+        });
+    items.collect()
+}
+
 pub fn networks(controller: &Arc<Controller>) -> Vec<Attention> {
     let (state, known) = (controller.state(), controller.inventory.lock());
     let problems = known.networks.iter().filter(|(_, status)| !status.problem.is_empty());

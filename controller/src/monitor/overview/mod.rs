@@ -108,12 +108,13 @@ fn add_capacity(controller: &Controller, overview: &mut v1::Overview) {
 /// The overview's items that need an operator's attention, except those about single VMs.
 fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention> {
     type Check = fn(&Arc<Controller>) -> Vec<v1::Attention>;
-    let checks: [(Permission, Check); 10] = [
+    let checks: [(Permission, Check); 11] = [
         (Permission::ClusterView, cluster::suspensions),
         (Permission::ClusterView, cluster::shutdown),
         (Permission::ClusterView, cluster::controllers),
         (Permission::ClusterView, cluster::nodes),
         (Permission::ClusterView, cluster::storages),
+        (Permission::ClusterView, cluster::ceph),
         (Permission::ClusterView, cluster::networks),
         (Permission::ClusterView, cluster::certificates),
         (Permission::BackupView, protection::backups),

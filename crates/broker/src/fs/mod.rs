@@ -3,6 +3,7 @@
 //! Without a jailer these functions do what their namesakes in `std::fs` do. In a jail, the jailer runs the operation,
 //! if the grants allow it. A jailed process never gets a directory's descriptor, which would lead out of the jail.
 
+mod data_map;
 mod operation;
 mod replace;
 mod service;
@@ -18,6 +19,7 @@ use std::path::Path;
 
 use rustix::fs::FallocateFlags;
 
+pub use self::data_map::{DataMap, register_ceph_mount};
 use self::operation::{OnFile, OnPath, Outcome, Request};
 pub use self::replace::{parent, replace, replace_durably, replace_with, sync_parent};
 pub use self::service::FileService;
@@ -177,12 +179,12 @@ fn await_mds(file: BorrowedFd) -> io::Result<()> {
 }
 
 /// The offset of the next data, or ENXIO if only a hole follows.
-pub fn seek_data(file: impl AsFd, offset: u64) -> io::Result<u64> {
+fn seek_data(file: impl AsFd, offset: u64) -> io::Result<u64> {
     on_files(OnFile::SeekData(offset), &[file.as_fd()])
 }
 
 /// The offset of the next hole, or of the end of the file.
-pub fn seek_hole(file: impl AsFd, offset: u64) -> io::Result<u64> {
+fn seek_hole(file: impl AsFd, offset: u64) -> io::Result<u64> {
     on_files(OnFile::SeekHole(offset), &[file.as_fd()])
 }
 

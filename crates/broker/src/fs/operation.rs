@@ -19,6 +19,8 @@ use super::values::{Entry, Open, Space, Stat};
 pub enum Request {
     OnPath(PathBuf, OnPath),
     OnFile(OnFile),
+    /// Lists where a file on managed Ceph has data. Since protocol version 3.
+    StoredExtents,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -70,6 +72,7 @@ pub enum Outcome {
     Entries(Vec<Entry>),
     Stat(Stat),
     Space(Space),
+    Extents(Option<Vec<std::ops::Range<u64>>>),
 }
 
 impl OnPath {

@@ -67,6 +67,13 @@ impl Serve for FileService {
         match request {
             Request::OnPath(path, operation) => on_path(grants, &path, &operation),
             Request::OnFile(operation) => self.on_files(operation, fds),
+            Request::StoredExtents => {
+                let extents = fds
+                    .into_iter()
+                    .next()
+                    .and_then(|it| super::data_map::stored_extents(&it.into()));
+                Ok((Outcome::Extents(extents), Vec::new()))
+            }
         }
     }
 }

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
+use bellwether_broker::fs::DataMap;
 use bellwether_claim::identity::Naming;
 use bellwether_claim::may_be_cephfs;
 use bellwether_memory::{RateLimit, StopSignal};
@@ -77,8 +78,8 @@ impl<'a> Copier<'a> {
         if !may_be_cephfs(file) {
             self.reserve((file.metadata()?.blocks() * STAT_BLOCK_BYTES).min(bytes))?;
         }
-        let mut offset = 0;
-        while let Some(data) = data_from(file, offset).filter(|data| *data < bytes) {
+        let (map, mut offset) = (DataMap::of(file), 0);
+        while let Some(data) = data_from(&map, file, offset).filter(|data| *data < bytes) {
             let start = data - data % BLOCK_BYTES;
             offset = start + CHUNK_BYTES;
             self.copy(start..offset, true)?;

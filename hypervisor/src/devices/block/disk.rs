@@ -239,7 +239,8 @@ impl Disk {
         fcntl_setfl(&self.file, flags | OFlags::DIRECT)?;
         // Test direct I/O with a read. Read where the file has data, because a read of a hole succeeds at any
         // alignment.
-        let data = data_from(&self.file, 0).unwrap_or(0) / self.sector_bytes * self.sector_bytes;
+        let data = data_from(&Default::default(), &self.file, 0).unwrap_or(0) / self.sector_bytes
+            * self.sector_bytes;
         let mut sector = AlignedBuf::new(self.sector_bytes as usize);
         self.file.read_exact_at(sector.as_mut_slice(), data).inspect_err(|_| {
             let _cached_again = fcntl_setfl(&self.file, flags);

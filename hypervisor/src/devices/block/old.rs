@@ -17,7 +17,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use bellwether_broker::fs::{clone_file, seek_data};
+use bellwether_broker::fs::{DataMap, clone_file};
 use bellwether_statefile::{AlignedBuf, SpaceReserve};
 
 /// The unit of copying. The guest's first write to a block waits until that block has been copied.
@@ -84,8 +84,8 @@ impl OldContent {
     /// the copy by returning false. Returns the space that the file uses.
     pub fn complete(&self, disk: &File, may_continue: impl Fn(u64) -> bool) -> io::Result<u64> {
         let mut next = if self.is_cloned.load(Ordering::SeqCst) { None } else { Some(0) };
-        let mut unsynced = 0;
-        while let Some(block) = next.and_then(|next| self.next_data(disk, next)) {
+        let (map, mut unsynced) = (DataMap::of(disk), 0);
+        while let Some(block) = next.and_then(|next| self.next_data(&map, disk, next)) {
             if !may_continue(BLOCK) {
                 return Err(io::Error::other("the copy was cancelled"));
             }
@@ -113,8 +113,8 @@ impl OldContent {
 
     /// The next block that is not a hole. Skipping holes is safe: if the guest discarded a block after the checkpoint's
     /// instant, that block was copied first.
-    fn next_data(&self, disk: &File, block: u64) -> Option<u64> {
-        let data = data_from(disk, block * BLOCK).filter(|data| *data < self.bytes)?;
+    fn next_data(&self, map: &DataMap, disk: &File, block: u64) -> Option<u64> {
+        let data = data_from(map, disk, block * BLOCK).filter(|data| *data < self.bytes)?;
         Some(data / BLOCK)
     }
 
@@ -144,8 +144,8 @@ impl OldContent {
 }
 
 /// The offset of the first byte at or after `offset` that is not in a hole, if any.
-pub fn data_from(file: &File, offset: u64) -> Option<u64> {
-    match seek_data(file, offset) {
+pub fn data_from(map: &DataMap, file: &File, offset: u64) -> Option<u64> {
+    match map.seek_data(file, offset) {
         Ok(data) => Some(data),
         Err(error) if error.raw_os_error() == Some(libc::ENXIO) => None,
         // A block device, or a file system without SEEK_DATA: assume that there is data.

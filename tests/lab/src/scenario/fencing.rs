@@ -26,6 +26,7 @@ impl Step {
     /// The storage that this step requires, if any.
     pub(super) fn needs(&self) -> Option<Storage> {
         match self {
+            Self::ManagedCeph => Some(Storage::Own),
             Self::KillCeph { .. } | Self::HealCeph => Some(Storage::Ceph),
             Self::PowerOff { host } | Self::Cut { host, .. } if host == STORAGE => {
                 Some(Storage::Nfs)

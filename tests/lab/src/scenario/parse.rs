@@ -58,6 +58,7 @@ pub enum Step {
     FreeStorage,
     RestartNfs,
     KillCeph { daemon: String },
+    ManagedCeph,
     HealCeph,
     OwnerFencingOff,
     Revoke { host: String },
@@ -347,6 +348,7 @@ impl Step {
             ["kill", "ceph", daemon @ ("osd" | "mds" | "mon")] => {
                 Self::KillCeph { daemon: host(daemon) }
             }
+            ["managed", "ceph"] => Self::ManagedCeph,
             ["heal", "ceph"] => Self::HealCeph,
             ["owner", "fencing", "off"] => Self::OwnerFencingOff,
             ["revoke", target] => Self::Revoke { host: host(target) },

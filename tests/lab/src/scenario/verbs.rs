@@ -93,6 +93,7 @@ impl Runner<'_> {
                 .exec_ok(STORAGE, &["systemctl", "restart", "nfs-server"], COMMAND)
                 .map(drop),
             Step::KillCeph { daemon } => self.lab.run_ceph_script("kill", &[daemon.as_str()]),
+            Step::ManagedCeph => Ok(()),
             Step::HealCeph => self.lab.run_ceph_script("heal", &[]),
             Step::OwnerFencingOff => self.set_owner_fencing(false),
             Step::Revoke { host } => self.revoke(host),

@@ -108,6 +108,8 @@ enum Action {
     Reply,
     Abandon,
     Elect,
+    /// An election after which a quorum reports the earliest possible time for the last lease.
+    ElectInformed,
     Commit,
 }
 
@@ -206,6 +208,7 @@ impl Promised {
                 state.last_seen_tick = if self.has(Flaw::WaitIgnoresElection) { 0 } else { tick };
                 state.commit_tick = None;
             }
+            Action::ElectInformed => state.commit_tick = None,
             Action::Commit if tick >= state.commit_tick? => state.place = Place::Replaced,
             _ => return None,
         }
@@ -272,6 +275,7 @@ impl System for Promised {
             Action::Reply,
             Action::Abandon,
             Action::Elect,
+            Action::ElectInformed,
             Action::Commit,
         ]
     }
@@ -293,8 +297,11 @@ impl System for Promised {
     /// Whether the search for a finished failover may use this action. The failover must be able to finish without any
     /// help from the old runner, which stays silent.
     fn helps(&self, action: Action) -> bool {
-        use Action::{Abandon, Elect, HandOver, Reinstate, Renew, Stall, Write};
-        !matches!(action, Stall | Renew | Write | HandOver | Reinstate | Abandon | Elect)
+        use Action::{Abandon, Elect, ElectInformed, HandOver, Reinstate, Renew, Stall, Write};
+        !matches!(
+            action,
+            Stall | Renew | Write | HandOver | Reinstate | Abandon | Elect | ElectInformed
+        )
     }
 
     fn is_at_rest(&self, state: &State) -> bool {

@@ -50,8 +50,10 @@ export function nodeActions(node: Node): (MenuItem | false)[] {
 
 function Drain({ node }: { node: Node }) {
   const forecast = useForecast({ drain: [node.name] });
+  const ceph = useQuery(() => ok(api.GET('/ceph')), [], { live: false }).data;
+  const [force, setForce] = useState(false);
   const drain = async () => {
-    await api.POST('/nodes/{node}/drain', about(node));
+    await api.POST('/nodes/{node}/drain', { ...about(node), body: { force } });
     toast(`Draining ${node.name}`);
   };
   return (
@@ -64,6 +66,14 @@ function Drain({ node }: { node: Node }) {
     >
       <p class="muted">Its VMs migrate away, and it gets no new ones until you resume it. This is what would happen:</p>
       <Loaded query={forecast}>{(data) => <ForecastView forecast={data} />}</Loaded>
+      {ceph && ceph.health !== 'off' && (
+        <Checkbox
+          label="Even if Ceph cannot do without this host"
+          hint="Do not switch the host off then."
+          value={force}
+          onChange={setForce}
+        />
+      )}
     </FormDialog>
   );
 }

@@ -24,6 +24,7 @@ import {
 } from '../../ui';
 import { AddButton, confirmItem, rowMenu } from '../shared/actions';
 import { NameField } from '../shared/fields';
+import { Ceph } from './ceph';
 import { Disks, CreateDisk } from './disks';
 import { Exports } from './exports';
 
@@ -67,6 +68,7 @@ export default function Storages() {
           <Loaded query={query}>{({ storages }) => <List storages={storages} edited={edited} />}</Loaded>
         </Card>
       )}
+      {can('cluster.view') && <Ceph />}
       {canAnywhere('vm.export') && <Exports />}
       <Disks />
     </Page>

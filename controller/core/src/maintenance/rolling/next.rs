@@ -99,7 +99,7 @@ fn step(
         }),
         HostStep::Reboot if maintenance.reboot_from != Some(boot_id) => Ok(Action::Pass),
         HostStep::Reboot => is_ready().map(|()| Action::Reboot { boot_id }),
-        HostStep::Validate => check_back(controllers, node).map(|()| Action::Validate),
+        HostStep::Validate => check_back(state, controllers, node).map(|()| Action::Validate),
         HostStep::Return => check_returned(state, node).map(|()| Action::Pass),
     }
 }
@@ -138,13 +138,16 @@ fn check_empty(state: &State, node: &Node) -> Result<(), String> {
     Err(stays.unwrap_or_else(|| format!("VMs left to migrate away: {count}")))
 }
 
-fn check_back(controllers: &Controllers, node: &Node) -> Result<(), String> {
+fn check_back(state: &State, controllers: &Controllers, node: &Node) -> Result<(), String> {
     if controllers
         .by_node
         .get(&node.id)
         .is_some_and(|id| controllers.voters.0.get(id) != Some(&true))
     {
         return Err("the host's controller is not reachable".into());
+    }
+    if state.is_default_on_ceph() && !state.has_ceph(node.id) {
+        return Err("the node has not mounted Ceph yet".into());
     }
     match node.storage_refusal() {
         Some(why) => Err(format!("the node cannot use the shared storage: {why}")),
@@ -153,6 +156,9 @@ fn check_back(controllers: &Controllers, node: &Node) -> Result<(), String> {
 }
 
 fn check_returned(state: &State, node: &Node) -> Result<(), String> {
+    if state.serves_ceph(node.id) {
+        state.check_ceph_whole()?;
+    }
     let migrations = state.active_tasks().filter(|task| task.kind == TaskKind::Migrate);
     let arriving = migrations.filter(|task| task.wanted == Some(node.id)).count();
     // Do not wait for a node that was drained before the maintenance: its VMs return only when the operator resumes the

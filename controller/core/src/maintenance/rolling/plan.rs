@@ -42,11 +42,12 @@ fn left_drained(state: &State) -> Option<NodeId> {
     state.maintenance.as_ref()?.drained
 }
 
-/// Whether the controller on a host may go down.
+/// Whether a host's controller and Ceph daemons may go down.
 ///
 /// A cluster of one or two controllers loses its quorum when any goes down. That is allowed if all are up, and no VM
 /// needs its lease.
 pub fn check_quorum(state: &State, controllers: &Controllers, node: NodeId) -> Result<(), String> {
+    state.check_ceph_spares(node)?;
     let Some(own) = controllers.by_node.get(&node) else { return Ok(()) };
     let voters = &controllers.voters;
     let quorum = voters.without(&[*own].into());

@@ -20,6 +20,8 @@ const LOST_NODE_MS: u64 = 15_000;
 /// How long `bell cluster start` waits for a VM that is pending. After that, the VM's start counts as failed, with the
 /// reason why it is pending.
 const PENDING_MS: u64 = 30_000;
+/// How long `bell cluster start` waits for managed Ceph, after its wait for the nodes.
+const CEPH_MS: u64 = 600_000;
 
 /// The next action for one VM.
 enum VmAction {
@@ -142,6 +144,13 @@ fn start(
         _ if parked.stage == ParkStage::Starting => failed("it crashed, and is being restarted"),
         _ if vm.rules.start_after.iter().any(|it| is_open(state, *it)) => VmAction::Wait,
         _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, it)) => VmAction::Wait,
+        _ if state.awaits_ceph(vm, parked.node.filter(|_| !has_waited)) => {
+            if has_passed(shutdown.since, shutdown.node_timeout_ms + CEPH_MS, now) {
+                failed("Ceph is not available; see `bell storage ceph status`")
+            } else {
+                VmAction::Wait
+            }
+        }
         _ => VmAction::Enter(ParkStage::Starting),
     }
 }

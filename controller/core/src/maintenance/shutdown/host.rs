@@ -37,13 +37,13 @@ pub enum Departure {
 impl State {
     pub fn departure(&self, node: &Node) -> Departure {
         let own = self.load_of(node.id);
-        // A host with a controller must also wait for the VMs of other hosts: if it went down first, the cluster could
-        // lose its quorum.
-        let has_controller = controller_on(self, node.id).is_some();
+        // A host with a controller or with Ceph must also wait for the VMs of other hosts: if it went down first, the
+        // cluster could lose its quorum or its storage.
+        let is_needed = controller_on(self, node.id).is_some() || self.serves_ceph(node.id);
         if let Some(shutdown) = self.shutdown.cluster.as_ref().filter(|_| self.is_shut_down()) {
             let open = self.shutdown.parked.values().filter(|it| !it.stage.is_final());
             let elsewhere = open.filter(|it| it.node != Some(node.id));
-            let others = if has_controller { elsewhere.count() } else { 0 };
+            let others = if is_needed { elsewhere.count() } else { 0 };
             return if shutdown.phase == ShutdownPhase::Stopping && own + others > 0 {
                 Departure::Waiting { own, others }
             } else {
@@ -56,7 +56,7 @@ impl State {
         if !self.is_leaving(node.id) || !node.cordoned {
             return Departure::Unannounced;
         }
-        let others = leaving(self).filter(|it| has_controller && it.node != node.id);
+        let others = leaving(self).filter(|it| is_needed && it.node != node.id);
         match (own, others.map(|it| self.load_of(it.node)).sum()) {
             (0, 0) => Departure::Free("no VM is left on this host"),
             (own, others) => Departure::Waiting { own, others },

@@ -79,6 +79,7 @@ async fn queries(soak: &mut Soak) -> Result<()> {
     }
     if soak.release >= V0_3 {
         show_volumes(soak, &vm).await?;
+        soak.command(vm.site, "storage ceph status").await?;
     }
     // Validate only if all VMs can be protected, because `cluster validate` otherwise exits with 1.
     if vm.site == EAST && soak.model.vms.iter().all(|vm| vm.can_run()) {

@@ -1,0 +1,62 @@
+//! Applies the commands for managed Ceph.
+
+use super::health::ROUTINE;
+use super::{CephCondition, Health, ManagedCeph, ManagedChange};
+use crate::apply::EventSubject;
+use crate::command::Outcome;
+use crate::state::{Level, State};
+
+impl State {
+    pub(crate) fn change_managed_ceph(&mut self, at: u64, change: ManagedChange) -> Outcome {
+        let is_changed = match (change, &mut self.ceph) {
+            (ManagedChange::Create { fsid, keys, path, network }, None) => {
+                let (hosts, retired, health) = Default::default();
+                self.ceph = Some(ManagedCeph {
+                    fsid,
+                    keys,
+                    path,
+                    network,
+                    is_new: true,
+                    hosts,
+                    retired,
+                    health,
+                });
+                true
+            }
+            (ManagedChange::Create { .. }, _) | (_, None) => false,
+            (ManagedChange::Retire { node, is_retired: true }, Some(ceph)) => {
+                ceph.retired.insert(node)
+            }
+            (ManagedChange::Retire { node, .. }, Some(ceph)) => ceph.retired.remove(&node),
+            (ManagedChange::Note { is_new, hosts, health }, Some(ceph)) => {
+                let event = event(&ceph.health, &health);
+                (ceph.is_new, ceph.hosts, ceph.health) = (ceph.is_new && is_new, hosts, health);
+                if let Some((level, text)) = event {
+                    self.event(at, level, EventSubject::default(), text);
+                }
+                true
+            }
+        };
+        if is_changed { Outcome::Done } else { Outcome::Unchanged }
+    }
+}
+
+fn event(old: &Health, new: &Health) -> Option<(Level, String)> {
+    let is_routine = old.condition.serves() && new.condition == CephCondition::Degraded;
+    let is_news = (!is_routine
+        && (old.condition, old.redundancy()) != (new.condition, new.redundancy()))
+        || new.copies < old.copies
+        || new
+            .problems
+            .iter()
+            .any(|it| !old.problems.contains(it) && !ROUTINE.contains(&it.as_str()));
+    let level = match new.condition {
+        CephCondition::Starting => return None,
+        CephCondition::Healthy if new.problems.is_empty() && new.copies >= old.copies => {
+            Level::Info
+        }
+        CephCondition::Healthy | CephCondition::Degraded => Level::Warn,
+        CephCondition::Full | CephCondition::Unavailable => Level::Error,
+    };
+    is_news.then(|| (level, format!("{}. Redundancy: {}", new.summary(), new.redundancy())))
+}

@@ -1,0 +1,113 @@
+//! Checks of managed Ceph for maintenance, shutdowns and failover.
+
+use std::path::Path;
+
+use bellwether_types::NodeId;
+
+use super::{CephCondition, Health};
+use crate::state::{State, Vm};
+
+impl State {
+    fn ceph_health(&self) -> Option<&Health> {
+        self.ceph.as_ref().map(|it| &it.health)
+    }
+
+    pub fn is_on_ceph(&self, path: &Path) -> bool {
+        self.ceph.as_ref().is_some_and(|it| path.starts_with(&it.path))
+    }
+
+    pub fn is_default_on_ceph(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|it| self.is_on_ceph(&it.storage))
+    }
+
+    pub fn uses_ceph(&self, vm: &Vm) -> bool {
+        self.is_default_on_ceph() || vm.spec.disks.iter().any(|it| self.is_on_ceph(&it.path))
+    }
+
+    /// Whether a node has a disk or a monitor of Ceph.
+    pub fn serves_ceph(&self, node: NodeId) -> bool {
+        self.ceph_health().is_some_and(|it| it.serving.contains(&node))
+    }
+
+    /// Whether a node is online, and has mounted Ceph in its present boot.
+    pub fn has_ceph(&self, node: NodeId) -> bool {
+        let boot = self.nodes.get(&node).filter(|it| it.is_online()).and_then(|it| it.boot_id);
+        self.ceph_health().zip(boot).is_some_and(|(it, boot)| it.mounted.contains(&(node, boot)))
+    }
+
+    /// Whether a VM's start must wait for Ceph: on `node` if that is given, and otherwise on any node.
+    pub(crate) fn awaits_ceph(&self, vm: &Vm, node: Option<NodeId>) -> bool {
+        let is_ready = |it: &Health| {
+            let mut nodes = it.mounted.iter().map(|it| it.0);
+            it.condition.serves()
+                && nodes.any(|it| node.is_none_or(|node| node == it) && self.has_ceph(it))
+        };
+        self.uses_ceph(vm) && !self.ceph_health().is_some_and(is_ready)
+    }
+
+    /// Checks that Ceph has all its copies and daemons. The last health counts only if no host has gone down since.
+    pub(crate) fn check_ceph_whole(&self) -> Result<(), String> {
+        let Some(health) = self.ceph_health() else { return Ok(()) };
+        if health.condition != CephCondition::Healthy {
+            return Err(health.summary());
+        }
+        match health.serving.iter().find(|it| !self.has_ceph(**it)) {
+            Some(node) => Err(format!("Ceph is not back on {}", self.node_name(*node))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that Ceph's I/O would continue without a node's host.
+    pub fn check_ceph_survives(&self, node: NodeId) -> Result<(), String> {
+        let Some(health) = self.ceph_health() else { return Ok(()) };
+        if self.serves_ceph(node) || !health.condition.serves() {
+            self.check_ceph_whole()?;
+        }
+        if health.needed.contains(&node) {
+            return Err(format!(
+                "Ceph stops without {}; it needs three hosts, or two and a witness",
+                self.node_name(node)
+            ));
+        }
+        Ok(())
+    }
+
+    fn runs_vms_on_ceph(&self) -> bool {
+        self.vms.values().any(|vm| vm.place.runner().is_some() && self.uses_ceph(vm))
+    }
+
+    /// Checks that a host may go down for maintenance. A Ceph that is too small for that may stop if no VM needs it.
+    pub(crate) fn check_ceph_spares(&self, node: NodeId) -> Result<(), String> {
+        if !self.serves_ceph(node) {
+            return Ok(());
+        }
+        if !self.runs_vms_on_ceph() {
+            return self.check_ceph_whole();
+        }
+        // A drained host may be switched off at any time. The maintenance's own comes back before the next one goes.
+        let own = self.maintenance.as_ref().and_then(|it| it.drained);
+        self.check_none_drained(|it| it != node && Some(it) != own)?;
+        self.check_ceph_survives(node)
+    }
+
+    fn check_none_drained(&self, counts: impl Fn(NodeId) -> bool) -> Result<(), String> {
+        match self.nodes.values().find(|it| it.cordoned && counts(it.id) && self.serves_ceph(it.id))
+        {
+            Some(other) => Err(format!(
+                "{0} runs Ceph too, and is in maintenance; run `bell node resume {0}` first",
+                other.name
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks a drain, after which an operator expects that the host can be switched off.
+    pub fn check_ceph_drain(&self, node: NodeId) -> Result<(), String> {
+        let is_in_service = self.nodes.get(&node).is_some_and(|it| it.is_online() && !it.cordoned);
+        if !(is_in_service && self.serves_ceph(node) && self.runs_vms_on_ceph()) {
+            return Ok(());
+        }
+        self.check_none_drained(|_| true)?;
+        self.check_ceph_survives(node)
+    }
+}

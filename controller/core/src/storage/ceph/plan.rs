@@ -1,0 +1,124 @@
+//! Chooses the monitors, and the commands that bring Ceph to its wanted state. Nothing here lowers the redundancy.
+
+use bellwether_types::NodeId;
+
+use super::snapshot::{DATA_POOL, Data, METADATA_POOL, Reports, Snapshot};
+use super::{CephHost, MONITORS_WANTED, ManagedCeph};
+use crate::state::State;
+
+/// A change of Ceph. Each can be repeated.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Order {
+    CreatePool(&'static str),
+    SetCopies {
+        pool: String,
+        copies: u32,
+    },
+    CreateFileSystem,
+    /// Sets or clears `noout` for a host.
+    Hold {
+        node: NodeId,
+        is_held: bool,
+    },
+    SetWeight {
+        osd: u32,
+        bytes: u64,
+    },
+    RemoveMonitor(NodeId),
+    /// Removes an OSD from Ceph's maps.
+    Purge(u32),
+}
+
+/// The node that would get the next monitor. The first one goes where the first disk is.
+pub(super) fn next_monitor(state: &State, ceph: &ManagedCeph, reports: &Reports) -> Option<NodeId> {
+    let is_free = |node: &NodeId| {
+        !ceph.retired.contains(node)
+            && !ceph.hosts.iter().any(|it| it.node == *node && it.is_monitor)
+    };
+    let able = reports.iter().filter(|(node, it)| {
+        let is_ready = if ceph.is_new { it.has_disks } else { it.mounted_in.is_some() };
+        it.can_run_monitor && is_ready && is_free(node)
+    });
+    let is_witness = |node| state.nodes.get(node).is_some_and(|it| it.is_witness());
+    able.min_by_key(|(node, it)| (!it.has_disks, is_witness(*node))).map(|(node, _)| *node)
+}
+
+/// The hosts, with the addresses that they report and the monitors that they should run.
+pub(super) fn hosts(
+    state: &State,
+    ceph: &ManagedCeph,
+    reports: &Reports,
+    seen: Option<&Snapshot>,
+) -> Vec<CephHost> {
+    let host = |&node: &NodeId| {
+        let old = ceph.hosts.iter().find(|it| it.node == node);
+        let was_monitor = old.is_some_and(|it| it.is_monitor);
+        let is_monitor = seen.map_or(was_monitor, |it| {
+            it.monitors.contains(&node) || (was_monitor && !ceph.retired.contains(&node))
+        });
+        // A monitor cannot change its address.
+        let reported =
+            reports.get(&node).map(|it| &it.address).filter(|it| !it.is_empty() && !was_monitor);
+        Some(CephHost {
+            node,
+            address: reported.or(old.map(|it| &it.address))?.clone(),
+            is_monitor,
+        })
+    };
+    let mut hosts = Vec::from_iter(state.nodes.keys().filter_map(host));
+    let monitors = Vec::from_iter(
+        hosts
+            .iter()
+            .filter(|it| it.is_monitor && !ceph.retired.contains(&it.node))
+            .map(|it| it.node),
+    );
+    // Add one monitor at a time, because each raises the size of the quorum.
+    let may_add = match seen.filter(|_| !ceph.is_new) {
+        Some(seen) => {
+            monitors.len() < MONITORS_WANTED && monitors.iter().all(|it| seen.quorum.contains(it))
+        }
+        None => ceph.is_new && monitors.is_empty(),
+    };
+    // Two monitors need each other, so a second is worth it only beside a copy of the data, or on the way to three.
+    let able = reports
+        .iter()
+        .filter(|(node, it)| it.can_run_monitor && !ceph.retired.contains(node))
+        .count();
+    let is_useful =
+        |node: &NodeId| monitors.len() != 1 || able >= MONITORS_WANTED || reports[node].has_disks;
+    let next = next_monitor(state, ceph, reports).filter(|it| may_add && is_useful(it));
+    hosts.iter_mut().for_each(|it| it.is_monitor |= Some(it.node) == next);
+    hosts
+}
+
+/// `is_settled` says that Ceph's statistics have caught up with its maps.
+pub(super) fn orders(state: &State, seen: &Snapshot, is_settled: bool) -> Vec<Order> {
+    let possible = seen.possible_copies();
+    let mut orders = Vec::new();
+    if possible == 0 {
+        return orders;
+    }
+    if !seen.has_file_system {
+        let missing =
+            [METADATA_POOL, DATA_POOL].into_iter().filter(|it| !seen.pools.contains_key(*it));
+        return missing.map(Order::CreatePool).chain([Order::CreateFileSystem]).collect();
+    }
+    // Add one copy at a time: with three wanted and only one made, I/O would stop.
+    let has = seen.redundancy().copies;
+    let copies = has + u32::from(has < possible && is_settled && seen.data == Data::Complete);
+    for (name, pool) in &seen.pools {
+        // The manager creates its pool with three copies, even on a single host.
+        let is_managers = ![DATA_POOL, METADATA_POOL].contains(&name.as_str());
+        if pool.copies < copies || (is_managers && pool.copies != copies) {
+            orders.push(Order::SetCopies { pool: name.clone(), copies });
+        }
+    }
+    for node in seen.host_bytes(|_| true).into_keys() {
+        let is_held = state.shutdown.cluster.is_some()
+            || state.nodes.get(&node).is_some_and(|it| it.cordoned);
+        orders.extend(
+            (is_held != seen.held.contains(&node)).then_some(Order::Hold { node, is_held }),
+        );
+    }
+    orders
+}

@@ -1,0 +1,189 @@
+//! Managed Ceph: its health, its growth, removals, and what waits for it.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::NodeId;
+
+use super::model::Model;
+use crate::TaskKind;
+use crate::access::auth::Secret;
+use crate::command::Change;
+use crate::storage::ceph::health::Watch;
+use crate::storage::ceph::plan::Order;
+use crate::storage::ceph::removal::Removal;
+use crate::storage::ceph::snapshot::{
+    DATA_POOL, Data, HostReport, METADATA_POOL, Osd, Pool, Reports, Snapshot,
+};
+use crate::storage::ceph::{CephCondition, Health, ManagedChange};
+
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+struct Cluster {
+    model: Model,
+    watch: Watch,
+    seen: Snapshot,
+}
+
+impl Cluster {
+    /// Three hosts with a disk each, and a running VM.
+    fn with(copies: u32) -> Self {
+        let mut model = Model::new(3);
+        let vm = model.create("web");
+        model.begin(vm, TaskKind::Start);
+        model.settle(3);
+        model.apply(Change::ManagedCeph(ManagedChange::Create {
+            fsid: "f".into(),
+            keys: Secret(vec![]),
+            path: "/".into(),
+            network: None,
+        }));
+        let osd = |node: NodeId| Osd {
+            id: node.0 as u32,
+            uuid: node.to_string(),
+            node: Some(node),
+            is_up: true,
+            is_in: true,
+            up_from: 1,
+            weight_bytes: 1000,
+        };
+        let pool = Pool { copies, copies_min: copies.div_ceil(2) };
+        let seen = Snapshot {
+            monitors: NODES.into(),
+            quorum: NODES.into(),
+            mds: NODES.into(),
+            osds: NODES.map(osd).into(),
+            pools: [DATA_POOL, METADATA_POOL].map(|it| (it.into(), pool)).into(),
+            has_file_system: true,
+            has_active_mds: true,
+            data: Data::Complete,
+            ..Snapshot::default()
+        };
+        let mut cluster = Self { model, watch: Watch::default(), seen };
+        cluster.rounds(6);
+        cluster
+    }
+
+    /// Returns the orders of the last round.
+    fn rounds(&mut self, count: usize) -> Vec<Order> {
+        let mut last = Vec::new();
+        for _ in 0..count {
+            self.model.now += 2_000;
+            let report = |mounted_in| HostReport {
+                address: "a".into(),
+                mounted_in,
+                ..HostReport::default()
+            };
+            let reports =
+                self.model.state.nodes.values().map(|it| (it.id, report(it.boot_id))).collect();
+            let (change, orders) =
+                self.watch.round(&self.model.state, &reports, Some(&self.seen), self.model.now);
+            if let Some(change) = change {
+                self.model.apply(Change::ManagedCeph(change));
+            }
+            last = orders;
+        }
+        last
+    }
+
+    fn health(&self) -> &Health {
+        &self.model.state.ceph.as_ref().unwrap().health
+    }
+
+    fn refusal(&self, removal: &Removal) -> String {
+        removal.check(&self.model.state, &Reports::new(), &self.seen).err().unwrap_or_default()
+    }
+}
+
+#[test]
+fn copies_are_added_one_at_a_time_and_no_outage_lowers_them() {
+    let mut it = Cluster::with(1);
+    assert_eq!(
+        it.rounds(1),
+        [DATA_POOL, METADATA_POOL].map(|it| Order::SetCopies { pool: it.into(), copies: 2 })
+    );
+    assert!(!it.health().tolerates_host_loss());
+    it.seen.data = Data::LacksCopies;
+    assert_eq!(it.rounds(1), []);
+    let mut it = Cluster::with(3);
+    it.seen.osds.truncate(1);
+    assert_eq!(it.rounds(10), []);
+}
+
+#[test]
+fn any_fault_ends_the_claim_that_a_host_can_fail() {
+    let faults: [fn(&mut Snapshot); 7] = [
+        |it| it.osds[2].is_up = false,
+        |it| it.quorum.retain(|it| *it != NODES[2]),
+        |it| it.mds = [NODES[0]].into(),
+        |it| it.data = Data::Unknown,
+        |it| it.has_active_mds = false,
+        |it| it.has_error = true,
+        |it| it.checks = ["OSD_FULL".into()].into(),
+    ];
+    for (index, fault) in faults.into_iter().enumerate() {
+        let mut it = Cluster::with(3);
+        assert_eq!(it.model.state.check_ceph_drain(NODES[0]), Ok(()));
+        fault(&mut it.seen);
+        it.rounds(1);
+        assert!(!it.health().tolerates_host_loss(), "{index}");
+        assert!(it.model.state.check_ceph_drain(NODES[0]).is_err(), "{index}");
+    }
+}
+
+#[test]
+fn a_lasting_outage_is_announced_and_delays_a_start() {
+    let mut it = Cluster::with(3);
+    let waits =
+        |it: &Cluster| it.model.state.vms.values().all(|vm| it.model.state.awaits_ceph(vm, None));
+    assert!(!waits(&it));
+    it.seen.data = Data::Inactive;
+    it.rounds(10);
+    assert_eq!(it.health().condition, CephCondition::Unavailable);
+    assert!(
+        waits(&it)
+            && it.model.state.events.iter().any(|it| it.text.starts_with("Ceph is unavailable"))
+    );
+}
+
+#[test]
+fn only_one_host_is_drained_and_its_data_stays() {
+    let mut it = Cluster::with(3);
+    it.model.apply(Change::Cordon { node: NODES[1], cordoned: true });
+    assert_eq!(it.rounds(1), [Order::Hold { node: NODES[1], is_held: true }]);
+    assert!(it.model.state.check_ceph_drain(NODES[2]).is_err());
+    assert_eq!(
+        NODES.map(|node| it.model.state.check_ceph_spares(node).is_ok()),
+        [false, true, false]
+    );
+}
+
+#[test]
+fn a_removal_needs_permission_space_and_working_disks() {
+    let mut it = Cluster::with(3);
+    let strict = Removal {
+        node: NODES[0],
+        osds: ["1".into()].into(),
+        is_whole_host: true,
+        may_reduce: false,
+    };
+    let allowed = Removal { may_reduce: true, ..strict.clone() };
+    assert!(it.refusal(&strict).contains("fall from 3 to 2"));
+    assert!(
+        it.refusal(&Removal { osds: BTreeSet::new(), ..strict.clone() })
+            .contains("too few monitors")
+    );
+    assert_eq!(strict.emptying(&it.seen), [Order::SetWeight { osd: 1, bytes: 0 }]);
+    assert!(strict.monitor(&it.seen).is_err());
+    assert_eq!((it.refusal(&allowed).as_str(), allowed.emptying(&it.seen).len()), ("", 3));
+    it.seen.used_bytes = 900;
+    assert!(it.refusal(&allowed).contains("room for only"));
+    it.seen.osds[1].is_up = false;
+    assert!(it.refusal(&allowed).contains("other disks are down"));
+}
+
+#[test]
+fn the_smallest_of_three_hosts_limits_the_free_space() {
+    let mut seen = Cluster::with(3).seen;
+    (seen.osds[0].weight_bytes, seen.used_bytes, seen.free_bytes) = (2000, 100, 1160);
+    assert_eq!(seen.room_bytes(), 850);
+}

@@ -1,0 +1,151 @@
+//! Reads Ceph's JSON output into a snapshot.
+
+use std::collections::BTreeMap;
+
+use bellwether_core::storage::ceph::snapshot::{
+    DATA_POOL, Data, METADATA_POOL, Osd, Pool, Snapshot,
+};
+use bellwether_types::NodeId;
+use bellwether_types::ceph::{FILE_SYSTEM, node_of};
+use serde_json::Value;
+use tonic::Status;
+
+use super::commands::Monitors;
+
+/// The last two are the manager's, before and since Ceph 17.
+const POOLS: [&str; 4] = [DATA_POOL, METADATA_POOL, "device_health_metrics", ".mgr"];
+/// CRUSH weights are in units of 2^-16 TiB.
+const WEIGHT_BYTES: u64 = 1 << 24;
+const FILE_BYTES_DEFAULT: u64 = 1 << 40;
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    map.as_object().into_iter().flatten()
+}
+
+/// Ceph leaves out counters that are 0.
+fn number(value: &Value) -> u64 {
+    value.as_u64().unwrap_or(0)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn host(named: &Value) -> Option<NodeId> {
+    node_of(text(&named["name"]))
+}
+
+pub async fn read(monitors: &Monitors) -> Result<Snapshot, Status> {
+    let ask = |words| monitors.ask::<Value>(words);
+    let (status, osd_map, crush, monitor_map, file_systems, space) = tokio::try_join!(
+        ask("status"),
+        ask("osd dump"),
+        ask("osd crush dump"),
+        ask("mon dump"),
+        ask("fs dump"),
+        ask("df")
+    )?;
+    let mut all = items(&file_systems["filesystems"]).map(|it| &it["mdsmap"]);
+    let file_system = all.find(|it| it["fs_name"] == FILE_SYSTEM).unwrap_or(&Value::Null);
+    let servers =
+        entries(&file_system["info"]).map(|it| it.1).chain(items(&file_systems["standbys"]));
+    let servers = Vec::from_iter(servers.filter(|it| it["laggy_since"].is_null()));
+    let pools = items(&osd_map["pools"]).filter(|it| POOLS.contains(&text(&it["pool_name"])));
+    let pool = |it: &Value| Pool {
+        copies: number(&it["size"]) as u32,
+        copies_min: number(&it["min_size"]) as u32,
+    };
+    let space =
+        &items(&space["pools"]).find(|it| it["name"] == DATA_POOL).unwrap_or(&Value::Null)["stats"];
+    let held = entries(&osd_map["crush_node_flags"])
+        .filter(|(_, flags)| items(flags).any(|it| it == "noout"));
+    let count = |name: &str| number(&status["pgmap"][name]);
+    let states = items(&status["pgmap"]["pgs_by_state"]).map(|it| data(text(&it["state_name"])));
+    Ok(Snapshot {
+        monitors: items(&monitor_map["mons"]).filter_map(host).collect(),
+        quorum: items(&status["quorum_names"]).filter_map(|it| node_of(text(it))).collect(),
+        osds: osds(&osd_map, &crush),
+        pools: pools.map(|it| (text(&it["pool_name"]).into(), pool(it))).collect(),
+        has_file_system: number(&file_system["max_file_size"]) > FILE_BYTES_DEFAULT,
+        has_active_mds: servers.iter().any(|it| it["state"] == "up:active"),
+        mds: servers.into_iter().filter_map(host).collect(),
+        held: held.filter_map(|it| node_of(it.0)).collect(),
+        data: states
+            .max()
+            .filter(|_| status["mgrmap"]["available"] == true)
+            .unwrap_or(Data::Unknown),
+        checks: entries(&status["health"]["checks"]).map(|it| it.0.clone()).collect(),
+        has_error: entries(&status["health"]["checks"]).any(is_error),
+        used_bytes: number(&space["stored"]),
+        free_bytes: number(&space["max_avail"]),
+        objects: count("degraded_total").max(count("misplaced_total")),
+        objects_to_move: count("degraded_objects") + count("misplaced_objects"),
+        rebuild_bytes_per_s: count("recovering_bytes_per_sec"),
+    })
+}
+
+/// The manager's Python modules can fail without harm to the data.
+fn is_error((code, check): (&String, &Value)) -> bool {
+    code == "MDS_READ_ONLY" || (check["severity"] == "HEALTH_ERR" && code != "MGR_MODULE_ERROR")
+}
+
+fn osds(map: &Value, crush: &Value) -> Vec<Osd> {
+    let mut places = BTreeMap::new();
+    for (node, bucket) in items(&crush["buckets"]).filter_map(|it| Some((host(it)?, it))) {
+        places.extend(
+            items(&bucket["items"]).map(|it| (number(&it["id"]), (node, number(&it["weight"])))),
+        );
+    }
+    let osd = |it: &Value| {
+        let (node, weight) = places.get(&number(&it["osd"])).copied().unzip();
+        Osd {
+            id: number(&it["osd"]) as u32,
+            uuid: text(&it["uuid"]).into(),
+            node,
+            is_up: it["up"] == 1,
+            is_in: it["in"] == 1,
+            // Only an OSD that has certainly never run may be removed without Ceph's consent.
+            up_from: it["up_from"].as_u64().unwrap_or(u64::MAX),
+            weight_bytes: weight.unwrap_or(0) * WEIGHT_BYTES,
+        }
+    };
+    items(&map["osds"]).map(osd).collect()
+}
+
+/// Judges the state of a placement group, such as `active+undersized+degraded`.
+fn data(state: &str) -> Data {
+    let has = |words: &[&str]| state.split('+').any(|it| words.contains(&it));
+    if !has(&["active"]) || has(&["stale", "recovery_unfound", "backfill_unfound"]) {
+        Data::Inactive
+    } else if has(&["degraded", "undersized", "inconsistent", "recovering", "recovery_wait"]) {
+        Data::LacksCopies
+    } else {
+        Data::Complete
+    }
+}
+
+/// The size and the used bytes of each OSD that is up.
+pub async fn usage(monitors: &Monitors) -> BTreeMap<u32, (u64, u64)> {
+    let all = monitors.ask::<Value>("osd df").await.unwrap_or_default();
+    let usage = |it: &Value| {
+        (number(&it["id"]) as u32, (number(&it["kb"]) << 10, number(&it["kb_used"]) << 10))
+    };
+    items(&all["nodes"]).map(usage).filter(|(_, (bytes, _))| *bytes > 0).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_that_is_only_being_moved_is_complete() {
+        assert_eq!(data("active+remapped+backfilling"), Data::Complete);
+        assert_eq!(data("active+undersized"), Data::LacksCopies);
+        assert_eq!(data("stale+active+clean"), Data::Inactive);
+        assert_eq!(data("activating"), Data::Inactive);
+    }
+}

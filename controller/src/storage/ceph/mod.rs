@@ -1,0 +1,194 @@
+//! Managed Ceph: the leader's loop, which configures the nodes and keeps Ceph as `bellwether_core::storage::ceph` plans.
+
+mod commands;
+pub mod disks;
+mod maps;
+mod service;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::ceph::health::Watch;
+use bellwether_core::storage::ceph::snapshot::{HostReport, Reports, Snapshot};
+use bellwether_core::storage::ceph::{CephHost, ManagedCeph};
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_managed_ceph_client::HostManagedCephClient;
+use bellwether_types::NodeId;
+use bellwether_types::capability::MANAGED_CEPH;
+use futures::future::join_all;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use self::commands::Monitors;
+
+use crate::base::agents::{why, within};
+use crate::base::commit::{commit, confirm};
+use crate::base::controller::Controller;
+use crate::base::links::Use;
+use crate::base::lock;
+use crate::base::pace::Changes;
+
+/// The results of the leader's last round.
+#[derive(Clone, Default)]
+struct Latest {
+    reports: BTreeMap<NodeId, v1::CephHostReport>,
+    seen: Option<Snapshot>,
+}
+
+#[derive(Default)]
+struct Shared(Mutex<Latest>);
+
+impl Latest {
+    fn of(controller: &Controller) -> Self {
+        lock(&controller.part::<Shared>().0).clone()
+    }
+
+    fn disks(&self, node: NodeId) -> impl Iterator<Item = &v1::ReservedDevice> {
+        self.reports.get(&node).into_iter().flat_map(|it| &it.disks)
+    }
+
+    fn host_reports(&self) -> Reports {
+        let report = |it: &v1::CephHostReport| {
+            let disks = it.disks.iter().filter(|it| !it.problem.is_empty());
+            HostReport {
+                address: it
+                    .address
+                    .parse::<std::net::IpAddr>()
+                    .map(|it| it.to_string())
+                    .unwrap_or_default(),
+                can_run_monitor: it.can_run_monitor,
+                has_disks: !it.disks.is_empty(),
+                mounted_in: it.boot_id.parse().ok().filter(|_| it.is_mounted),
+                problems: disks
+                    .map(|it| format!("{}: {}", it.device, it.problem))
+                    .chain(it.problems.clone())
+                    .collect(),
+                unseen: it.unseen.iter().copied().map(NodeId).collect(),
+            }
+        };
+        self.reports.iter().map(|(node, it)| (*node, report(it))).collect()
+    }
+}
+
+/// Corrects the free space that a mount of managed Ceph reports.
+pub fn limit_space(
+    controller: &Controller,
+    storage: &Path,
+    mut space: v1::StorageSpace,
+) -> v1::StorageSpace {
+    if let Some(seen) =
+        Latest::of(controller).seen.filter(|_| controller.state().is_on_ceph(storage))
+    {
+        let excess = space.free_bytes.saturating_sub(seen.room_bytes());
+        (space.free_bytes, space.total_bytes) =
+            (space.free_bytes - excess, space.total_bytes.saturating_sub(excess));
+    }
+    space
+}
+
+fn online(controller: &Controller) -> Vec<NodeId> {
+    controller.state().nodes.values().filter(|it| it.is_online()).map(|it| it.id).collect()
+}
+
+fn agent(controller: &Controller, id: NodeId) -> Result<HostManagedCephClient<Channel>, Status> {
+    let state = controller.state();
+    let refused = |why| Status::failed_precondition(format!("{} {why}", state.node_name(id)));
+    let node = state
+        .nodes
+        .get(&id)
+        .filter(|it| it.is_online())
+        .ok_or_else(|| refused("is not online; see `bell node list`"))?;
+    if !node.capabilities.contains(MANAGED_CEPH) {
+        return Err(refused("is too old for managed Ceph; upgrade its agent"));
+    }
+    controller
+        .links
+        .host(node, Use::Commands)
+        .map(HostManagedCephClient::new)
+        .map_err(Status::unavailable)
+}
+
+/// The timeout of a quick call to an agent. It grows with the lease, as the agent's own does on slow hosts.
+fn call_timeout(controller: &Controller) -> Duration {
+    Duration::from_millis(controller.timing.lease_ms * 2).max(Duration::from_secs(6))
+}
+
+/// The pause between two rounds: 2 s by default.
+fn interval(controller: &Controller) -> Duration {
+    call_timeout(controller) / 3
+}
+
+pub async fn reconcile_ceph(controller: Arc<Controller>) {
+    *lock(&controller.part::<Shared>().0) = Latest::default();
+    let (mut changes, mut watch) = (Changes::of(&controller), Watch::default());
+    loop {
+        let ceph = controller.state().ceph.clone();
+        if let Some(ceph) = &ceph
+            && let Err(status) = round(&controller, ceph, &mut watch).await
+        {
+            tracing::warn!(error = status.message(), "cannot reconcile Ceph");
+        }
+        changes.rest(ceph.is_none(), interval(&controller)).await;
+    }
+}
+
+async fn round(
+    controller: &Controller,
+    ceph: &ManagedCeph,
+    watch: &mut Watch,
+) -> Result<(), Status> {
+    let peer = |it: &CephHost| v1::CephPeer {
+        node: it.node.0,
+        address: it.address.clone(),
+        is_monitor: it.is_monitor,
+    };
+    let config = v1::CephConfig {
+        term: confirm(controller).await?.term,
+        fsid: ceph.fsid.clone(),
+        keys: ceph.keys.0.clone(),
+        path: ceph.path.display().to_string(),
+        network: ceph.network.map(|it| it.to_string()).unwrap_or_default(),
+        is_new: ceph.is_new,
+        hosts: ceph.hosts.iter().map(peer).collect(),
+    };
+    let reports = join_all(
+        online(controller).into_iter().map(|it| configure(controller, it, config.clone())),
+    )
+    .await;
+    // Read Ceph after the nodes, so that its maps are at least as new as their boots.
+    let read = Monitors::read(controller)
+        .await
+        .inspect_err(|it| tracing::debug!(error = it.message(), "cannot read Ceph"));
+    let (monitors, seen) = read.ok().unzip();
+    let latest = Latest { reports: reports.into_iter().collect(), seen };
+    let (change, orders) = watch.round(
+        &controller.state(),
+        &latest.host_reports(),
+        latest.seen.as_ref(),
+        controller.clock.now_ms(),
+    );
+    *lock(&controller.part::<Shared>().0) = latest;
+    if let Some(change) = change {
+        commit(controller, Change::ManagedCeph(change)).await?;
+    }
+    match monitors {
+        Some(monitors) => monitors.carry_out(orders).await,
+        None => Ok(()),
+    }
+}
+
+async fn configure(
+    controller: &Controller,
+    node: NodeId,
+    config: v1::CephConfig,
+) -> (NodeId, v1::CephHostReport) {
+    let call = async {
+        agent(controller, node)?.configure_ceph(within(call_timeout(controller), config)).await
+    };
+    let failed =
+        |status| v1::CephHostReport { problems: vec![why(&status).into()], ..Default::default() };
+    (node, call.await.map_or_else(failed, tonic::Response::into_inner))
+}

@@ -1,0 +1,72 @@
+//! The requirements of a host that runs Ceph: its programs, and an address.
+
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use bellwether_types::network::Cidr;
+
+use crate::{Context, Error, Result};
+
+/// The ports of a monitor's two protocol versions, newest first.
+pub const MONITOR_PORTS: [u16; 2] = [3300, 6789];
+const PROGRAM_DIRS: &str = "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin";
+
+/// A command for a system program. Its environment is empty, so that `CEPH_ARGS` cannot aim it at another cluster.
+pub fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().env("PATH", PROGRAM_DIRS).current_dir("/").stdin(Stdio::null());
+    command
+}
+
+/// Runs a command, and returns its output.
+pub fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().context("run", command.get_program().as_ref())?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let messages = String::from_utf8_lossy(&output.stderr);
+    let last = messages.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
+    Err(Error(format!("{} failed: {last:.300}", command.get_program().display())))
+}
+
+/// Checks that Ceph's daemons are installed.
+pub fn check_packages() -> Result<()> {
+    let is_missing =
+        |name: &&str| !PROGRAM_DIRS.split(':').any(|dir| Path::new(dir).join(name).exists());
+    let missing = Vec::from_iter(
+        ["ceph-mon", "ceph-mgr", "ceph-osd", "ceph-mds"].into_iter().filter(is_missing),
+    );
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Error(format!("Ceph is not installed; run `apt-get install {}`", missing.join(" "))))
+}
+
+/// This host's address in the storage network, or `management` if there is no such network.
+pub fn address(network: Option<Cidr>, management: IpAddr) -> Result<IpAddr> {
+    let Some(network) = network else { return Ok(management) };
+    let interfaces = if_addrs::get_if_addrs()
+        .map_err(|it| Error(format!("cannot list this host's addresses: {it}")))?;
+    interfaces.iter().map(if_addrs::Interface::ip).find(|it| network.contains(*it)).ok_or_else(
+        || Error(format!("this host has no address in the storage network {network}; give it one")),
+    )
+}
+
+/// A monitor's addresses, as Ceph writes them.
+pub fn monitor_addresses(address: IpAddr) -> String {
+    let [v2, v1] = MONITOR_PORTS.map(|port| SocketAddr::new(address, port));
+    format!("[v2:{v2},v1:{v1}]")
+}
+
+/// Checks that a new monitor can listen at this address.
+pub fn check_monitor_ports(address: IpAddr) -> Result<()> {
+    MONITOR_PORTS.into_iter().try_for_each(|port| {
+        TcpListener::bind((address, port)).map(drop).map_err(|error| {
+            Error(format!(
+                "a Ceph monitor cannot listen on {address}, port {port} ({error}); if another Ceph cluster runs \
+                 here, use a separate storage network"
+            ))
+        })
+    })
+}

@@ -1,0 +1,95 @@
+//! A lasting connection to managed Ceph, because each start of `ceph` costs about a second. librados runs in a child
+//! process, so that the agent does not depend on it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use bellwether_ceph::host::command;
+use bellwether_ceph::{Error, Result};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::Command;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time::timeout;
+
+type Answer = std::result::Result<String, String>;
+
+#[derive(Debug)]
+struct Call {
+    mds: String,
+    json: String,
+    reply: oneshot::Sender<Answer>,
+}
+
+#[derive(Debug)]
+pub struct Connection {
+    conf: PathBuf,
+    timeout: Duration,
+    calls: mpsc::Sender<Call>,
+    queue: Mutex<mpsc::Receiver<Call>>,
+}
+
+impl Connection {
+    pub fn new(conf: PathBuf, timeout: Duration) -> Self {
+        let (calls, queue) = mpsc::channel(64);
+        Self { conf, timeout, calls, queue: Mutex::new(queue) }
+    }
+
+    /// Sends a command to an MDS or, if `mds` is empty, to the monitors.
+    pub async fn send(&self, mds: &str, json: String) -> Result<String> {
+        let (reply, answer) = oneshot::channel();
+        let call = async {
+            self.calls.send(Call { mds: mds.into(), json, reply }).await.ok()?;
+            answer.await.ok()
+        };
+        let answer = timeout(self.timeout, call).await.ok().flatten();
+        answer.unwrap_or_else(|| Err("Ceph does not answer".into())).map_err(Error)
+    }
+
+    pub async fn order(&self, command: Value) -> Result<String> {
+        self.send("", command.to_string()).await
+    }
+
+    /// Sends a command without arguments, and parses its output.
+    pub async fn ask<T: DeserializeOwned>(&self, mds: &str, words: &str) -> Result<T> {
+        let output = self.send(mds, json!({"prefix": words, "format": "json"}).to_string()).await?;
+        serde_json::from_str(&output)
+            .map_err(|error| Error(format!("cannot parse the output of `ceph {words}`: {error}")))
+    }
+
+    /// Serves the calls until the child process exits.
+    pub async fn serve(&self) -> std::io::Result<()> {
+        let mut python = Command::from(command("/usr/bin/python3"));
+        python
+            .args(["-I", "-c", include_str!("connection.py")])
+            .arg(&self.conf)
+            .arg(self.timeout.as_secs().to_string());
+        python.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut child = tokio::task::spawn_blocking(move || python.spawn()).await??;
+        let Some((mut input, output)) = child.stdin.take().zip(child.stdout.take()) else {
+            return Ok(());
+        };
+        let (mut lines, mut queue) = (BufReader::new(output).lines(), self.queue.lock().await);
+        // Wait for the connection, so that no command lies in the pipe and runs after its timeout.
+        lines.next_line().await?;
+        let (mut waiting, mut number) = (BTreeMap::<u64, oneshot::Sender<Answer>>::new(), 0);
+        loop {
+            waiting.retain(|_, reply| !reply.is_closed());
+            tokio::select! {
+                Some(call) = queue.recv() => if !call.reply.is_closed() {
+                    number += 1;
+                    input.write_all(format!("{}\n", json!([number, call.mds, call.json])).as_bytes()).await?;
+                    waiting.insert(number, call.reply);
+                },
+                line = lines.next_line() => {
+                    let Some(line) = line? else { return Ok(()) };
+                    let (number, answer) = serde_json::from_str(&line)?;
+                    let _or_timed_out = waiting.remove(&number).map(|reply| reply.send(answer));
+                }
+            }
+        }
+    }
+}

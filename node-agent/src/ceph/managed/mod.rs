@@ -1,0 +1,182 @@
+//! This node's part in managed Ceph (ADR 0058): its daemons, its mount, and telling Ceph of lost hosts.
+//!
+//! The leader sends the configuration, and the node stores it, so Ceph starts without the controllers. Each loop here
+//! compares what exists with what should, and so continues after a crash at any point. The daemons outlive the agent.
+
+mod connection;
+mod daemons;
+mod mount;
+mod osds;
+mod peers;
+mod process;
+mod service;
+mod settings;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_agent_core::reach::Reach;
+use bellwether_ceph::{CephDir, Context, Disk, Error, Result, host};
+use bellwether_proto::v1;
+use bellwether_types::NodeId;
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::connection::Connection;
+pub use self::service::ManagedCephService;
+use crate::config::AgentConfig;
+use crate::node::Node;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIG_FILE: &str = "config.pb";
+
+#[derive(Default)]
+struct Known {
+    address: Option<IpAddr>,
+    can_run_monitor: bool,
+    /// The ID of this node's client, while the file system is mounted.
+    client: Option<u64>,
+    has_mount_failed: bool,
+    reserved_mib: u64,
+    /// The last failure of each step, by the step's name.
+    problems: BTreeMap<&'static str, String>,
+    disks: Vec<Disk>,
+    /// Why a disk's OSD does not run.
+    disk_problems: BTreeMap<uuid::Uuid, String>,
+    /// For each daemon that has not run for long, its last start and the number of starts.
+    starts: BTreeMap<String, (Instant, u32)>,
+    /// Where each daemon was last found in `/proc`.
+    processes: BTreeMap<String, PathBuf>,
+    reach: Reach,
+    /// The address of each client of the file system, by its ID.
+    sessions: BTreeMap<u64, String>,
+    sessions_read: Option<Instant>,
+}
+
+pub struct Managed {
+    node: Arc<Node>,
+    dir: CephDir,
+    settings: AgentConfig,
+    config: watch::Sender<v1::CephConfig>,
+    ceph: Connection,
+    known: Mutex<Known>,
+    /// Held while an OSD is created, started or erased.
+    osd_turn: tokio::sync::Mutex<()>,
+}
+
+impl std::fmt::Debug for Managed {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Managed").finish_non_exhaustive()
+    }
+}
+
+impl Managed {
+    pub fn open(node: Arc<Node>, settings: &AgentConfig) -> Result<Arc<Self>> {
+        let dir = CephDir::beside(&node.own_files.data_dir);
+        let path = dir.path().join(CONFIG_FILE);
+        let stored =
+            if path.exists() { std::fs::read(&path).context("read", &path)? } else { Vec::new() };
+        let managed = Self {
+            config: watch::Sender::new(v1::CephConfig::decode(&*stored).context("read", &path)?),
+            ceph: Connection::new(dir.conf(), node.allow(COMMAND_TIMEOUT)),
+            settings: settings.clone(),
+            known: Mutex::default(),
+            osd_turn: <_>::default(),
+            node,
+            dir,
+        };
+        managed.note_disks()?;
+        Ok(Arc::new(managed))
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn config(&self) -> v1::CephConfig {
+        self.config.borrow().clone()
+    }
+
+    fn is_monitor(&self) -> bool {
+        self.config.borrow().hosts.iter().any(|it| it.is_monitor && NodeId(it.node) == self.node.id)
+    }
+
+    pub fn is_witness(&self) -> bool {
+        self.dir.is_witness()
+    }
+
+    /// The memory that this node's daemons need.
+    pub fn reserved_mib(&self) -> u64 {
+        self.known().reserved_mib
+    }
+
+    /// Ceph's configuration file, if a path lies on managed Ceph.
+    pub fn conf_for(&self, path: &Path) -> Option<PathBuf> {
+        let config = self.config.borrow();
+        (!config.path.is_empty() && path.starts_with(&config.path)).then(|| self.dir.conf())
+    }
+
+    fn address(&self, network: &str) -> Result<IpAddr> {
+        let network = Some(network).filter(|it| !it.is_empty()).map(str::parse).transpose();
+        host::address(network.map_err(Error)?, self.node.address)
+    }
+
+    /// Records the outcome of a step for the next report.
+    fn note<T>(&self, step: &'static str, outcome: Result<T>) -> Option<T> {
+        let before = self.known().problems.remove(step);
+        let note = |Error(problem)| {
+            if before.as_ref() != Some(&problem) {
+                tracing::warn!(step, problem, "a step of managed Ceph has failed");
+            }
+            self.known().problems.insert(step, problem);
+        };
+        outcome.map_err(note).ok()
+    }
+
+    /// Runs work that can wait for a disk or another program.
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let this = Arc::clone(self);
+        tokio::task::spawn_blocking(move || work(&this))
+            .await
+            .map_err(|it| Error(it.to_string()))?
+    }
+
+    /// Runs for as long as the agent does.
+    pub async fn run(self: &Arc<Self>) {
+        let _never_closed =
+            self.config.subscribe().wait_for(|it| !it.fsid.is_empty()).await.is_ok();
+        let write_settings =
+            async || self.note("settings", self.blocking(Self::write_settings).await);
+        while write_settings().await.is_none() {
+            sleep(INTERVAL).await;
+        }
+        tokio::join!(
+            self.repeat(write_settings),
+            self.repeat(
+                async || tracing::warn!(outcome = ?self.ceph.serve().await, "the connection to Ceph has ended")
+            ),
+            self.repeat(async || self.note("monitor", self.ensure_monitor().await)),
+            self.repeat(async || self.note("manager", self.ensure_service("mgr").await)),
+            self.repeat(async || self.note("metadata server", self.ensure_service("mds").await)),
+            self.repeat(async || self.note("disks", self.ensure_osds().await)),
+            self.repeat(async || self.note("mount", self.ensure_mount().await)),
+            self.repeat(async || self.refresh_sessions().await),
+            self.watch_peers(),
+        );
+    }
+
+    async fn repeat<T>(&self, step: impl AsyncFn() -> T) {
+        loop {
+            step().await;
+            sleep(self.node.allow(INTERVAL)).await;
+        }
+    }
+}

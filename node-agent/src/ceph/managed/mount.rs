@@ -1,0 +1,163 @@
+//! Mounts the file system, with the kernel's client or else with ceph-fuse.
+
+use std::ffi::CString;
+use std::fs::DirBuilder;
+use std::net::SocketAddr;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bellwether_ceph::host::MONITOR_PORTS;
+use bellwether_ceph::{Context, Error, Result};
+use bellwether_types::ceph::{DEFAULT_DIR, FILE_SYSTEM, STORAGE};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::process::Signal;
+use serde::Deserialize;
+
+use super::Managed;
+use super::settings::Key;
+use crate::ceph::client_at;
+use crate::ceph::command::FsDump;
+
+/// The file with the address of this node's client.
+const CLIENT_FILE: &str = "client-address";
+
+#[derive(Deserialize)]
+struct Blocklisted {
+    blocklist: std::collections::BTreeMap<String, String>,
+}
+
+/// The type of the file system that is mounted at `path`. This reads only the mount table, and so cannot block.
+fn mounted_at(path: &str) -> Result<Option<String>> {
+    let table = Path::new("/proc/self/mounts");
+    let text = std::fs::read(table).context("read", table)?;
+    let type_of = |line: &str| {
+        let mut fields = line.split(' ').skip(1);
+        (fields.next()? == path).then(|| fields.next().map(str::to_owned))?
+    };
+    Ok(String::from_utf8_lossy(&text).lines().rev().find_map(type_of))
+}
+
+/// Refuses a mount point whose contents the mount would hide.
+pub fn check_mount_point(path: &str) -> Result<()> {
+    let existing = Path::new(path).ancestors().find(|it| it.exists()).unwrap_or("/".as_ref());
+    if !existing.is_dir() || existing.canonicalize().context("find", existing)? != existing {
+        return Err(Error(format!(
+            "Ceph cannot be mounted at {path}, which leads through a file or a symbolic link"
+        )));
+    }
+    if mounted_at(path)?.is_some()
+        || std::fs::read_dir(path).is_ok_and(|mut all| all.next().is_some())
+    {
+        return Err(Error(format!(
+            "Ceph cannot be mounted at {path}; unmount or remove what is there"
+        )));
+    }
+    Ok(())
+}
+
+impl Managed {
+    pub(super) async fn ensure_mount(self: &Arc<Self>) -> Result<()> {
+        let (path, fuse) = (self.config().path, format!("client.{FILE_SYSTEM}"));
+        let last_client = std::fs::read_to_string(self.dir.path().join(CLIENT_FILE)).ok();
+        match mounted_at(&path)?.as_deref() {
+            // An evicted ceph-fuse cannot lock its files again, so it is replaced.
+            Some("fuse.ceph-fuse")
+                if self.find(&fuse).await?.is_none() || self.is_evicted(&last_client).await =>
+            {
+                self.stop(&fuse, Signal::KILL).await?;
+                unmount(&path, UnmountFlags::DETACH).context("unmount", path.as_ref())?;
+            }
+            Some("ceph" | "fuse.ceph-fuse") => return self.blocking(Self::use_mount).await,
+            _ => {}
+        }
+        self.known().client = None;
+        // After a power cut of all hosts, the MDS would wait 45 s for the old clients.
+        if let Some(address) = last_client {
+            self.blocklist(&address).await?;
+            self.dir.remove(CLIENT_FILE)?;
+        }
+        let is_served = self.ceph.ask::<FsDump>("", "fs dump").await?.serving().is_ok();
+        if is_served && self.is_due(&fuse).await? && !self.blocking(Self::mount_with_kernel).await?
+        {
+            let started = self.start(&fuse, &[path]).await;
+            started.map_err(|error| {
+                Error(format!("the kernel has no Ceph client, and {error}; install ceph-fuse"))
+            })?;
+        }
+        Ok(())
+    }
+
+    async fn is_evicted(&self, client: &Option<String>) -> bool {
+        let Some(address) = client else { return false };
+        self.ceph
+            .ask::<Blocklisted>("", "osd dump")
+            .await
+            .is_ok_and(|it| it.blocklist.contains_key(address))
+    }
+
+    /// Returns false if the kernel has no Ceph client.
+    fn mount_with_kernel(&self) -> Result<bool> {
+        let config = self.config();
+        let path = Path::new(&config.path);
+        check_mount_point(&config.path)?;
+        std::fs::create_dir_all(path).context("create", path)?;
+        // The kernel needs 30 s to give up on a dead monitor, so begin with the one that can only die with this host.
+        let has_failed = self.known().has_mount_failed;
+        let own = Some(self.address(&config.network)?).filter(|_| self.is_monitor() && !has_failed);
+        let monitors = own.map_or_else(|| self.monitors(), |it| vec![it]);
+        let monitors = Vec::from_iter(
+            monitors.into_iter().map(|it| SocketAddr::new(it, MONITOR_PORTS[1]).to_string()),
+        );
+        let options = format!(
+            "name={FILE_SYSTEM},secret={},fsid={},recover_session=clean",
+            self.key(Key::Mount),
+            config.fsid
+        );
+        let options = CString::new(options).context("mount", path)?;
+        match mount(
+            monitors.join(",") + ":/",
+            path,
+            "ceph",
+            MountFlags::NODEV | MountFlags::NOSUID,
+            &*options,
+        ) {
+            Err(Errno::NODEV) => Ok(false),
+            mounted => {
+                self.known().has_mount_failed = mounted.is_err();
+                mounted.map(|()| true).context("mount", path)
+            }
+        }
+    }
+
+    /// Prepares a new mount, and keeps the address of its client up to date.
+    fn use_mount(&self) -> Result<()> {
+        let (config, known) = (self.config(), self.known().client);
+        let path = PathBuf::from(config.path);
+        let id = match known {
+            Some(id) => id,
+            None => {
+                let client = client_at(&path).map_err(Error)?.filter(|it| it.fsid == config.fsid);
+                let client = client.ok_or_else(|| {
+                    Error(format!(
+                        "another file system is mounted at {}; unmount it",
+                        path.display()
+                    ))
+                })?;
+                for dir in [DEFAULT_DIR, STORAGE].map(|it| path.join(it)) {
+                    DirBuilder::new()
+                        .recursive(true)
+                        .mode(0o700)
+                        .create(&dir)
+                        .context("create", &dir)?;
+                }
+                bellwether_broker::fs::register_ceph_mount(&path, &self.dir.conf())
+                    .context("register", &path)?;
+                *self.known().client.insert(client.id)
+            }
+        };
+        let address = self.known().sessions.get(&id).cloned();
+        address.map_or(Ok(()), |it| self.dir.write(CLIENT_FILE, it.as_bytes(), 0o600).map(drop))
+    }
+}

@@ -1,0 +1,184 @@
+//! Probes the other hosts on the storage network, and tells Ceph when one is gone.
+//!
+//! A monitor's node reports the host's daemons at once, without the leader. If that is wrong, they only rejoin. The
+//! host's clients are blocklisted only on the leader's command, because that ends its VMs.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use bellwether_ceph::Result;
+use bellwether_proto::v1;
+use bellwether_types::NodeId;
+use bellwether_types::ceph::{FILE_SYSTEM, host_name};
+use futures::future::{join_all, try_join_all};
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{INTERVAL, Managed};
+use crate::ceph::BLOCKLIST_S;
+use crate::ceph::command::{FsDump, Session};
+
+/// The last of the ports that a firewall must leave open for Ceph. Nothing needs to listen on it.
+const PROBE_PORT: u16 = 7300;
+const ROUND: Duration = Duration::from_millis(250);
+/// After this many rounds without an answer, a host's daemons are reported as lost.
+const ROUNDS_UNTIL_LOST: u64 = 6;
+
+/// A silence that began this long before a node was lost may be a firewall's. Sessions that were read this long ago may
+/// have other addresses by now.
+pub(super) const STALE: Duration = Duration::from_secs(30);
+
+async fn answers(address: &str) -> bool {
+    let Ok(address) = address.parse::<IpAddr>() else { return false };
+    TcpStream::connect((address, PROBE_PORT))
+        .await
+        .err()
+        .is_none_or(|it| it.kind() == ErrorKind::ConnectionRefused)
+}
+
+impl Managed {
+    pub(super) async fn watch_peers(&self) {
+        if self.settings.ceph_fast_failover {
+            tokio::join!(self.probe(), self.report_losses());
+        }
+    }
+
+    fn round_ms(&self) -> u64 {
+        self.node.allow(ROUND).as_millis() as u64
+    }
+
+    async fn probe(&self) {
+        let round = self.node.allow(ROUND);
+        let ask = async |host: &v1::CephPeer| {
+            timeout(round, answers(&host.address)).await.ok()?.then_some(NodeId(host.node))
+        };
+        loop {
+            let hosts = self.config().hosts;
+            let (answers, ()) = tokio::join!(join_all(hosts.iter().map(ask)), sleep(round));
+            let monitors = BTreeSet::from_iter(
+                hosts.iter().filter(|it| it.is_monitor).map(|it| NodeId(it.node)),
+            );
+            self.known().reach.record(
+                &answers.into_iter().flatten().collect(),
+                &monitors,
+                self.round_ms(),
+            );
+        }
+    }
+
+    fn is_lost(&self, host: &v1::CephPeer) -> bool {
+        self.known().reach.is_gone(NodeId(host.node), ROUNDS_UNTIL_LOST * self.round_ms())
+    }
+
+    /// Reports each loss only once. If the other hosts still reach the daemons, they rejoin and stay.
+    async fn report_losses(&self) {
+        let mut reported = BTreeSet::new();
+        loop {
+            sleep(self.node.allow(ROUND) / 5).await;
+            let lost = Vec::from_iter(
+                self.config().hosts.into_iter().filter(|it| self.is_monitor() && self.is_lost(it)),
+            );
+            reported.retain(|node| lost.iter().any(|it| it.node == *node));
+            for host in &lost {
+                if !reported.contains(&host.node) && self.report_loss(host).await.is_ok() {
+                    reported.insert(host.node);
+                }
+            }
+        }
+    }
+
+    async fn report_loss(&self, host: &v1::CephPeer) -> Result<()> {
+        let name = host_name(NodeId(host.node));
+        let (osds, servers, manager) = tokio::try_join!(
+            self.osds(),
+            self.ceph.ask::<FsDump>("", "fs dump"),
+            self.ceph.ask::<Value>("", "mgr stat")
+        )?;
+        let is_there = |address: &str| {
+            let socket = address.split('/').next().and_then(|it| it.parse::<SocketAddr>().ok());
+            socket.is_some_and(|it| host.address.parse() == Ok(it.ip()))
+        };
+        let ids = Vec::from_iter(
+            osds.iter()
+                .filter(|it| it.up == 1 && is_there(&it.public_addr))
+                .map(|it| it.id.to_string()),
+        );
+        // Without `definitely_dead`, the other OSDs wait for the read lease. So a host that is alive serves no old data.
+        let mut commands =
+            Vec::from_iter((!ids.is_empty()).then(|| json!({"prefix": "osd down", "ids": ids})));
+        commands.extend(
+            servers
+                .gids_of(&name)
+                .map(|gid| json!({"prefix": "mds fail", "role_or_gid": gid.to_string(), "yes_i_really_mean_it": true})),
+        );
+        commands.extend(
+            (manager["active_name"] == name).then(|| json!({"prefix": "mgr fail", "who": name})),
+        );
+        // The queries may have waited for an election of the monitors.
+        if self.is_lost(host) {
+            try_join_all(commands.into_iter().map(|it| self.ceph.order(it))).await?;
+            tracing::warn!(
+                node_id = host.node,
+                "told Ceph that a host has left the storage network"
+            );
+        }
+        Ok(())
+    }
+
+    /// Remembers the clients' addresses, because the MDS that knows them may die together with a client.
+    pub(super) async fn refresh_sessions(&self) -> Result<()> {
+        let all: Vec<Session> = self.ceph.ask(&format!("{FILE_SYSTEM}:0"), "session ls").await?;
+        // An MDS that is replaying its journal knows no sessions yet.
+        if !all.is_empty() {
+            self.known().sessions_read = Some(Instant::now());
+            self.known().sessions =
+                all.iter().filter_map(|it| Some((it.id, it.address().ok()?))).collect();
+        }
+        Ok(())
+    }
+
+    pub(super) async fn blocklist(&self, address: &str) -> Result<()> {
+        let command = json!({"prefix": "osd blocklist", "blocklistop": "add", "addr": address, "expire": BLOCKLIST_S as f64});
+        self.ceph.order(command).await.map(drop)
+    }
+
+    /// Blocklists a node's clients once its host has been off the storage network for `quiet_ms`, and returns them.
+    /// Returns `None` if the host answers, or if its files must be watched instead.
+    pub async fn evict_if_gone(
+        &self,
+        node: NodeId,
+        clients: &[u64],
+        quiet_ms: u64,
+    ) -> Result<Option<Vec<u64>>> {
+        let sessions = Vec::from_iter(
+            self.known().sessions.clone().into_iter().filter(|it| clients.contains(&it.0)),
+        );
+        let is_gone = |for_ms| self.known().reach.is_gone(node, for_ms);
+        // With long rounds, a single lost probe must not be enough.
+        let quiet_ms = quiet_ms.max(ROUNDS_UNTIL_LOST * self.round_ms());
+        let deadline = Instant::now() + Duration::from_millis(quiet_ms) + INTERVAL;
+        while is_gone(1) && !is_gone(quiet_ms) && Instant::now() < deadline {
+            sleep(self.node.allow(ROUND) / 5).await;
+        }
+        let stale = self.node.allow(STALE);
+        let are_fresh = self.known().sessions_read.is_some_and(|at| at.elapsed() < stale);
+        // Older clients of the same boot have no session any more.
+        let has_newest = sessions.last().is_some_and(|it| Some(&it.0) == clients.iter().max());
+        if !(are_fresh && has_newest && is_gone(quiet_ms))
+            || is_gone(quiet_ms + stale.as_millis() as u64)
+        {
+            return Ok(None);
+        }
+        // Wait for the monitors' quorum first, so that the command does not wait for it while the host comes back.
+        self.ceph.order(json!({"prefix": "osd stat"})).await?;
+        if !is_gone(quiet_ms) {
+            return Ok(None);
+        }
+        try_join_all(sessions.iter().map(|(_, address)| self.blocklist(address))).await?;
+        tracing::warn!(?sessions, "blocklisted the Ceph clients of a lost host");
+        Ok(Some(sessions.into_iter().map(|it| it.0).collect()))
+    }
+}

@@ -1,0 +1,141 @@
+//! Starts, finds and stops Ceph's processes. Under systemd each gets a transient unit.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_ceph::host::{command, run};
+use bellwether_ceph::{Context, Error, Result};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use tokio::time::{Instant, sleep};
+
+use super::{INTERVAL, Managed};
+
+/// A daemon that has run this long has started successfully. This is also the longest delay between two starts.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+const STOP_MAX: Duration = Duration::from_secs(30);
+/// At a host's shutdown, the daemons must stop after the VMs and the mount, and before the network.
+const UNIT_PROPERTIES: [&str; 6] = [
+    "After=network-online.target",
+    "Before=remote-fs-pre.target bellwether-guests.service",
+    "Wants=remote-fs-pre.target",
+    "LimitNOFILE=1048576",
+    "TasksMax=infinity",
+    "OOMScoreAdjust=-600",
+];
+
+/// The program of a daemon such as `osd.3`.
+fn program_of(name: &str) -> String {
+    format!("ceph-{}", name.split('.').next().filter(|it| *it != "client").unwrap_or("fuse"))
+}
+
+impl Managed {
+    pub(super) fn uses_systemd(&self) -> bool {
+        // Only the packaged unit gives the agent a cgroup for its guests.
+        self.settings.guests_group.is_some() && Path::new("/run/systemd/system").is_dir()
+    }
+
+    /// The arguments by which a daemon's process is recognised.
+    fn identity(&self, name: &str) -> [String; 2] {
+        [format!("--conf={}", self.dir.conf().display()), format!("--name={name}")]
+    }
+
+    pub(super) fn daemon_command(&self, name: &str) -> Command {
+        let mut daemon = command(&program_of(name));
+        daemon.args(self.identity(name));
+        if !name.starts_with("client.") {
+            daemon.args(["--setuser=ceph", "--setgroup=ceph"]);
+        }
+        daemon
+    }
+
+    /// Creates a subdirectory that belongs to Ceph's user.
+    pub(super) fn create_data_dir(&self, name: &str) -> Result<()> {
+        let options = ["--directory", "--mode=750", "--owner=ceph", "--group=ceph"];
+        run(command("install").args(options).args(["run", name].map(|it| self.dir.path().join(it))))
+            .map(drop)
+    }
+
+    /// Searches the processes, because a daemon writes its PID file only after it has reached a monitor.
+    pub(super) async fn find(self: &Arc<Self>, name: &str) -> Result<Option<Pid>> {
+        let (program, identity) = (program_of(name), self.identity(name).join("\0") + "\0");
+        let is_it = move |dir: &Path| {
+            std::fs::read_link(dir.join("exe"))
+                .is_ok_and(|it| it.to_string_lossy().contains(&program))
+                && std::fs::read_to_string(dir.join("cmdline"))
+                    .is_ok_and(|it| it.contains(&identity))
+        };
+        let name = name.to_owned();
+        self.blocking(move |this| {
+            let last = this.known().processes.remove(&name);
+            let all = std::fs::read_dir("/proc")
+                .context("read", "/proc".as_ref())?
+                .flatten()
+                .map(|it| it.path());
+            let found = last.into_iter().chain(all).find(|it| is_it(it));
+            this.known().processes.extend(found.clone().map(|it| (name, it)));
+            Ok(found.and_then(|it| Pid::from_raw(it.file_name()?.to_str()?.parse().ok()?)))
+        })
+        .await
+    }
+
+    /// Whether a daemon must be started now. Fails while it keeps exiting.
+    pub(super) async fn is_due(self: &Arc<Self>, name: &str) -> Result<bool> {
+        let is_running = self.find(name).await?.is_some();
+        let Some((at, count)) = self.known().starts.get(name).copied() else {
+            return Ok(!is_running);
+        };
+        if is_running && at.elapsed() > STABLE_AFTER {
+            self.known().starts.remove(name);
+        }
+        let is_due =
+            !is_running && at.elapsed() > (INTERVAL * 2_u32.pow(count.min(8))).min(STABLE_AFTER);
+        if !is_running && !is_due && count > 2 {
+            return Err(Error(format!(
+                "{name} keeps exiting; see {}/bellwether-{name}.log",
+                self.log_dir()
+            )));
+        }
+        Ok(is_due)
+    }
+
+    pub(super) async fn start(self: &Arc<Self>, name: &str, arguments: &[String]) -> Result<()> {
+        tracing::info!(daemon = name, "starting a Ceph daemon");
+        let count = self.known().starts.get(name).map_or(0, |it| it.1);
+        self.known().starts.insert(name.into(), (Instant::now(), count + 1));
+        let (mut daemon, unit) =
+            (self.daemon_command(name), format!("--unit=bellwether-ceph-{name}.service"));
+        daemon.arg("-f").args(arguments);
+        self.blocking(move |this| {
+            this.create_data_dir("run")?;
+            if this.uses_systemd() {
+                let mut start = command("systemd-run");
+                start
+                    .args([&unit, "--collect"])
+                    .args(UNIT_PROPERTIES.map(|it| format!("--property={it}")));
+                return run(start.arg(daemon.get_program()).args(daemon.get_args())).map(drop);
+            }
+            let program = daemon.get_program().to_owned();
+            daemon.process_group(0).stdout(Stdio::null()).stderr(Stdio::null());
+            // Tokio reaps a child that was dropped.
+            tokio::process::Command::from(daemon).spawn().map(drop).context("run", program.as_ref())
+        })
+        .await
+    }
+
+    pub(super) async fn stop(self: &Arc<Self>, name: &str, signal: Signal) -> Result<()> {
+        let deadline = Instant::now() + self.node.allow(STOP_MAX);
+        let pid = self.find(name).await?.filter(|pid| kill_process(*pid, signal).is_ok());
+        // A process that is exiting can no longer be found, but still has its device open.
+        while pid.is_some_and(|pid| test_kill_process(pid).is_ok()) {
+            if Instant::now() > deadline {
+                return Err(Error(format!("{name} does not stop")));
+            }
+            sleep(INTERVAL / 10).await;
+        }
+        self.known().starts.remove(name);
+        Ok(())
+    }
+}

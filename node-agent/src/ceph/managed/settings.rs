@@ -1,0 +1,185 @@
+//! Writes Ceph's configuration file and keyrings, and budgets the daemons' memory.
+
+use std::net::{IpAddr, SocketAddr};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bellwether_ceph::Result;
+use bellwether_ceph::host::{check_monitor_ports, monitor_addresses};
+use bellwether_types::ceph::{FILE_SYSTEM, host_name};
+
+use super::Managed;
+use crate::capacity::host_memory_mib;
+
+/// Timers in seconds, which let the monitors elect a leader and spread its decisions quickly. The timeouts after which
+/// Ceph gives up on an OSD or MDS keep their defaults, so that load does not trigger them.
+const FAST_TIMERS: [(&str, f64); 10] = [
+    ("mon_lease", 1.0),
+    ("mon_election_timeout", 1.0),
+    ("mon_elector_ping_timeout", 1.0),
+    ("mon_tick_interval", 1.0),
+    ("paxos_propose_interval", 0.1),
+    ("mon_client_hunt_interval", 0.5),
+    ("mon_client_ping_interval", 0.5),
+    ("mon_client_ping_timeout", 1.5),
+    ("mds_beacon_interval", 1.0),
+    ("mds_tick_interval", 1.0),
+];
+/// An OSD's read lease as a share of `osd_heartbeat_grace`, 20 s. Its successor must wait until the lease has ended.
+const READ_LEASE_RATIO: f64 = 0.15;
+/// The header of a key: its type (AES), its time of creation, and its length.
+const KEY_HEADER: [u8; 12] = [1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 16, 0];
+
+/// The position of a key in `CephConfig.keys`.
+#[derive(Clone, Copy)]
+pub enum Key {
+    Monitors,
+    Admin,
+    Mount,
+}
+
+/// The memory target of an OSD. The other daemons are sized from it.
+fn osd_target_mib() -> u64 {
+    (host_memory_mib().unwrap_or(0) / 16).clamp(1024, 4096)
+}
+
+impl Managed {
+    pub(super) fn reserve_memory(&self, osds: usize) {
+        let target = osd_target_mib();
+        // An OSD exceeds its target during a recovery.
+        self.known().reserved_mib =
+            osds as u64 * (target * 5 / 4) + u64::from(self.is_monitor()) * (target * 3 / 2);
+    }
+
+    pub(super) fn key(&self, key: Key) -> String {
+        let config = self.config.borrow();
+        STANDARD.encode(
+            [&KEY_HEADER, config.keys.chunks(16).nth(key as usize).unwrap_or_default()].concat(),
+        )
+    }
+
+    pub(super) fn keyring(&self, key: Key) -> String {
+        let (name, permissions) = match key {
+            Key::Monitors => ("mon.".into(), "caps mon = \"allow *\"\n".into()),
+            Key::Admin => (
+                "client.admin".into(),
+                ["mon", "mgr", "osd", "mds"]
+                    .map(|it| format!("caps {it} = \"allow *\"\n"))
+                    .concat(),
+            ),
+            Key::Mount => (
+                format!("client.{FILE_SYSTEM}"),
+                format!(
+                    "caps mon = \"allow r\"\ncaps mds = \"allow rw\"\ncaps osd = \"allow rw tag cephfs data={FILE_SYSTEM}\"\n"
+                ),
+            ),
+        };
+        format!("[{name}]\nkey = {}\n{permissions}", self.key(key))
+    }
+
+    pub(super) fn monitors(&self) -> Vec<IpAddr> {
+        self.config
+            .borrow()
+            .hosts
+            .iter()
+            .filter(|it| it.is_monitor)
+            .flat_map(|it| it.address.parse())
+            .collect()
+    }
+
+    /// Writes the files that have changed. A daemon reads them at its next start.
+    pub(super) fn write_settings(&self) -> Result<()> {
+        let address = self.address(&self.config().network)?;
+        let can_run_monitor = self.dir.check_host().is_ok()
+            && (self.is_monitor() || check_monitor_ports(address).is_ok());
+        self.known().can_run_monitor = can_run_monitor;
+        self.known().address = Some(address);
+        if self.monitors().is_empty() {
+            return Err(bellwether_ceph::Error("no monitor has been chosen yet".into()));
+        }
+        self.dir.write("client.admin.keyring", self.keyring(Key::Admin).as_bytes(), 0o600)?;
+        self.dir.write(
+            &format!("client.{FILE_SYSTEM}.keyring"),
+            self.keyring(Key::Mount).as_bytes(),
+            0o600,
+        )?;
+        self.dir.write("ceph.conf", self.conf(address).as_bytes(), 0o640).map(drop)
+    }
+
+    /// The directory of the daemons' logs. Ceph's packages rotate those in `/var/log/ceph`.
+    pub(super) fn log_dir(&self) -> String {
+        if self.uses_systemd() {
+            "/var/log/ceph".into()
+        } else {
+            format!("{}/run", self.dir.path().display())
+        }
+    }
+
+    fn conf(&self, address: IpAddr) -> String {
+        let (fsid, dir, logs) = (self.config().fsid, self.dir.path().display(), self.log_dir());
+        let monitors = Vec::from_iter(self.monitors().into_iter().map(monitor_addresses)).join(",");
+        let (host, target) = (host_name(self.node.id), osd_target_mib() << 20);
+        let (monitor, cache) = (target / 2, target / 4);
+        let (ipv4, ipv6) = (address.is_ipv4(), address.is_ipv6());
+        let (own, timers) = (SocketAddr::new(address, 0), self.timers());
+        let daemon = format!("keyring = {dir}/$name.keyring\npublic_addr = {own}");
+        format!(
+            "# The Bellwether agent rewrites this file. Change other settings with `ceph config set`.
+[global]
+fsid = {fsid}
+mon_host = {monitors}
+ms_bind_ipv4 = {ipv4}
+ms_bind_ipv6 = {ipv6}
+run_dir = {dir}/run
+crash_dir = {dir}/run
+log_file = {logs}/bellwether-$name.log
+mgr_stats_period = 2
+{timers}
+[mon]
+mon_data = {dir}/$name
+mon_cluster_log_file = {logs}/bellwether-$channel.log
+mon_cluster_log_file_level = info
+mon_memory_target = {monitor}
+rocksdb_cache_size = {cache}
+mon_allow_pool_size_one = true
+mon_data_avail_warn = 15
+mgr_initial_modules = iostat
+auth_allow_insecure_global_id_reclaim = false
+[mgr]
+{daemon}
+mgr_data = {dir}/run
+[mds]
+{daemon}
+mds_data = {dir}/run
+mds_cache_memory_limit = {cache}
+[osd]
+{daemon}
+cluster_addr = {own}
+osd_data = {dir}/$name
+osd_memory_target = {target}
+crush_location = root=default host={host}
+[client]
+keyring = {dir}/$name.keyring
+admin_socket =
+log_file =
+# With either cache, ceph-fuse can return old data after a direct write.
+fuse_disable_pagecache = true
+client_oc = false
+[client.{FILE_SYSTEM}]
+log_file = {logs}/bellwether-$name.log
+"
+        )
+    }
+
+    fn timers(&self) -> String {
+        // With five times these timers, little is left of the difference from Ceph's defaults.
+        let factor = f64::from(self.settings.patience.min(5));
+        let all = FAST_TIMERS
+            .into_iter()
+            .chain([("osd_pool_default_read_lease_ratio", READ_LEASE_RATIO)]);
+        let lines = all
+            .filter(|_| self.settings.ceph_fast_failover)
+            .map(|(name, it)| format!("{name} = {}", it * factor));
+        Vec::from_iter(lines).join("\n")
+    }
+}

@@ -1,0 +1,149 @@
+//! A rolling reboot on managed Ceph, while controllers are killed. The leader runs the product's rounds on a model of Ceph,
+//! whose statistics are late. No host may reboot before the last one's data is rebuilt.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bellwether_controller_steps::Leader;
+use bellwether_core::State;
+use bellwether_core::access::auth::Secret;
+use bellwether_core::command::Change;
+use bellwether_core::storage::ceph::ManagedChange;
+use bellwether_core::storage::ceph::health::Watch;
+use bellwether_core::storage::ceph::snapshot::{
+    DATA_POOL, Data, HostReport, METADATA_POOL, Osd, Pool, Reports, Snapshot,
+};
+use bellwether_types::NodeId;
+
+use crate::controller::Leadership;
+use crate::kernel::{HostId, Nanos, ProcId, SECOND};
+use crate::maintain::Maintain;
+use crate::rng::Rng;
+use crate::run::{Run, run_in};
+use crate::scenario::{Cluster, Event, Fault, Opening, Request, Scenario, Timed};
+use crate::world::{Shared, World};
+
+/// From a reboot until the statistics show it, which is after the host is back, and until its data is rebuilt.
+const NOTICED_AFTER: Nanos = 12 * SECOND;
+const REBUILT_AFTER: Nanos = 40 * SECOND;
+const END_MS: u64 = 300_000;
+
+/// The times of the reboots.
+#[derive(Default)]
+pub(crate) struct Model(Vec<Nanos>);
+
+/// Returns the run, and how many hosts have rebooted.
+pub fn rolling_reboot(seed: u64) -> (Run, usize) {
+    let mut rng = Rng::of(seed, "ceph");
+    let mut events = vec![Timed {
+        at_ms: 1_000,
+        event: Event::Request(Request::Maintain(Maintain::rebooting())),
+    }];
+    events.extend((1..8).map(|turn| Timed {
+        at_ms: turn * 20_000 + rng.below(10_000),
+        event: Event::Fault(Fault::KillController { id: rng.within(1, 3), for_ms: 2_000 }),
+    }));
+    let cluster = Cluster { is_latest: true, ..Cluster::of(3, &["a", "b"]) };
+    let world = World::new(seed, &cluster);
+    *world.ceph.borrow_mut() = Some(Model::default());
+    let scenario = Scenario {
+        seed,
+        cluster,
+        events,
+        opening: Opening::WhenReady,
+        heal_at_ms: END_MS,
+        settle_ms_max: None,
+    };
+    let run = run_in(Rc::clone(&world), &scenario, |_| {});
+    (run, world.ceph.take().unwrap_or_default().0.len())
+}
+
+pub(crate) fn note_reboot(world: &World, node: NodeId) {
+    let (mut model, now) = (world.ceph.borrow_mut(), world.kernel.now());
+    let Some(Model(reboots)) = &mut *model else { return };
+    if reboots.last().is_some_and(|at| now < at + REBUILT_AFTER) {
+        world
+            .oracle
+            .borrow_mut()
+            .fail(format!("maintenance: n{node} reboots while Ceph lacks copies"));
+    }
+    reboots.push(now);
+}
+
+pub(crate) fn start(world: &Shared, leader: &Leadership, process: ProcId) {
+    if world.ceph.borrow().is_some() {
+        world.kernel.spawn(process, reconcile(Rc::clone(world), leader.clone()));
+    }
+}
+
+async fn reconcile(world: Shared, leader: Leadership) {
+    let mut watch = Watch::default();
+    while leader.still_leads() {
+        let change = if leader.state().ceph.is_some() {
+            watch
+                .round(
+                    &leader.state(),
+                    &reports(&leader.state()),
+                    Some(&snapshot(&world)),
+                    leader.now_ms(),
+                )
+                .0
+        } else {
+            Some(ManagedChange::Create {
+                fsid: "f".into(),
+                keys: Secret(vec![1]),
+                path: "/".into(),
+                network: None,
+            })
+        };
+        if let Some(change) =
+            change.map(Change::ManagedCeph).filter(|it| it.min_version() <= leader.state().version)
+        {
+            let _repeated_later = leader.propose(change).await;
+        }
+        leader.sleep(Duration::from_secs(2)).await;
+    }
+}
+
+fn reports(state: &State) -> Reports {
+    let online = state.nodes.values().filter(|it| it.is_online());
+    online
+        .map(|it| {
+            (
+                it.id,
+                HostReport {
+                    address: it.name.clone(),
+                    mounted_in: it.boot_id,
+                    ..HostReport::default()
+                },
+            )
+        })
+        .collect()
+}
+
+fn snapshot(world: &World) -> Snapshot {
+    let last_reboot = world.ceph.borrow().as_ref().and_then(|it| it.0.last().copied());
+    let lacks_copies = last_reboot
+        .is_some_and(|at| (NOTICED_AFTER..REBUILT_AFTER).contains(&(world.kernel.now() - at)));
+    let all = BTreeSet::from([1, 2, 3].map(NodeId));
+    let up = BTreeSet::from_iter(all.iter().copied().filter(|it| world.kernel.is_up(HostId(it.0))));
+    let osd = |node: &NodeId| Osd {
+        node: Some(*node),
+        is_up: up.contains(node),
+        up_from: last_reboot.unwrap_or(1),
+        ..Osd::default()
+    };
+    Snapshot {
+        osds: all.iter().map(osd).collect(),
+        monitors: all,
+        mds: up.clone(),
+        quorum: up,
+        pools: [DATA_POOL, METADATA_POOL]
+            .map(|it| (it.into(), Pool { copies: 3, copies_min: 2 }))
+            .into(),
+        has_active_mds: true,
+        data: if lacks_copies { Data::LacksCopies } else { Data::Complete },
+        ..Snapshot::default()
+    }
+}
