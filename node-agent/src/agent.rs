@@ -103,7 +103,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
             report.send_replace(controllers);
         }
     });
-    let managed = Managed::open(Arc::clone(&node), &config)?;
+    let managed = Managed::open(Arc::clone(&node), &config);
     let ceph = Ceph::new(&config, Some(Arc::clone(&managed)));
     let services = services(&node, &registry, &ceph, &config, data_dir);
     let server = Server::builder()

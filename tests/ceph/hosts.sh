@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Hosts in namespaces, for managed Ceph. It needs root. Host N has the addresses 10.81.0.N (`management`) and 10.82.0.N
+# Hosts in namespaces, for managed Ceph. It needs root and KVM. Host N has the addresses 10.81.0.N (`management`) and 10.82.0.N
 # (`storage`), and the loop devices /dev/sdb and /dev/sdc. It sees no other disk. DIR/N is its /srv.
 #
 #   hosts.sh DIR boot N              power a host on, and start Bellwether if it is set up in /srv/bw
@@ -13,8 +13,7 @@
 #   hosts.sh DIR down                end everything
 #
 # The hosts end with the process OWNER_PID, if that is set.
-# AGENT_SETTINGS in the environment is added to a new host's agent.toml. Without KVM, the hosts get a placeholder for
-# /dev/kvm and skip the VMM's self-test, so that everything works except starting a VM.
+# AGENT_SETTINGS in the environment is added to a new host's agent.toml.
 set -euo pipefail
 self=$(readlink -f "$0")
 [ $# -ge 2 ] || { sed -n 's/^#   //p' "$self" >&2; exit 2; }
@@ -51,7 +50,6 @@ make_devices() {
     for name in null zero random urandom fuse kvm userfaultfd net fd stdin stdout stderr; do
         [ ! -e /dev/$name ] || cp -a /dev/$name $dev/
     done
-    [ -e $dev/kvm ] || touch $dev/kvm
     for disk in sdb sdc; do
         [ -e "$dir/$n.$disk" ] || truncate --size 6G "$dir/$n.$disk"
         [ -s "$dir/$n.$disk" ] || continue
@@ -69,14 +67,7 @@ write_settings() {
     {
         printf '%s\n' 'runtime_dir = "/srv/bw/run"' 'manage_networks = false' "${AGENT_SETTINGS:-}"
         echo 'reboot_command = ["/usr/bin/touch", "/srv/reboot"]'
-        [ -c /dev/kvm ] || echo 'vmm = "/srv/vmm"'
     } >"$dir/$n/bw/agent.toml"
-    cat >"$dir/$n/vmm" <<END
-#!/bin/sh
-[ "\$1" = selftest ] || exec $(command -v bellwether-vmm) "\$@"
-echo '{"checks": []}'
-END
-    chmod +x "$dir/$n/vmm"
 }
 
 init() {
@@ -140,7 +131,7 @@ on) on "$n" "$@" ;;
 cut | heal) $verb "$@" ;;
 freeze) cut management storage && on "$n" sh -c 'kill -STOP -1' ;;
 thaw) on "$n" sh -c 'kill -CONT -1' && heal management storage ;;
-off) cut management storage && end "$n" ;;
+off) cut management storage && end "$n" && rm -rf "$dir/$n/bw/run" ;;
 break) truncate --size 0 "$dir/$n.$1" && on "$n" losetup --set-capacity "/dev/$1" ;;
 down) for file in "$dir"/*.pid; do end "$(basename "$file" .pid)"; done ;;
 *) exec "$self" ;;

@@ -227,8 +227,7 @@ pub enum Bench {
     Dr(BenchDr),
     /// Measure the loss of a host that runs managed Ceph, beside Ceph's stock settings.
     ///
-    /// Three hosts run in namespaces, with real daemons on loop devices. It needs root, but no KVM: processes that lock
-    /// and write files stand for the VMs. It takes about 25 minutes.
+    /// Three hosts run in namespaces, with real daemons on loop devices. It needs root, and takes about 30 minutes.
     Failover {
         /// Print the result as one JSON object on standard output
         #[arg(long)]
@@ -275,17 +274,6 @@ pub fn soak(args: &Soak) -> Result<()> {
     launch("bellwether-soak", Profile::Dev, &forwarded(&flags, &options))
 }
 
-/// Timers and Ceph decide these times, so a debug build is enough.
-fn bench_failover(arguments: &[String]) -> Result<()> {
-    const PROGRAM: &str = "bellwether-bench-failover";
-    setup::ensure(&crate::web::CEPH)?;
-    build_programs(
-        Profile::Dev,
-        &[&CLUSTER_PROGRAMS[..], &[PROGRAM, "bellwether-lock-writer"]].concat(),
-    )?;
-    run(std::process::Command::new(Profile::Dev.directory().join(PROGRAM)).args(arguments))
-}
-
 fn bench_dr(args: &BenchDr) -> Result<()> {
     let profile = Profile::parse(&args.profile).unwrap_or(Profile::Release);
     let options = [("only", &args.only), ("size", &args.size), ("seconds", &args.seconds)];
@@ -326,10 +314,13 @@ pub fn bench(which: &Bench) -> Result<()> {
         Bench::Backup(args) => return bench_backup(args),
         Bench::Dr(args) => return bench_dr(args),
         Bench::Failover { json, load_minutes } => {
-            return bench_failover(&forwarded(
-                &[("json", *json)],
-                &[("load-minutes", load_minutes)],
-            ));
+            setup::ensure(&crate::web::CEPH)?;
+            // Timers and Ceph decide these times, so a release build would only take longer.
+            return launch(
+                "bellwether-bench-failover",
+                Profile::Lab,
+                &forwarded(&[("json", *json)], &[("load-minutes", load_minutes)]),
+            );
         }
         Bench::Scale(args) => return scale::bench(args),
         Bench::Vmm(args) => return bench_vmm::bench(args),

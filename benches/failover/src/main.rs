@@ -1,10 +1,14 @@
 //! Measures the loss of a host that has the leader, the leading monitor, an OSD and the active MDS, with managed Ceph
-//! and with Ceph's stock settings. Processes that lock and write files stand for the VMs.
+//! and with Ceph's stock settings.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its results")]
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::ceph_hosts::{CEPH, Hosts, STORAGE, eventually, now_ms};
+use bellwether_cluster_tests::ceph_hosts::{CEPH, Hosts, STORAGE, eventually, writes};
+use bellwether_cluster_tests::lines::Line;
+use bellwether_cluster_tests::{Watch, vmm};
 use clap::Parser;
 use serde_json::{Value, json};
 
@@ -28,14 +32,13 @@ async fn main() -> Result<()> {
     let hosts = Hosts::boot("")?;
     hosts.form().await?;
     let managed = lose_first_host(&hosts, 1).await?;
+    let load = under_load(&hosts, args.load_minutes).await?;
     hosts.finish()?;
 
     let hosts = Hosts::boot("")?;
     hosts.form().await?;
     let thirty = lose_first_host(&hosts, 30).await?;
-    hosts.act("boot", 1)?;
-    hosts.whole(3).await?;
-    let load = under_load(&hosts, args.load_minutes).await?;
+
     hosts.finish()?;
 
     let result = json!({"stock": stock, "managed": managed, "managed_30": thirty, "load": load});
@@ -47,60 +50,86 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-fn longest_stall_ms(hosts: &Hosts, journal: &str, since_ms: u64) -> Option<u64> {
-    hosts
-        .records(journal)
-        .windows(2)
-        .filter(|it| it[1].0 > since_ms)
-        .map(|it| it[1].0.saturating_sub(it[0].0))
-        .max()
+/// The longest time between two records that a guest has flushed.
+fn longest_stall_ms(guest: &Watch, since: Instant) -> Option<u128> {
+    let record = guest.record();
+    let times = Vec::from_iter(
+        record.lines.iter().filter(|it| matches!(it.line, Line::Journal(_))).map(|it| it.at),
+    );
+    times.windows(2).filter(|it| it[1] > since).map(|it| (it[1] - it[0]).as_millis()).max()
+}
+
+/// Asks the VMMs one after another, because a watch on each of many VMs would load the machine.
+async fn run_elsewhere(hosts: &Hosts, vms: &[String]) {
+    let mut pace = tokio::time::interval(Duration::from_millis(50));
+    'vms: for vm in vms {
+        loop {
+            for it in vmm::incarnations(&hosts.runtime_dirs()[1..], vm) {
+                if vmm::status(&it.socket).await.is_ok_and(|it| it.state == "running") {
+                    continue 'vms;
+                }
+            }
+            pace.tick().await;
+        }
+    }
 }
 
 /// In a new cluster, the first host has every leading role.
-async fn lose_first_host(hosts: &Hosts, writers: usize) -> Result<Value> {
-    let journals = Vec::from_iter((0..writers).map(|it| format!("vm{it}")));
-    hosts.write(1, &journals.join(" "))?;
-    hosts.write(3, "other")?;
-    let warm_ms = now_ms() + 10_000;
-    for journal in &journals {
-        hosts.written(1, journal, warm_ms).await?;
-    }
-    eventually("the first host to lead", || hosts.on(1, &format!("bell cluster status | grep 'n1 .*leader' && {CEPH} mon stat | grep 'leader 0 bw1' && {CEPH} mds stat | grep bw1=up:active"))).await?;
-    let lost_ms = now_ms();
+async fn lose_first_host(hosts: &Hosts, count: usize) -> Result<Value> {
+    let quiet = (1..count).map(|it| {
+        hosts.start_vm(&format!("vm{it}"), 1, "64M", "journal_ms=2000 journal_sectors=256")
+    });
+    let mut vms = quiet.collect::<Result<Vec<_>>>()?;
+    let (lost, other) = (hosts.guest("lost", 1).await?, hosts.guest("other", 3).await?);
+    vms.push(lost.vm_id().into());
+    writes(&lost, Instant::now() + Duration::from_secs(10), |_| true).await?;
+    let roles = format!(
+        "bell cluster status | grep 'n1 .*leader' && {CEPH} mon stat | grep 'leader 0 bw1' && {CEPH} mds stat | grep bw1=up:active"
+    );
+    eventually("the first host to lead", || hosts.on(1, &roles)).await?;
+
+    let since = Instant::now();
     hosts.act("off", 1)?;
-    hosts.write(2, &journals.join(" "))?;
-    let mut last_ms = lost_ms;
-    for journal in &journals {
-        last_ms = last_ms.max(hosts.written(2, journal, lost_ms).await?);
-    }
-    hosts.written(3, "other", last_ms + 5_000).await?;
-    (2..=3).try_for_each(|it| hosts.on(it, "kill $(pidof bellwether-lock-writer)").map(drop))?;
-    let result = json!({"takeover_ms": last_ms - lost_ms, "stall_ms": longest_stall_ms(hosts, "other", lost_ms)});
-    eprintln!("{writers} writers: {result}");
+    tokio::time::timeout(Duration::from_secs(300), run_elsewhere(hosts, &vms))
+        .await
+        .context("a VM has not failed over")?;
+    let runs_ms = since.elapsed().as_millis();
+    let writes_ms = (writes(&lost, since, |it| it != 1).await?.0 - since).as_millis();
+    writes(&other, Instant::now() + Duration::from_secs(5), |_| true).await?;
+    let result = json!({"runs_ms": runs_ms, "writes_ms": writes_ms, "stall_ms": longest_stall_ms(&other, since)});
+    eprintln!("{count} VMs: {result}");
+    hosts.act("boot", 1)?;
+    hosts.whole(3).await?;
+    [lost, other].iter().try_for_each(|it| hosts.check_journal(it))?;
     Ok(result)
 }
 
-/// Each host runs a busy loop, and rewrites a file as fast as it can.
+/// Each host runs a guest and a busy loop, and rewrites a file as fast as it can.
 async fn under_load(hosts: &Hosts, minutes: u64) -> Result<Value> {
     let losses =
         || anyhow::Ok(hosts.bell("event list")?.to_string().matches("is unreachable").count());
-    let (since_ms, evictions, lost) = (now_ms(), hosts.evictions()?, losses()?);
+    let mut guests = Vec::new();
     for host in 1..=3 {
-        hosts.write(host, &format!("load{host}"))?;
+        guests.push(hosts.guest(&format!("load{host}"), host).await?);
+    }
+    let (since, evictions, lost) = (Instant::now(), hosts.evictions()?, losses()?);
+    for host in 1..=3 {
         let rewrite =
             format!("dd if=/dev/urandom of={STORAGE}/fill{host} bs=4M count=16 conv=notrunc,fsync");
         hosts.on(host, &format!("for it in : '{rewrite}'; do setsid -f sh -c \"while $it; do :; done\" >/dev/null 2>&1; done"))?;
     }
-    for (minute, host) in (0..=minutes).flat_map(|minute| (1..=3).map(move |host| (minute, host))) {
-        hosts
-            .written(host, &format!("load{host}"), since_ms + minute * 60_000)
-            .await
-            .context("a writer has lost its file")?;
+    for minute in 0..=minutes {
+        for guest in &guests {
+            writes(guest, since + Duration::from_secs(minute * 60), |_| true).await?;
+        }
     }
     ensure!(hosts.on(1, &format!("test -s {STORAGE}/fill1")).is_ok(), "the disk load did not run");
-    let stall_ms =
-        (1..=3).filter_map(|it| longest_stall_ms(hosts, &format!("load{it}"), since_ms)).max();
-    Ok(
-        json!({"minutes": minutes, "evictions": hosts.evictions()? - evictions, "nodes_unreachable": losses()? - lost, "stall_ms": stall_ms}),
-    )
+    guests.iter().try_for_each(|it| hosts.check_journal(it))?;
+    Ok(json!({
+        "minutes": minutes,
+        "failovers": guests.iter().map(|it| it.record().boots() - 1).sum::<usize>(),
+        "evictions": hosts.evictions()? - evictions,
+        "nodes_unreachable": losses()? - lost,
+        "stall_ms": guests.iter().filter_map(|it| longest_stall_ms(it, since)).max(),
+    }))
 }

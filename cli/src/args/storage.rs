@@ -33,10 +33,11 @@ pub enum StorageCommand {
         /// The storage's name
         name: String,
     },
-    /// Move the default storage of a one-node cluster to another directory
+    /// Move the default storage to another directory
     ///
-    /// Use this to switch from a local directory to shared storage before you add a second host. All VMs must be
-    /// off. The files are copied, and the old directory is left for you to delete.
+    /// Use this to switch from a local directory to shared storage before you add a second host. A cluster of several
+    /// nodes can move it only to managed Ceph. All VMs must be off. The files are copied, and the old directory is left
+    /// for you to delete.
     #[command(after_help = "Example:\n  bell storage move default --to /mnt/nfs/bellwether")]
     Move {
         /// The storage; only `default` can be moved

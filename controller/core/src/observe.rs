@@ -59,6 +59,8 @@ pub struct Observed {
     pub leader_timing: Option<LeaderTiming>,
     /// No lease of an earlier leader has started after this time. `None` stands for the election.
     pub last_earlier_grant: Option<u64>,
+    /// When this leader answered each renewal that came before [`Self::begin_leading`].
+    pub early_renewals: BTreeMap<NodeId, u64>,
     /// The node on the previous leader's host, if this leader cannot connect to it. Its silence includes the election.
     pub lost_with_leader: Option<NodeId>,
     /// The fence devices that this leader can use.
@@ -154,16 +156,18 @@ impl Observed {
     /// The time of a node's last report, in any boot. The result is never earlier than `leading_since`, because
     /// the node may have reported to another leader until then.
     pub(crate) fn silent_since(&self, node: NodeId, leading_since: u64) -> u64 {
-        self.nodes.get(&node).map_or(0, |report| report.received_at).max(leading_since)
+        let early = self.early_renewals.get(&node).copied().unwrap_or(0);
+        self.nodes.get(&node).map_or(0, |report| report.received_at).max(early).max(leading_since)
     }
 
     /// Discards all reports for a new leadership, before which no leader has been confirmed for `leaderless_ms`.
     pub fn begin_leading(&mut self, timing: LeaderTiming, leaderless_ms: u64) {
-        // This leader may have answered renewals already, and is about to forget them.
-        let granted = self.nodes.values().map(|it| it.received_at);
-        let last = granted.fold(timing.leading_since.saturating_sub(leaderless_ms), u64::max);
-        *self =
-            Self { leader_timing: Some(timing), last_earlier_grant: Some(last), ..Self::default() };
+        *self = Self {
+            last_earlier_grant: Some(timing.leading_since.saturating_sub(leaderless_ms)),
+            leader_timing: Some(timing),
+            early_renewals: self.nodes.iter().map(|(node, it)| (*node, it.received_at)).collect(),
+            ..Self::default()
+        };
     }
 
     /// The VMs that should be running, but that their node's last report does not show as running.

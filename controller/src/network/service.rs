@@ -70,10 +70,8 @@ impl AdminApi {
         let network = state.catalog.networks.get(name);
         let network = network.filter(|_| self.scope.sees_network(state, name));
         let network = network.ok_or_else(|| refusal(no_network(name)))?;
-        let nodes = state
-            .nodes
-            .values()
-            .filter(|node| !node.is_witness() && node.is_online() && self.scope.sees_nodes());
+        let nodes =
+            state.compute_nodes().filter(|node| node.is_online() && self.scope.sees_nodes());
         let overlay = network.overlay.as_ref().map(|overlay| view(&self.scope, state, overlay));
         Ok(v1::Network {
             name: name.into(),

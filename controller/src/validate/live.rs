@@ -134,15 +134,8 @@ impl Test<'_> {
     }
 
     async fn run(&self) -> Result<Vec<v1::LiveCheck>, Status> {
-        let nodes = Vec::from_iter(
-            self.api
-                .controller
-                .state()
-                .nodes
-                .values()
-                .filter(|it| !it.is_witness())
-                .map(|it| it.name.clone()),
-        );
+        let nodes =
+            Vec::from_iter(self.api.controller.state().compute_nodes().map(|it| it.name.clone()));
         let (mut checks, mut ring) = (Vec::new(), Vec::new());
         for node in &nodes {
             let check = self.check("boot", node, self.boot(node)).await;

@@ -278,9 +278,7 @@ impl AdminApi {
 /// An online node that may run the VM; if possible, one that supports its hardware.
 pub fn possible_node(controller: &Controller, spec: &Spec) -> Option<Node> {
     let state = controller.state();
-    let mut nodes = state
-        .nodes
-        .values()
-        .filter(|node| node.is_online() && !node.is_witness() && spec.may_run_on(node.id));
+    let mut nodes =
+        state.compute_nodes().filter(|node| node.is_online() && spec.may_run_on(node.id));
     nodes.clone().find(|node| unmet(spec, true, node).is_none()).or_else(|| nodes.next()).cloned()
 }

@@ -8,6 +8,9 @@ pub const FILE_SYSTEM: &str = "bellwether";
 pub const STORAGE: &str = "ceph";
 /// The directory in the file system to which the default storage can move.
 pub const DEFAULT_DIR: &str = "default";
+/// The lifetime of our blocklist entries: ten years. If an entry expired while its host was still hung, the host could
+/// wake up and finish its writes.
+pub const BLOCKLIST_S: u64 = 315_360_000;
 
 /// The name of a node's daemons and of its CRUSH bucket.
 #[must_use]

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bellwether_broker::fs::{Open, open, remove_dir, remove_file, sync_dir};
+use bellwether_broker::fs::{Open, may_be_cephfs, open, remove_dir, remove_file, sync_dir};
 use bellwether_statefile::SpaceReserve;
 
 use super::background::{BackgroundCopy, Copied, Pace};
@@ -17,6 +17,10 @@ use crate::units::DiskUnit;
 
 /// The space allocated to a disk. For a block device, whose usage is unknown, it is the full size.
 fn allocated(disk: &Disk) -> u64 {
+    // CephFS reports every file as fully allocated, so there the space is checked only during the copy.
+    if may_be_cephfs(disk.file()) {
+        return 0;
+    }
     let file = disk.file().metadata().ok().filter(|file| file.is_file());
     file.map_or(disk.sectors() * SECTOR_BYTES, |file| file.blocks() * 512)
 }

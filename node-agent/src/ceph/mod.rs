@@ -18,6 +18,7 @@ use std::time::Duration;
 use bellwether_claim::{StorageClass, check_mount, is_on_ceph_fuse};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_ceph_server::HostCeph;
+use bellwether_types::ceph::BLOCKLIST_S;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
@@ -28,9 +29,6 @@ use self::probe::Probe;
 use crate::config::AgentConfig;
 use crate::lookups::{Found, Lookups};
 
-/// The lifetime of our blocklist entries: ten years. If an entry expired while its host was still hung, the host could
-/// wake up and finish its writes.
-const BLOCKLIST_S: u64 = 315_360_000;
 /// The interval between checks of the mounts.
 const INTERVAL: Duration = Duration::from_secs(5);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(4);

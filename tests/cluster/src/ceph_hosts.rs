@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::binaries::Binaries;
-use crate::wait_for;
+use crate::journal::Journal;
+use crate::lines::Line;
+use crate::{Watch, wait_for};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../ceph/hosts.sh");
 /// The limit of each wait. Ceph's daemons of all hosts share this machine.
@@ -18,8 +20,24 @@ pub const CEPH: &str = "ceph --conf /srv/bw/agent-ceph/ceph.conf";
 pub const SETUP: &str = "bell setup --dir /srv/bw --no-network --address 10.81.0.1";
 pub const DISK: &str = "--ceph-disk /dev/sdb";
 
-pub fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+const LIGHT: &str = "tick_ms=500 mem_mib=2 dirty_mib_s=1 verify_mib_s=1";
+
+/// Waits until a guest flushes a record after `since` on one of the accepted hosts. Returns the time and the host.
+pub async fn writes(
+    watch: &Watch,
+    since: Instant,
+    accepts: impl Fn(usize) -> bool,
+) -> Result<(Instant, usize)> {
+    eventually("the guest to write", || {
+        let record = watch.record();
+        let flushed =
+            record.lines.iter().filter(|it| it.at > since && matches!(it.line, Line::Journal(_)));
+        flushed
+            .map(|it| (it.at, record.node_of(it.who)))
+            .find(|it| accepts(it.1))
+            .with_context(|| record.tail(5))
+    })
+    .await
 }
 
 /// Waits for a check to pass, and tries once a second.
@@ -43,15 +61,19 @@ impl Hosts {
     /// Boots three hosts.
     pub fn boot(agent_settings: &'static str) -> Result<Self> {
         ensure!(rustix::process::geteuid().is_root(), "loop devices need root");
-        let programs = Binaries::find(true)?.bell.with_file_name("");
+        let mut binaries = Binaries::find(true)?;
+        let programs = binaries.bell.with_file_name("");
         let path = format!("{}:/usr/bin:/usr/sbin", programs.display());
         let hosts = Self {
-            dir: std::env::temp_dir().join(format!("bw-hosts-{}", uuid::Uuid::new_v4())),
+            dir: std::env::temp_dir()
+                .join(format!("bw-hosts-{:x}", uuid::Uuid::new_v4().as_fields().0)),
             path,
             agent_settings,
         };
         eprintln!("the hosts' files are in {}", hosts.dir.display());
         (1..=3).try_for_each(|host| hosts.act("boot", host))?;
+        binaries.unpack_guest(&hosts.dir)?;
+        std::fs::copy(binaries.guest, hosts.dir.join("guest"))?;
         Ok(hosts)
     }
 
@@ -138,43 +160,49 @@ impl Hosts {
         .await
     }
 
-    /// The flushed records of a journal, from all hosts: their times, their numbers and their hosts.
-    pub fn records(&self, journal: &str) -> Vec<(u64, u64, usize)> {
-        let mut all = Vec::new();
-        for host in 1..=3 {
-            let log = std::fs::read_to_string(self.dir.join(format!("{host}/{journal}.log")))
-                .unwrap_or_default();
-            let lines =
-                log.split_inclusive('\n').filter_map(|it| it.strip_suffix('\n')?.split_once(' '));
-            all.extend(
-                lines.filter_map(|(number, at)| {
-                    Some((at.parse().ok()?, number.parse().ok()?, host))
-                }),
-            );
+    /// Creates a VM with the test guest, starts it on a host, and returns its ID. `load` adds to the guest's parameters.
+    pub fn start_vm(&self, name: &str, host: usize, disk: &str, load: &str) -> Result<String> {
+        let kernel = self.dir.join("guest");
+        self.bell(&format!(
+"vm create {name} --kernel {} --memory 64M --disk size={disk} --cmdline '{LIGHT} {load}'", kernel.display()))?;
+        self.bell(&format!("vm start {name} --on n{host}"))?;
+        Ok(self.bell(&format!("vm show {name}"))?["id"]
+            .as_str()
+            .context("the VM has no ID")?
+            .into())
+    }
+
+    pub fn runtime_dirs(&self) -> Vec<(usize, PathBuf)> {
+        (1..=3).map(|host| (host, self.dir.join(format!("{host}/bw/run")))).collect()
+    }
+
+    /// Starts a guest that writes all over its disk, so that the loss of any OSD stalls it at once.
+    pub async fn guest(&self, name: &str, host: usize) -> Result<Watch> {
+        let id = self.start_vm(name, host, "64M", "journal_ms=100 load_iops=10")?;
+        let watch = Watch::start(self.runtime_dirs(), &id);
+        writes(&watch, Instant::now(), |_| true).await?;
+        Ok(watch)
+    }
+
+    pub fn disk_of(&self, vm: &str) -> Result<String> {
+        Ok(self.bell(&format!("vm show {vm}"))?["spec"]["disks"][0]["path"].to_string())
+    }
+
+    /// Checks that a guest never ran twice, and that no acknowledged record was lost. It stops the VM.
+    pub fn check_journal(&self, watch: &Watch) -> Result<()> {
+        self.bell(&format!("vm stop {}", watch.vm_id()))?;
+        self.on(1, &format!("head --bytes 4M {} >/srv/journal", self.disk_of(watch.vm_id())?))?;
+        let journal = Journal::scan(&self.dir.join("1/journal"))?;
+        let (bad, lost) = (journal.bad, journal.lost(watch.acknowledged()));
+        ensure!((bad, lost) == (0, 0), "{bad} records are bad, and {lost} are lost");
+        // A guest that boots without an acknowledged record writes its number again.
+        let mut numbers = std::collections::BTreeSet::new();
+        for entry in &watch.record().lines {
+            if let Line::Journal(number) = entry.line {
+                ensure!(numbers.insert(number), "record {number} was written twice");
+            }
         }
-        all.sort_unstable_by_key(|&(at, number, _)| (number, at));
-        all
-    }
-
-    /// Starts a `bellwether-lock-writer` for each journal.
-    pub fn write(&self, host: usize, journals: &str) -> Result<()> {
-        self.on(host, &format!("for it in {journals}; do setsid -f bellwether-lock-writer {STORAGE}/$it >>/srv/$it.log 2>&1; done")).map(drop)
-    }
-
-    /// Waits for a host's first record after `since_ms`, and returns its time. A lost record or a second writer would
-    /// repeat a number.
-    pub async fn written(&self, host: usize, journal: &str, since_ms: u64) -> Result<u64> {
-        let next = || {
-            self.records(journal)
-                .into_iter()
-                .find(|it| it.0 > since_ms && it.2 == host)
-                .context("no record")
-        };
-        let (at, ..) = eventually(&format!("host {host} to write {journal}"), next).await?;
-        let records = self.records(journal);
-        let repeated = records.windows(2).find(|it| it[0].1 == it[1].1);
-        ensure!(repeated.is_none(), "a record of {journal} was written twice: {repeated:?}");
-        Ok(at)
+        watch.check()
     }
 
     /// How often the cluster has evicted a host that it took for lost.

@@ -1,48 +1,118 @@
-//! Managed Ceph with real daemons on loop devices. Processes that lock and write files stand for the VMs.
+//! Managed Ceph with real daemons on loop devices, and running guests.
+
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::Cases;
-use bellwether_cluster_tests::ceph_hosts::{CEPH, DISK, Hosts, SETUP, STORAGE, eventually, now_ms};
+use bellwether_cluster_tests::ceph_hosts::{CEPH, DISK, Hosts, SETUP, STORAGE, eventually, writes};
+use bellwether_cluster_tests::{Cases, Watch};
 use serde_json::Value;
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn with_servers_three_hosts_survive_each_fault() -> Result<()> {
     let (hosts, mut cases) = (Hosts::boot("")?, Cases::new());
     hosts.form().await?;
-    cases.run("a cut of the management network", keeps_its_locks(&hosts)).await;
-    cases.run("a stall of Ceph", evicts_nobody_in_a_stall(&hosts)).await;
-    cases.run("a cut of the storage network", goes_on_without_daemons(&hosts)).await;
+    let guests = [hosts.guest("one", 1).await?, hosts.guest("other", 3).await?];
+    let guest = &guests[1];
+    cases
+        .run("a cut of the management network", unharmed(&guests, keeps_its_vm(&hosts, guest)))
+        .await;
+    cases.run("a stall of Ceph", unharmed(&guests, evicts_nobody_in_a_stall(&hosts, guest))).await;
+    cases
+        .run(
+            "a cut of the storage network",
+            fails_over(&hosts, &guests, 1, ["cut storage", "heal storage"]),
+        )
+        .await;
     for host in 1..=3 {
-        cases.run("a power cut", fails_over(&hosts, host, ["off", "boot"])).await;
+        cases.run("a power cut", fails_over(&hosts, &guests, host, ["off", "boot"])).await;
     }
-    cases.run("a freeze", fails_over(&hosts, 2, ["freeze", "thaw"])).await;
-    cases.run("a power cut of all hosts", starts_cold(&hosts)).await;
-    cases.run("a rolling reboot", reboots_in_turn(&hosts)).await;
+    cases.run("a freeze", fails_over(&hosts, &guests, 2, ["freeze", "thaw"])).await;
+    cases.run("a power cut of all hosts", starts_cold(&hosts, &guests)).await;
+    cases.run("a rolling reboot", unharmed(&guests, reboots_in_turn(&hosts))).await;
+    cases.run("a shutdown", unharmed(&guests, shuts_down(&hosts))).await;
     cases.finish()?;
+    guests.iter().try_for_each(|it| hosts.check_journal(it))?;
     hosts.finish()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn with_servers_two_hosts_and_a_witness_change_their_disks() -> Result<()> {
     let (hosts, mut cases) = (Hosts::boot("")?, Cases::new());
     grows(&hosts).await?;
     cases.run("sparse copies", async { copies_only_the_data(&hosts) }).await;
-    cases.run("a power cut", fails_over(&hosts, 2, ["off", "boot"])).await;
-    cases.run("a dead disk", replaces_a_disk(&hosts)).await;
-    cases.run("a full storage", reports_full(&hosts)).await;
-    cases.run("the removal of a host", removes_a_host(&hosts)).await;
+    let guests = [hosts.guest("one", 2).await?, hosts.guest("other", 1).await?];
+    cases.run("a power cut", fails_over(&hosts, &guests, 2, ["off", "boot"])).await;
+    cases.run("a dead disk", unharmed(&guests, replaces_a_disk(&hosts))).await;
+    cases.run("a full storage", unharmed(&guests, reports_full(&hosts))).await;
+    cases.run("the removal of a host", unharmed(&guests, removes_a_host(&hosts))).await;
     cases.finish()?;
+    guests.iter().try_for_each(|it| hosts.check_journal(it))?;
     hosts.finish()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_servers_an_existing_cluster_leaves_its_storage() -> Result<()> {
+    let hosts = Hosts::boot("")?;
+    let old = hosts.dir.join("nas");
+    std::fs::create_dir(&old)?;
+    hosts.on(1, &format!("{SETUP} --storage {}", old.display()))?;
+    (2..=3).try_for_each(|host| hosts.join(host, ""))?;
+    let guests = [hosts.guest("one", 2).await?, hosts.guest("other", 1).await?];
+    unharmed(&guests, adds_ceph(&hosts)).await?;
+    hosts.bell("vm stop one other")?;
+    hosts.bell(&format!("storage move default --to {STORAGE}"))?;
+    std::fs::rename(old, hosts.dir.join("gone"))?;
+    hosts.bell("vm start one other")?;
+    all_write(&guests).await?;
+    // The agent reads this only when it starts, and must then wait for the leader's copy.
+    hosts.on(2, "echo damaged >/srv/bw/agent-ceph/config.pb")?;
+    fails_over(&hosts, &guests, 2, ["off", "boot"]).await?;
+    guests.iter().try_for_each(|it| hosts.check_journal(it))?;
+    hosts.finish()
+}
+
+async fn adds_ceph(hosts: &Hosts) -> Result<()> {
+    hosts.bell("storage ceph add-disk n1 /dev/sdb --path /srv/bw/cephfs --network 10.82.0.0/24")?;
+    let moved = hosts.on(1, "bell vm disk move one --all --to ceph 2>&1")?;
+    ensure!(moved.contains("loses all data"), "{moved}");
+    for disk in ["n2 /dev/sdb", "n3 /dev/sdb", "n3 /dev/sdc"] {
+        hosts.bell(&format!("storage ceph add-disk {disk}"))?;
+    }
+    let groups = format!("{CEPH} osd pool get bellwether-data pg_num | grep 64");
+    eventually("more placement groups", || hosts.on(1, &groups)).await?;
+    hosts.whole(3).await?;
+    // This name is a link.
+    hosts.bell("storage ceph remove-disk n3 /dev/sdc")?;
+    ensure!(has(&hosts.bell("event list")?, "removal of /dev/sdc on n3"));
+    hosts.whole(3).await
 }
 
 fn has(value: &Value, text: &str) -> bool {
     value.to_string().contains(text)
 }
 
-async fn starts(hosts: &Hosts, host: usize, journal: &str) -> Result<u64> {
-    let since_ms = now_ms();
-    hosts.write(host, journal)?;
-    Ok(hosts.written(host, journal, since_ms).await? - since_ms)
+async fn all_write(guests: &[Watch]) -> Result<()> {
+    for guest in guests {
+        writes(guest, Instant::now(), |_| true).await?;
+    }
+    Ok(())
+}
+
+/// Checks that the guests write after a case, and have not rebooted.
+async fn unharmed(guests: &[Watch], case: impl Future<Output = Result<()>>) -> Result<()> {
+    let boots = || Vec::from_iter(guests.iter().map(|it| it.record().boots()));
+    let before = boots();
+    case.await?;
+    all_write(guests).await?;
+    ensure!(boots() == before, "a guest has rebooted: {before:?}, {:?}", boots());
+    Ok(())
+}
+
+async fn move_to(hosts: &Hosts, guest: &Watch, host: usize) -> Result<()> {
+    if writes(guest, Instant::now(), |_| true).await?.1 != host {
+        hosts.bell(&format!("vm migrate {} --to n{host}", guest.vm_id()))?;
+    }
+    writes(guest, Instant::now(), |it| it == host).await.map(drop)
 }
 
 async fn is_unknown(hosts: &Hosts, host: usize) -> Result<()> {
@@ -80,18 +150,21 @@ async fn grows(hosts: &Hosts) -> Result<()> {
 
 /// Reading a TiB would exceed the time limit of a command, and reserving space for it would fail.
 fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
-    let disk_of = |vm| {
-        anyhow::Ok(hosts.bell(&format!("vm show {vm}"))?["spec"]["disks"][0]["path"].to_string())
-    };
-    hosts.bell("vm create big --memory 64M --disk size=1T")?;
+    let disk_of = |vm| hosts.disk_of(vm);
+    hosts.start_vm("big", 1, "1T", "")?;
+    hosts.bell("vm stop big")?;
     // The write is not flushed, and is made on another host than the copy.
     hosts.on(2, &format!("printf far | dd of={} bs=1 seek=900G conv=notrunc", disk_of("big")?))?;
     hosts.bell("vm clone big twin")?;
     hosts.on(1, "mkdir /srv/bw/cephfs/backups && bell backup key generate /srv/key")?;
     hosts.bell("backup repo add local --path /srv/bw/cephfs/backups --key-file /srv/key")?;
+    hosts.bell("backup create twin")?;
+    hosts.bell("vm start big")?;
+    hosts.bell("vm clone big live")?;
     hosts.bell("backup create big")?;
+    hosts.bell("vm stop big")?;
     hosts.bell("backup restore big --latest --as restored")?;
-    for vm in ["twin", "restored"] {
+    for vm in ["twin", "live", "restored"] {
         ensure!(
             hosts.on(2, &format!("dd if={} bs=1 skip=900G count=3", disk_of(vm)?))? == "far",
             "{vm}"
@@ -100,17 +173,16 @@ fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
-async fn keeps_its_locks(hosts: &Hosts) -> Result<()> {
-    starts(hosts, 3, "stays").await?;
+async fn keeps_its_vm(hosts: &Hosts, guest: &Watch) -> Result<()> {
     hosts.act("cut management", 3)?;
     is_unknown(hosts, 3).await?;
-    hosts.written(3, "stays", now_ms() + 15_000).await?;
+    writes(guest, Instant::now() + Duration::from_secs(15), |it| it == 3).await?;
     hosts.act("heal management", 3)?;
     ensure!(hosts.evictions()? == 0);
     hosts.whole(3).await
 }
 
-async fn evicts_nobody_in_a_stall(hosts: &Hosts) -> Result<()> {
+async fn evicts_nobody_in_a_stall(hosts: &Hosts, guest: &Watch) -> Result<()> {
     let signal = |name| {
         (1..=3).try_for_each(|it| {
             hosts.on(it, &format!("kill -{name} $(pidof ceph-mon ceph-osd ceph-mds)")).map(drop)
@@ -121,48 +193,63 @@ async fn evicts_nobody_in_a_stall(hosts: &Hosts) -> Result<()> {
     is_unknown(hosts, 3).await?;
     hosts.status("the outage to be reported", |it| it["health"] == "unavailable").await?;
     signal("CONT")?;
-    hosts.written(3, "stays", now_ms() + 10_000).await?;
+    writes(guest, Instant::now() + Duration::from_secs(10), |_| true).await?;
     hosts.act("heal management", 3)?;
     hosts.whole(3).await?;
     ensure!(hosts.evictions()? == 0);
     Ok(())
 }
 
-async fn goes_on_without_daemons(hosts: &Hosts) -> Result<()> {
-    hosts.act("cut storage", 2)?;
-    hosts.status("the disk to be down", |it| has(it, "on n2 is down")).await?;
-    hosts.written(3, "stays", now_ms()).await?;
-    ensure!(hosts.evictions()? == 0);
-    hosts.act("heal storage", 2)?;
-    hosts.whole(3).await
+async fn fails_over(
+    hosts: &Hosts,
+    guests: &[Watch; 2],
+    host: usize,
+    [lose, restore]: [&str; 2],
+) -> Result<()> {
+    let ([lost, other], survivor) = (guests, if host == 1 { 2 } else { 1 });
+    move_to(hosts, lost, host).await?;
+    move_to(hosts, other, survivor).await?;
+    // This connection stands for that of a kernel's client.
+    let to_monitor = format!("ss -Htn state established dst 10.82.0.{host}:6789");
+    hosts.on(
+        survivor,
+        &format!("setsid -f bash -c 'cat </dev/tcp/10.82.0.{host}/6789' >/dev/null 2>&1"),
+    )?;
+    eventually("a connection", || hosts.on(survivor, &format!("{to_monitor} | grep ."))).await?;
+    unharmed(&guests[1..], async {
+        let (evictions, since) = (hosts.evictions()?, Instant::now());
+        hosts.act(lose, host)?;
+        let taken_over = writes(lost, since, |it| it != host).await;
+        let connections = hosts.on(survivor, &to_monitor)?;
+        hosts.act(restore, host)?;
+        eprintln!("{lose} {host}: the guest wrote elsewhere after {:.1?}", taken_over?.0 - since);
+        hosts.status("the host to be back", |it| it["tolerates_host_loss"] == true).await?;
+        ensure!(connections.is_empty(), "still connected to the lost monitor: {connections}");
+        ensure!(hosts.evictions()? == evictions + 1, "the cluster did not evict exactly this host");
+        // The host can lock the files again.
+        move_to(hosts, lost, host).await
+    })
+    .await
 }
 
-async fn fails_over(hosts: &Hosts, host: usize, [lose, restore]: [&str; 2]) -> Result<()> {
-    let (journal, successor) = (format!("{lose}{host}"), if host == 1 { 2 } else { 1 });
-    let evictions = hosts.evictions()?;
-    starts(hosts, host, &journal).await?;
-    hosts.act(lose, host)?;
-    let taken_over = starts(hosts, successor, &journal).await;
-    hosts.act(restore, host)?;
-    taken_over?;
-    hosts.status("the host to be back", |it| it["tolerates_host_loss"] == true).await?;
-    ensure!(hosts.evictions()? == evictions + 1, "the cluster did not evict exactly this host");
-    hosts.written(successor, &journal, now_ms()).await?;
-    // The host can lock the file again.
-    hosts.on(successor, "kill $(pidof bellwether-lock-writer)")?;
-    starts(hosts, host, &journal).await?;
-    hosts.on(host, "kill $(pidof bellwether-lock-writer)").map(drop)
-}
-
-async fn starts_cold(hosts: &Hosts) -> Result<()> {
-    starts(hosts, 2, "cold").await?;
+async fn starts_cold(hosts: &Hosts, guests: &[Watch]) -> Result<()> {
     for verb in ["freeze", "off", "boot"] {
         // Another order gives the devices other names.
         [3, 1, 2].into_iter().try_for_each(|host| hosts.act(verb, host))?;
     }
     eventually("the mount", || hosts.on(3, &format!("test -d {STORAGE}"))).await?;
-    hosts.whole(3).await?;
-    starts(hosts, 3, "cold").await.map(drop)
+    all_write(guests).await?;
+    hosts.whole(3).await
+}
+
+async fn shuts_down(hosts: &Hosts) -> Result<()> {
+    hosts.bell("cluster shutdown --yes")?;
+    for verb in ["off", "boot"] {
+        (1..=3).try_for_each(|host| hosts.act(verb, host))?;
+    }
+    eventually("a leader", || hosts.bell("node list")).await?;
+    hosts.bell("cluster start")?;
+    hosts.whole(3).await
 }
 
 async fn reboots_in_turn(hosts: &Hosts) -> Result<()> {
@@ -189,20 +276,17 @@ async fn reboots_in_turn(hosts: &Hosts) -> Result<()> {
         hosts.on(1, &format!("! {CEPH} osd dump | grep noout"))
     })
     .await?;
-    hosts.whole(3).await?;
-    starts(hosts, 1, "cold").await.map(drop)
+    hosts.whole(3).await
 }
 
 async fn replaces_a_disk(hosts: &Hosts) -> Result<()> {
-    starts(hosts, 1, "disk").await?;
     hosts.act("break sdb", 1)?;
     hosts.status("the disk to be down", |it| has(it, "osd.0 on n1 is down")).await?;
     hosts.refuses(1, "bell storage ceph remove-disk n1 osd.0", "would fall from 2 to 1")?;
     hosts.bell("storage ceph replace-disk n1 osd.0 --with /dev/sdc")?;
     hosts.whole(2).await?;
     ensure!(!has(&hosts.bell("storage ceph disks")?, "osd.0"));
-    hosts.written(1, "disk", now_ms()).await?;
-    hosts.on(1, "kill $(pidof bellwether-lock-writer)").map(drop)
+    Ok(())
 }
 
 async fn reports_full(hosts: &Hosts) -> Result<()> {
@@ -210,9 +294,12 @@ async fn reports_full(hosts: &Hosts) -> Result<()> {
     let limit = |ratio| {
         hosts.on(1, &format!("for it in nearfull backfillfull full; do {CEPH} osd set-$it-ratio {ratio} || exit; done"))
     };
-    limit(0.001)?;
+    // A lower limit spares the writing of 6 GiB.
+    limit(0.1)?;
+    hosts.on(2, &format!("setsid -f dd if=/dev/urandom of={STORAGE}/fill bs=4M count=200 oflag=sync >/dev/null 2>&1"))?;
     hosts.status("Ceph to be full", |it| it["health"] == "full").await?;
     limit(0.95)?;
+    hosts.on(2, &format!("rm {STORAGE}/fill"))?;
     hosts.whole(2).await?;
     ensure!(hosts.evictions()? == evictions && has(&hosts.bell("event list")?, "Ceph is full"));
     Ok(())
@@ -226,10 +313,5 @@ async fn removes_a_host(hosts: &Hosts) -> Result<()> {
     ensure!(hosts.on(2, "wipefs /dev/sdb")?.is_empty());
     hosts.bell("node remove n2")?;
     hosts.act("off", 2)?;
-    hosts.refuses(
-        1,
-        "bell storage ceph remove-disk n1 --all --reduce-redundancy",
-        "no disk left",
-    )?;
-    starts(hosts, 1, "disk").await.map(drop)
+    hosts.refuses(1, "bell storage ceph remove-disk n1 --all --reduce-redundancy", "no disk left")
 }

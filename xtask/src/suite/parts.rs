@@ -41,7 +41,7 @@ const PARTS: &[Part] = &[
     Part("slow-migrations", WithKvm, Tests(Scope::SlowMigrations)),
     Part("slow-clusters", WithKvm, Tests(Scope::SlowClusters)),
     Part("servers", WithKvm, Xtask(&["test --servers"])),
-    Part("managed-ceph", Any, Tests(Scope::ManagedCeph)),
+    Part("managed-ceph", WithKvm, Tests(Scope::ManagedCeph)),
     Part("simulator-1", Any, Simulator { seeds: 10_000 }),
     Part("simulator-2", Any, Xtask(&["sim --from 10001 --seeds 10000"])),
     Part("soak", WithKvm, Xtask(&["soak --minutes 20"])),

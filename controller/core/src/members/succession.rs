@@ -56,6 +56,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_early_renewal_lengthens_the_wait_only_for_its_own_node() {
+        use bellwether_types::NodeId;
+        let boot_id = "00000000-0000-4000-8000-000000000001".parse().unwrap();
+        let mut observed = crate::observe::Observed::default();
+        observed.nodes.insert(
+            NodeId(2),
+            crate::observe::NodeReport { boot_id, received_at: 9_990, nonce: 1, vms: vec![] },
+        );
+        observed.begin_leading(
+            crate::fencing::watchdog::LeaderTiming {
+                timing: None,
+                lease_ms: 3_000,
+                leading_since: 10_000,
+            },
+            2_000,
+        );
+        let since =
+            |node| observed.silent_since(NodeId(node), observed.last_earlier_grant.unwrap());
+        assert_eq!([since(1), since(2)], [8_000, 9_990]);
+    }
+
+    #[test]
     fn only_a_whole_quorum_shortens_the_wait() {
         assert_eq!(leaderless_ms(vec![3000, 0, 2000]), 1800);
         assert_eq!(leaderless_ms(vec![3000, 0, 0]), 0);

@@ -125,10 +125,10 @@ fn silence(
     node: &Node,
 ) -> Option<Change> {
     let boot_id = node.boot_id.filter(|_| node.liveness == Liveness::Online)?;
-    let reported = observed.nodes.get(&node.id).map_or(0, |report| report.received_at);
-    let is_lost = reported == 0 && observed.lost_with_leader == Some(node.id);
-    let last_seen =
-        observed.last_earlier_grant.filter(|_| is_lost).unwrap_or(reported.max(leading_since));
+    let is_lost =
+        !observed.nodes.contains_key(&node.id) && observed.lost_with_leader == Some(node.id);
+    let earliest = observed.last_earlier_grant.filter(|_| is_lost).unwrap_or(leading_since);
+    let last_seen = observed.silent_since(node.id, earliest);
     let silent = now.saturating_sub(last_seen) > timing.suspect_after_ms;
     silent.then_some(Change::NodeUnknown { node: node.id, boot_id })
 }

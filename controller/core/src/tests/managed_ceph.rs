@@ -85,8 +85,8 @@ impl Cluster {
         last
     }
 
-    fn health(&self) -> &Health {
-        &self.model.state.ceph.as_ref().unwrap().health
+    fn health(&self) -> Health {
+        self.model.state.current_ceph_health().unwrap()
     }
 
     fn refusal(&self, removal: &Removal) -> String {
@@ -186,4 +186,30 @@ fn the_smallest_of_three_hosts_limits_the_free_space() {
     let mut seen = Cluster::with(3).seen;
     (seen.osds[0].weight_bytes, seen.used_bytes, seen.free_bytes) = (2000, 100, 1160);
     assert_eq!(seen.room_bytes(), 850);
+}
+
+#[test]
+fn a_lost_host_counts_before_the_next_round() {
+    let mut it = Cluster::with(3);
+    assert_eq!(it.model.state.ceph_warning("default"), None);
+    let refusal =
+        |it: &Cluster| format!("{:?}", it.model.state.check_default_movable("/new".as_ref()));
+    assert!(refusal(&it).contains("is not stopped"));
+    let boot_id = it.model.state.nodes[&NODES[2]].boot_id.unwrap();
+    it.model.apply(Change::NodeUnknown { node: NODES[2], boot_id });
+    assert_eq!(
+        (it.health().condition, it.health().tolerates_host_loss()),
+        (CephCondition::Degraded, false)
+    );
+    assert!(it.model.state.ceph_warning("default").is_some());
+    assert!(refusal(&it).contains("is not online"));
+}
+
+#[test]
+fn placement_groups_grow_with_the_disks_and_never_shrink() {
+    let mut it = Cluster::with(3);
+    it.seen.osds = [&it.seen.osds[..]; 3].concat();
+    assert_eq!(it.rounds(6), [Order::SetGroups(128)]);
+    it.seen.groups = 256;
+    assert_eq!(it.rounds(1), []);
 }

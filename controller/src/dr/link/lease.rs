@@ -60,7 +60,7 @@ pub(super) async fn renew_leases(controller: Arc<Controller>, term: u64, witness
 fn fence_ms(controller: &Controller) -> Result<u64, Status> {
     let (state, observed) = (controller.state(), controller.observed());
     let mut longest_ms = controller.timing.lease_ms;
-    for node in state.nodes.values().filter(|it| !it.is_witness()) {
+    for node in state.compute_nodes() {
         let proofs = watchdog::yields(&observed, node, &controller.timing);
         for proof in proofs.iter().filter(|proof| proof.proof == "watchdog") {
             longest_ms = longest_ms.max(proof.after_ms.ok_or_else(|| {

@@ -142,8 +142,7 @@ fn members(
 }
 
 fn outdated_nodes(state: &State) -> Option<String> {
-    let registered =
-        state.nodes.values().filter(|node| node.boot_id.is_some() && !node.is_witness());
+    let registered = state.compute_nodes().filter(|node| node.boot_id.is_some());
     let outdated = registered.filter(|node| !node.capabilities.contains(REPLICATION));
     let names = Vec::from_iter(outdated.map(|node| node.name.as_str())).join(", ");
     (!names.is_empty())

@@ -96,15 +96,15 @@ pub fn sites(page: &mut Page, controller: &Arc<Controller>) {
 
 pub fn ceph(page: &mut Page, controller: &Controller) {
     let state = controller.state();
-    page.table(state.ceph.as_slice(), |_| Vec::new())
+    page.table(state.current_ceph_health().as_slice(), |_| Vec::new())
         .gauge("ceph_available", "1 if managed Ceph can be read and written.", |it| {
-            it.health.condition.serves()
+            it.condition.serves()
         })
         .gauge("ceph_redundant", "1 if it would survive the failure of any one host.", |it| {
-            it.health.tolerates_host_loss()
+            it.tolerates_host_loss()
         })
         .gauge("ceph_problems", "The problems that its status lists.", |it| {
-            it.health.problems.len() as u64
+            it.problems.len() as u64
         });
 }
 

@@ -152,7 +152,7 @@ pub fn storages(controller: &Arc<Controller>) -> Vec<Attention> {
 
 pub fn ceph(controller: &Arc<Controller>) -> Vec<Attention> {
     let state = controller.state();
-    let health = state.ceph.iter().map(|it| &it.health);
+    let health = state.current_ceph_health().into_iter();
     let items =
         health.filter(|it| !it.tolerates_host_loss() || !it.problems.is_empty()).map(|it| {
             let text = format!("{}. Redundancy: {}.", it.summary(), it.redundancy());

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use bellwether_core::storage::ceph::plan::Order;
+use bellwether_core::storage::ceph::plan::{GROUPS_MIN, Order};
 use bellwether_core::storage::ceph::snapshot::{DATA_POOL, METADATA_POOL, Snapshot};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_managed_ceph_client::HostManagedCephClient;
-use bellwether_types::ceph::{FILE_SYSTEM, host_name};
+use bellwether_types::ceph::{BLOCKLIST_S, FILE_SYSTEM, host_name};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
@@ -21,7 +21,6 @@ use crate::base::controller::Controller;
 
 /// The size for which an OSD has the CRUSH weight 1.
 const TIB: f64 = (1_u64 << 40) as f64;
-const TEN_YEARS_S: u64 = 315_360_000;
 
 pub struct Monitors {
     agent: HostManagedCephClient<Channel>,
@@ -78,7 +77,7 @@ fn commands(order: Order) -> Vec<Value> {
     let of_fs = |name: &str, value: &str| json!({"prefix": "fs set", "fs_name": FILE_SYSTEM, "var": name, "val": value});
     match order {
         Order::CreatePool(pool) => {
-            let groups = if pool == DATA_POOL { 32 } else { 16 };
+            let groups = if pool == DATA_POOL { GROUPS_MIN } else { 16 };
             vec![json!({"prefix": "osd pool create", "pool": pool, "pg_num": groups, "size": 1})]
         }
         // Ceph itself sets the minimum for I/O: two of three copies, or one of two.
@@ -88,13 +87,15 @@ fn commands(order: Order) -> Vec<Value> {
             json!({"prefix": "osd pool set", "pool": pool, "var": "size", "val": copies.to_string(), "yes_i_really_mean_it": true}),
         ],
         Order::CreateFileSystem => vec![
-            setting("mon_osd_blocklist_default_expire", TEN_YEARS_S),
+            setting("mon_osd_blocklist_default_expire", BLOCKLIST_S),
             json!({"prefix": "fs new", "fs_name": FILE_SYSTEM, "metadata": METADATA_POOL, "data": DATA_POOL}),
             of_fs("allow_standby_replay", "true"),
             of_fs("allow_new_snaps", "false"),
             of_fs("max_file_size", &(64_u64 << 40).to_string()),
         ],
-        Order::Hold { node, is_held } => {
+        Order::SetGroups(groups) => [("pg_autoscale_mode", "off".into()), ("pg_num", groups.to_string())]
+.map(|(name, value)| json!({"prefix": "osd pool set", "pool": DATA_POOL, "var": name, "val": value})).into(),
+Order::Hold { node, is_held } => {
             let prefix = if is_held { "osd set-group" } else { "osd unset-group" };
             vec![json!({"prefix": prefix, "flags": "noout", "who": [host_name(node)]})]
         }

@@ -340,7 +340,11 @@ impl AdminApi {
         }
         let (osds, latest) =
             (Monitors::read(&self.controller).await?.1.osds, Latest::of(&self.controller));
-        let is_meant = |name: &str| request.all || name == request.disk;
+        let named = v1::DevicePath { path: request.disk.clone() };
+        let call = within(call_timeout(&self.controller), named.clone());
+        let resolved = async { agent(&self.controller, node)?.find_device(call).await }.await;
+        let disk = resolved.map_or(named, tonic::Response::into_inner).path;
+        let is_meant = |name: &str| request.all || name == disk;
         let by_name = osds
             .iter()
             .filter(|it| it.node == Some(node) && is_meant(&format!("osd.{}", it.id)))
@@ -352,7 +356,7 @@ impl AdminApi {
             BTreeMap::from_iter(by_name.chain(by_device).map(|it| (it.clone(), weight(it))));
         match bytes.len() {
             0 if !request.all => Err(Status::not_found(
-                "no disk of this node is listed under that name; give its OSD or device as `bell storage ceph disks` shows it, not a link",
+                "no disk of this node is listed under that name; give its OSD or device as `bell storage ceph disks` shows it",
             )),
             2.. if !request.all => Err(Status::failed_precondition(
                 "two disks have had that device name; give a name such as osd.3",

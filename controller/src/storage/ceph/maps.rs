@@ -70,6 +70,9 @@ pub async fn read(monitors: &Monitors) -> Result<Snapshot, Status> {
         quorum: items(&status["quorum_names"]).filter_map(|it| node_of(text(it))).collect(),
         osds: osds(&osd_map, &crush),
         pools: pools.map(|it| (text(&it["pool_name"]).into(), pool(it))).collect(),
+        groups: items(&osd_map["pools"])
+            .find(|it| it["pool_name"] == DATA_POOL)
+            .map_or(0, |it| number(&it["pg_num_target"]) as u32),
         has_file_system: number(&file_system["max_file_size"]) > FILE_BYTES_DEFAULT,
         has_active_mds: servers.iter().any(|it| it["state"] == "up:active"),
         mds: servers.into_iter().filter_map(host).collect(),

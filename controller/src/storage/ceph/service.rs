@@ -32,15 +32,14 @@ serve_scoped! {
 fn describe(controller: &Controller) -> Option<v1::CephState> {
     let (seen, state) = (Latest::of(controller).seen.unwrap_or_default(), controller.state());
     let ceph = state.ceph.as_ref()?;
-    let health = &ceph.health;
+    let health = state.current_ceph_health()?;
     let is_growing = (1..seen.possible_copies()).contains(&health.copies);
     Some(v1::CephState {
         health: health.condition.as_str().into(),
         redundancy: health.redundancy()
             + if is_growing { "; more copies are being made" } else { "" },
         copies: health.copies,
-        tolerates_host_loss: health.tolerates_host_loss()
-            && health.serving.iter().all(|it| state.has_ceph(*it)),
+        tolerates_host_loss: health.tolerates_host_loss(),
         problems: health.problems.clone(),
         path: ceph.path.display().to_string(),
         network: ceph.network.map(|it| it.to_string()).unwrap_or_default(),

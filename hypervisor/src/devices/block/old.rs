@@ -17,7 +17,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use bellwether_broker::fs::{DataMap, clone_file};
+use bellwether_broker::fs::{DataMap, clone_file, may_be_cephfs};
 use bellwether_statefile::{AlignedBuf, SpaceReserve};
 
 /// The unit of copying. The guest's first write to a block waits until that block has been copied.
@@ -33,6 +33,7 @@ pub struct OldContent {
     /// The disk's length at the checkpoint's instant.
     bytes: u64,
     room: SpaceReserve,
+    written_bytes: AtomicU64,
     /// A bit for each block, set once the block has been copied.
     copied: Vec<AtomicU64>,
     /// Set if the file system cloned the whole disk (reflink).
@@ -49,6 +50,7 @@ impl OldContent {
         let words = bytes.div_ceil(BLOCK).div_ceil(64);
         Ok(Self {
             room: SpaceReserve::of(&to),
+            written_bytes: AtomicU64::new(0),
             to,
             bytes,
             copied: (0..words).map(|_| AtomicU64::new(0)).collect(),
@@ -100,6 +102,10 @@ impl OldContent {
         }
         self.to.sync_all()?;
         self.check()?;
+        // CephFS reports every file as fully allocated.
+        if may_be_cephfs(&self.to) {
+            return Ok(self.written_bytes.load(Ordering::Relaxed));
+        }
         Ok(self.to.metadata()?.blocks() * 512)
     }
 
@@ -136,6 +142,7 @@ impl OldContent {
         disk.read_exact_at(data, offset)?;
         if !is_zero(data) {
             self.room.take(&self.to, data.len() as u64)?;
+            self.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
             self.to.write_all_at(data, offset)?;
         }
         self.copied[(block / 64) as usize].fetch_or(1 << (block % 64), Ordering::Release);

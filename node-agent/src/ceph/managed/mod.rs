@@ -41,7 +41,7 @@ struct Known {
     can_run_monitor: bool,
     /// The ID of this node's client, while the file system is mounted.
     client: Option<u64>,
-    has_mount_failed: bool,
+
     reserved_mib: u64,
     /// The last failure of each step, by the step's name.
     problems: BTreeMap<&'static str, String>,
@@ -76,13 +76,21 @@ impl std::fmt::Debug for Managed {
 }
 
 impl Managed {
-    pub fn open(node: Arc<Node>, settings: &AgentConfig) -> Result<Arc<Self>> {
+    pub fn open(node: Arc<Node>, settings: &AgentConfig) -> Arc<Self> {
         let dir = CephDir::beside(&node.own_files.data_dir);
         let path = dir.path().join(CONFIG_FILE);
-        let stored =
-            if path.exists() { std::fs::read(&path).context("read", &path)? } else { Vec::new() };
+        let read = || {
+            v1::CephConfig::decode(&*std::fs::read(&path).context("read", &path)?)
+                .context("read", &path)
+        };
+        let stored = path.exists().then(read).and_then(|it| {
+            it.inspect_err(
+                |error| tracing::warn!(%error, "waiting for the leader to configure Ceph again"),
+            )
+            .ok()
+        });
         let managed = Self {
-            config: watch::Sender::new(v1::CephConfig::decode(&*stored).context("read", &path)?),
+            config: watch::Sender::new(stored.unwrap_or_default()),
             ceph: Connection::new(dir.conf(), node.allow(COMMAND_TIMEOUT)),
             settings: settings.clone(),
             known: Mutex::default(),
@@ -90,8 +98,8 @@ impl Managed {
             node,
             dir,
         };
-        managed.note_disks()?;
-        Ok(Arc::new(managed))
+        managed.note("disks", managed.note_disks());
+        Arc::new(managed)
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {

@@ -20,7 +20,7 @@ use super::settings::Key;
 use crate::ceph::client_at;
 use crate::ceph::command::FsDump;
 
-/// The file with the address of this node's client.
+/// The file with the address of this node's client, and the ID of the boot in which it was mounted.
 const CLIENT_FILE: &str = "client-address";
 
 #[derive(Deserialize)]
@@ -60,22 +60,26 @@ pub fn check_mount_point(path: &str) -> Result<()> {
 impl Managed {
     pub(super) async fn ensure_mount(self: &Arc<Self>) -> Result<()> {
         let (path, fuse) = (self.config().path, format!("client.{FILE_SYSTEM}"));
-        let last_client = std::fs::read_to_string(self.dir.path().join(CLIENT_FILE)).ok();
+        let stored = std::fs::read_to_string(self.dir.path().join(CLIENT_FILE)).unwrap_or_default();
+        let (last_client, boot) = stored.split_once(' ').unzip();
+        // A client that was only detached, by `umount --lazy`, may still serve running VMs.
+        let mut is_dead = boot != Some(&self.node.boot_id.to_string());
         match mounted_at(&path)?.as_deref() {
             // An evicted ceph-fuse cannot lock its files again, so it is replaced.
             Some("fuse.ceph-fuse")
-                if self.find(&fuse).await?.is_none() || self.is_evicted(&last_client).await =>
+                if self.find(&fuse).await?.is_none() || self.is_evicted(last_client).await =>
             {
                 self.stop(&fuse, Signal::KILL).await?;
                 unmount(&path, UnmountFlags::DETACH).context("unmount", path.as_ref())?;
+                is_dead = true;
             }
             Some("ceph" | "fuse.ceph-fuse") => return self.blocking(Self::use_mount).await,
             _ => {}
         }
         self.known().client = None;
         // After a power cut of all hosts, the MDS would wait 45 s for the old clients.
-        if let Some(address) = last_client {
-            self.blocklist(&address).await?;
+        if let Some(address) = last_client.filter(|_| is_dead) {
+            self.blocklist(address).await?;
             self.dir.remove(CLIENT_FILE)?;
         }
         let is_served = self.ceph.ask::<FsDump>("", "fs dump").await?.serving().is_ok();
@@ -89,7 +93,7 @@ impl Managed {
         Ok(())
     }
 
-    async fn is_evicted(&self, client: &Option<String>) -> bool {
+    async fn is_evicted(&self, client: Option<&str>) -> bool {
         let Some(address) = client else { return false };
         self.ceph
             .ask::<Blocklisted>("", "osd dump")
@@ -103,12 +107,8 @@ impl Managed {
         let path = Path::new(&config.path);
         check_mount_point(&config.path)?;
         std::fs::create_dir_all(path).context("create", path)?;
-        // The kernel needs 30 s to give up on a dead monitor, so begin with the one that can only die with this host.
-        let has_failed = self.known().has_mount_failed;
-        let own = Some(self.address(&config.network)?).filter(|_| self.is_monitor() && !has_failed);
-        let monitors = own.map_or_else(|| self.monitors(), |it| vec![it]);
         let monitors = Vec::from_iter(
-            monitors.into_iter().map(|it| SocketAddr::new(it, MONITOR_PORTS[1]).to_string()),
+            self.monitors().into_iter().map(|it| SocketAddr::new(it, MONITOR_PORTS[1]).to_string()),
         );
         let options = format!(
             "name={FILE_SYSTEM},secret={},fsid={},recover_session=clean",
@@ -124,10 +124,7 @@ impl Managed {
             &*options,
         ) {
             Err(Errno::NODEV) => Ok(false),
-            mounted => {
-                self.known().has_mount_failed = mounted.is_err();
-                mounted.map(|()| true).context("mount", path)
-            }
+            mounted => mounted.map(|()| true).context("mount", path),
         }
     }
 
@@ -157,7 +154,8 @@ impl Managed {
                 *self.known().client.insert(client.id)
             }
         };
-        let address = self.known().sessions.get(&id).cloned();
+        let address =
+            self.known().sessions.get(&id).map(|it| format!("{it} {}", self.node.boot_id));
         address.map_or(Ok(()), |it| self.dir.write(CLIENT_FILE, it.as_bytes(), 0o600).map(drop))
     }
 }

@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bellwether_ceph::Result;
+use bellwether_ceph::host::{MONITOR_PORTS, command, run};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use bellwether_types::ceph::{FILE_SYSTEM, host_name};
@@ -37,6 +38,17 @@ async fn answers(address: &str) -> bool {
         .await
         .err()
         .is_none_or(|it| it.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// Closes the connection of the kernel's client to a monitor, so that it chooses another at once instead of after 30 s.
+/// Until then it would not learn of a new MDS, which would keep all other clients waiting for it.
+async fn leave_monitor(address: &str) {
+    let Ok(address) = address.parse() else { return };
+    let monitor = SocketAddr::new(address, MONITOR_PORTS[1]).to_string();
+    let close = move || run(command("ss").args(["--kill", "--tcp", "--numeric", "dst", &monitor]));
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(close).await {
+        tracing::warn!(%error, "cannot close the connection to a lost monitor");
+    }
 }
 
 impl Managed {
@@ -78,9 +90,8 @@ impl Managed {
         let mut reported = BTreeSet::new();
         loop {
             sleep(self.node.allow(ROUND) / 5).await;
-            let lost = Vec::from_iter(
-                self.config().hosts.into_iter().filter(|it| self.is_monitor() && self.is_lost(it)),
-            );
+            let lost =
+                Vec::from_iter(self.config().hosts.into_iter().filter(|it| self.is_lost(it)));
             reported.retain(|node| lost.iter().any(|it| it.node == *node));
             for host in &lost {
                 if !reported.contains(&host.node) && self.report_loss(host).await.is_ok() {
@@ -91,6 +102,12 @@ impl Managed {
     }
 
     async fn report_loss(&self, host: &v1::CephPeer) -> Result<()> {
+        if host.is_monitor {
+            leave_monitor(&host.address).await;
+        }
+        if !self.is_monitor() {
+            return Ok(());
+        }
         let name = host_name(NodeId(host.node));
         let (osds, servers, manager) = tokio::try_join!(
             self.osds(),

@@ -56,6 +56,11 @@ impl HostManagedCeph for ManagedCephService {
         reply(self.0.blocking(Managed::unused_devices).await)
     }
 
+    async fn find_device(&self, request: Request<v1::DevicePath>) -> Reply<v1::DevicePath> {
+        let found = self.0.blocking(move |_| Device::at(request.get_ref().path.as_ref())).await;
+        reply(found.map(|it| v1::DevicePath { path: it.path.display().to_string() }))
+    }
+
     async fn reserve_device(
         &self,
         request: Request<v1::ReserveDeviceRequest>,

@@ -137,8 +137,20 @@ impl State {
         let refuse = |why: String| {
             Err(Rejection::conflict(format!("cannot move the default storage: {why}")))
         };
+        // Only for managed Ceph does the cluster know that every node sees the same directory.
         if self.nodes.len() > 1 {
-            return refuse("the cluster has more than one node".into());
+            if !self.is_on_ceph(to) {
+                return refuse(
+                    "the cluster has more than one node, and the directory is not on managed Ceph"
+                        .into(),
+                );
+            }
+            if let Some(node) = self.nodes.values().find(|it| !self.has_ceph(it.id)) {
+                return refuse(format!(
+                    "{} is not online, or has not mounted Ceph; see `bell storage ceph status`",
+                    node.name
+                ));
+            }
         }
         if let Some(name) = self.dr.replications.values().next().map(|it| &it.name) {
             return refuse(format!("{name} is replicated; run `bell replication disable {name}`"));

@@ -5,7 +5,7 @@ use std::path::Path;
 use bellwether_types::NodeId;
 
 use super::{CephCondition, Health};
-use crate::state::{State, Vm};
+use crate::state::{Node, State, Vm};
 
 impl State {
     fn ceph_health(&self) -> Option<&Health> {
@@ -22,6 +22,11 @@ impl State {
 
     pub fn uses_ceph(&self, vm: &Vm) -> bool {
         self.is_default_on_ceph() || vm.spec.disks.iter().any(|it| self.is_on_ceph(&it.path))
+    }
+
+    /// All nodes except the witnesses.
+    pub fn compute_nodes(&self) -> impl Iterator<Item = &Node> + Clone {
+        self.nodes.values().filter(|it| !it.is_witness())
     }
 
     /// Whether a node has a disk or a monitor of Ceph.
@@ -45,16 +50,33 @@ impl State {
         self.uses_ceph(vm) && !self.ceph_health().is_some_and(is_ready)
     }
 
-    /// Checks that Ceph has all its copies and daemons. The last health counts only if no host has gone down since.
+    /// The health to show and to rely on. The last round's verdict counts only if no host has gone down since.
+    pub fn current_ceph_health(&self) -> Option<Health> {
+        let mut health = self.ceph_health()?.clone();
+        let absent = health.serving.iter().find(|it| !self.has_ceph(**it));
+        if let Some(node) = absent.filter(|_| health.condition == CephCondition::Healthy) {
+            let name = self.node_name(*node);
+            health.problems.insert(0, format!("{name} is not online, or has not mounted Ceph yet"));
+            (health.condition, health.needed) = (CephCondition::Degraded, health.serving.clone());
+        }
+        Some(health)
+    }
+
+    /// Checks that Ceph has all its copies and daemons.
     pub(crate) fn check_ceph_whole(&self) -> Result<(), String> {
-        let Some(health) = self.ceph_health() else { return Ok(()) };
-        if health.condition != CephCondition::Healthy {
-            return Err(health.summary());
-        }
-        match health.serving.iter().find(|it| !self.has_ceph(**it)) {
-            Some(node) => Err(format!("Ceph is not back on {}", self.node_name(*node))),
-            None => Ok(()),
-        }
+        let unhealthy =
+            self.current_ceph_health().filter(|it| it.condition != CephCondition::Healthy);
+        unhealthy.map_or(Ok(()), |it| Err(it.summary()))
+    }
+
+    /// A warning about moving data to a storage on a Ceph that cannot lose a host.
+    pub fn ceph_warning(&self, storage: &str) -> Option<String> {
+        self.storage(storage).ok().filter(|it| self.is_on_ceph(&it.path))?;
+        let health = self.current_ceph_health().filter(|it| !it.tolerates_host_loss())?;
+        Some(format!(
+            "storage {storage} cannot lose a host now. Redundancy: {}",
+            health.redundancy()
+        ))
     }
 
     /// Checks that Ceph's I/O would continue without a node's host.

@@ -6,6 +6,11 @@ use super::snapshot::{DATA_POOL, Data, METADATA_POOL, Reports, Snapshot};
 use super::{CephHost, MONITORS_WANTED, ManagedCeph};
 use crate::state::State;
 
+/// The placement groups of a new data pool.
+pub const GROUPS_MIN: u32 = 32;
+/// With three copies, an OSD then holds 30 to 60 groups, which leaves room for the removal of most disks.
+const GROUPS_PER_OSD: u32 = 20;
+
 /// A change of Ceph. Each can be repeated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Order {
@@ -15,6 +20,8 @@ pub enum Order {
         copies: u32,
     },
     CreateFileSystem,
+    /// Raises the number of the data pool's placement groups.
+    SetGroups(u32),
     /// Sets or clears `noout` for a host.
     Hold {
         node: NodeId,
@@ -112,6 +119,12 @@ pub(super) fn orders(state: &State, seen: &Snapshot, is_settled: bool) -> Vec<Or
         if pool.copies < copies || (is_managers && pool.copies != copies) {
             orders.push(Order::SetCopies { pool: name.clone(), copies });
         }
+    }
+    // Ceph's autoscaler waits for data, and does not load on Debian 13.
+    let osds = seen.osds.iter().filter(|it| it.takes_data()).count() as u32;
+    let groups = 1 << (osds * GROUPS_PER_OSD).ilog2();
+    if groups > seen.groups.max(GROUPS_MIN) && is_settled && seen.data == Data::Complete {
+        orders.push(Order::SetGroups(groups));
     }
     for node in seen.host_bytes(|_| true).into_keys() {
         let is_held = state.shutdown.cluster.is_some()

@@ -54,6 +54,8 @@ pub struct Snapshot {
     pub osds: Vec<Osd>,
     /// The file system's pools, and the manager's.
     pub pools: BTreeMap<String, Pool>,
+    /// The number of placement groups that the data pool has, or is getting.
+    pub groups: u32,
     /// Whether the file system exists, and has our settings.
     pub has_file_system: bool,
     pub has_active_mds: bool,

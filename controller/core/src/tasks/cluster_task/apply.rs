@@ -12,7 +12,7 @@ use crate::tasks::cancel::apply::{ENDED, refused};
 use crate::tasks::cancel::cancelled_by;
 use crate::tasks::exclusion::{Rule, with_remedy};
 use crate::tasks::task::append_to_log;
-use crate::tasks::work::{RESULT, RUNNING_MAX, Target, Work, WorkChange, WorkStep};
+use crate::tasks::work::{Operation, RESULT, RUNNING_MAX, Target, Work, WorkChange, WorkStep};
 use crate::version::TASKS;
 
 impl State {
@@ -227,7 +227,7 @@ impl State {
     }
 
     /// Adds a sentence to the task's log, and raises it as an event. A task of the kind `Work` gets no event here,
-    /// because its result raises its own events.
+    /// because its result raises its own events. A change of Ceph's disks has no result in the state, and so gets them.
     fn announce(
         &mut self,
         at: u64,
@@ -240,7 +240,10 @@ impl State {
         let name = if is_work { &task.subject } else { task.kind.noun() };
         let text = format!("{name} {}", predicate(task));
         append_to_log(&mut task.log, at, text.clone());
-        if !is_work {
+        let changes_ceph = task.work.as_ref().is_some_and(|it| {
+            matches!(it.operation, Operation::AddCephDisk | Operation::RemoveCephDisk)
+        });
+        if !is_work || (changes_ceph && level == Level::Info) {
             self.event(at, level, EventSubject { task: Some(id), ..EventSubject::default() }, text);
         }
     }

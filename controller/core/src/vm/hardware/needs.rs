@@ -106,8 +106,7 @@ pub fn reserved_mib(spec: &Spec) -> u64 {
 impl State {
     /// The newest machine revision that the controllers and all registered nodes support.
     pub fn newest_revision(&self) -> Revision {
-        let mut known =
-            self.nodes.values().filter(|node| node.boot_id.is_some() && !node.is_witness());
+        let mut known = self.compute_nodes().filter(|node| node.boot_id.is_some());
         if self.version >= crate::version::REVISIONS
             && known.all(|node| Need::Revision.is_met_by(node))
         {
