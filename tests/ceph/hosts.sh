@@ -9,6 +9,7 @@
 #   hosts.sh DIR freeze N            cut both networks, and stop its processes
 #   hosts.sh DIR thaw N
 #   hosts.sh DIR off N               cut both networks, and then kill it, so that no connection is reset
+#   hosts.sh DIR crash N             kill its agent and controller, and start them again
 #   hosts.sh DIR break N sdb|sdc     make a disk fail
 #   hosts.sh DIR down                end everything
 #
@@ -109,6 +110,18 @@ end() {
     while [ -e "/proc/$pid" ]; do sleep 0.05; done
 }
 
+start_bellwether() {
+    [ "$n" = 1 ] && again=setup || again=join
+    on "$n" setsid -f bell $again --dir /srv/bw --timeout 10m </dev/null >>"$dir/$n.out" 2>&1
+}
+
+crash() {
+    local pid
+    for pid in $(on "$n" pgrep --full '^[^ ]*bellwether-(agent|controller) run'); do
+        on "$n" sh -c "kill -KILL $pid; tail --pid $pid --follow --sleep-interval 0.05 /dev/null"
+    done
+}
+
 case $verb in
 init) init ;;
 reap) tail --pid "$OWNER_PID" --follow /dev/null && exec "$self" "$dir" down ;;
@@ -122,16 +135,14 @@ boot)
     start "$n"
     plug management 81
     plug storage 82
-    if [ -e "$dir/$n/bw/agent" ]; then
-        [ "$n" = 1 ] && again=setup || again=join
-        on "$n" setsid -f bell $again --dir /srv/bw --timeout 10m </dev/null >>"$dir/$n.out" 2>&1
-    fi
+    [ ! -e "$dir/$n/bw/agent" ] || start_bellwether
     ;;
 on) on "$n" "$@" ;;
 cut | heal) $verb "$@" ;;
 freeze) cut management storage && on "$n" sh -c 'kill -STOP -1' ;;
 thaw) on "$n" sh -c 'kill -CONT -1' && heal management storage ;;
 off) cut management storage && end "$n" && rm -rf "$dir/$n/bw/run" ;;
+crash) crash && start_bellwether ;;
 break) truncate --size 0 "$dir/$n.$1" && on "$n" losetup --set-capacity "/dev/$1" ;;
 down) for file in "$dir"/*.pid; do end "$(basename "$file" .pid)"; done ;;
 *) exec "$self" ;;

@@ -190,7 +190,7 @@ impl Hosts {
 
     /// Checks that a guest never ran twice, and that no acknowledged record was lost. It stops the VM.
     pub fn check_journal(&self, watch: &Watch) -> Result<()> {
-        self.bell(&format!("vm stop {}", watch.vm_id()))?;
+        self.bell(&format!("vm stop --yes {}", watch.vm_id()))?;
         self.on(1, &format!("head --bytes 4M {} >/srv/journal", self.disk_of(watch.vm_id())?))?;
         let journal = Journal::scan(&self.dir.join("1/journal"))?;
         let (bad, lost) = (journal.bad, journal.lost(watch.acknowledged()));

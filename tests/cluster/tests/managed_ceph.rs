@@ -59,7 +59,7 @@ async fn with_servers_an_existing_cluster_leaves_its_storage() -> Result<()> {
     (2..=3).try_for_each(|host| hosts.join(host, ""))?;
     let guests = [hosts.guest("one", 2).await?, hosts.guest("other", 1).await?];
     unharmed(&guests, adds_ceph(&hosts)).await?;
-    hosts.bell("vm stop one other")?;
+    hosts.bell("vm stop --yes one other")?;
     hosts.bell(&format!("storage move default --to {STORAGE}"))?;
     std::fs::rename(old, hosts.dir.join("gone"))?;
     hosts.bell("vm start one other")?;
@@ -71,18 +71,34 @@ async fn with_servers_an_existing_cluster_leaves_its_storage() -> Result<()> {
     hosts.finish()
 }
 
+/// Kills all agents and controllers at a random instant of a task, which must still succeed.
+async fn with_a_crash(hosts: &Hosts, command: &str) -> Result<()> {
+    let task =
+        eventually("the task to begin", || hosts.bell(&format!("storage ceph {command} --detach")))
+            .await?;
+    let delay = Duration::from_millis(u64::from(uuid::Uuid::new_v4().as_fields().0 % 8_000));
+    eprintln!("{command}: a crash after {delay:?}");
+    tokio::time::sleep(delay).await;
+    (1..=3).try_for_each(|host| hosts.act("crash", host))?;
+    eventually("the task to succeed", || hosts.bell(&format!("task wait {}", task["task_id"])))
+        .await
+        .map(drop)
+}
+
 async fn adds_ceph(hosts: &Hosts) -> Result<()> {
     hosts.bell("storage ceph add-disk n1 /dev/sdb --path /srv/bw/cephfs --network 10.82.0.0/24")?;
     let moved = hosts.on(1, "bell vm disk move one --all --to ceph 2>&1")?;
     ensure!(moved.contains("loses all data"), "{moved}");
     for disk in ["n2 /dev/sdb", "n3 /dev/sdb", "n3 /dev/sdc"] {
-        hosts.bell(&format!("storage ceph add-disk {disk}"))?;
+        with_a_crash(hosts, &format!("add-disk {disk}")).await?;
     }
     let groups = format!("{CEPH} osd pool get bellwether-data pg_num | grep 64");
     eventually("more placement groups", || hosts.on(1, &groups)).await?;
     hosts.whole(3).await?;
     // This name is a link.
-    hosts.bell("storage ceph remove-disk n3 /dev/sdc")?;
+    with_a_crash(hosts, "remove-disk n3 /dev/sdc").await?;
+    with_a_crash(hosts, "replace-disk n3 /dev/sdb --with /dev/sdc").await?;
+    ensure!(hosts.on(3, "wipefs /dev/sdb")?.is_empty());
     ensure!(has(&hosts.bell("event list")?, "removal of /dev/sdc on n3"));
     hosts.whole(3).await
 }
@@ -152,7 +168,7 @@ async fn grows(hosts: &Hosts) -> Result<()> {
 fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     let disk_of = |vm| hosts.disk_of(vm);
     hosts.start_vm("big", 1, "1T", "")?;
-    hosts.bell("vm stop big")?;
+    hosts.bell("vm stop --yes big")?;
     // The write is not flushed, and is made on another host than the copy.
     hosts.on(2, &format!("printf far | dd of={} bs=1 seek=900G conv=notrunc", disk_of("big")?))?;
     hosts.bell("vm clone big twin")?;
@@ -162,7 +178,7 @@ fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     hosts.bell("vm start big")?;
     hosts.bell("vm clone big live")?;
     hosts.bell("backup create big")?;
-    hosts.bell("vm stop big")?;
+    hosts.bell("vm stop --yes big")?;
     hosts.bell("backup restore big --latest --as restored")?;
     for vm in ["twin", "live", "restored"] {
         ensure!(
@@ -210,10 +226,12 @@ async fn fails_over(
     move_to(hosts, lost, host).await?;
     move_to(hosts, other, survivor).await?;
     // This connection stands for that of a kernel's client.
-    let to_monitor = format!("ss -Htn state established dst 10.82.0.{host}:6789");
+    let network =
+        if has(&hosts.bell("storage ceph status")?["network"], "10.82") { 82 } else { 81 };
+    let to_monitor = format!("ss -Htn state established dst 10.{network}.0.{host}:6789");
     hosts.on(
         survivor,
-        &format!("setsid -f bash -c 'cat </dev/tcp/10.82.0.{host}/6789' >/dev/null 2>&1"),
+        &format!("setsid -f bash -c 'cat </dev/tcp/10.{network}.0.{host}/6789' >/dev/null 2>&1"),
     )?;
     eventually("a connection", || hosts.on(survivor, &format!("{to_monitor} | grep ."))).await?;
     unharmed(&guests[1..], async {
@@ -243,6 +261,12 @@ async fn starts_cold(hosts: &Hosts, guests: &[Watch]) -> Result<()> {
 }
 
 async fn shuts_down(hosts: &Hosts) -> Result<()> {
+    // An OSD that gets its old address again after the reboot would never come up.
+    ensure!(
+        !hosts
+            .on(1, &format!("{CEPH} osd dump"))?
+            .contains(&format!("/{}]", hosts.on(1, "pidof ceph-osd")?))
+    );
     hosts.bell("cluster shutdown --yes")?;
     for verb in ["off", "boot"] {
         (1..=3).try_for_each(|host| hosts.act(verb, host))?;

@@ -8,6 +8,7 @@ use super::model::Model;
 use crate::TaskKind;
 use crate::access::auth::Secret;
 use crate::command::Change;
+use crate::fencing::eviction::{CephReport, Evictions};
 use crate::storage::ceph::health::Watch;
 use crate::storage::ceph::plan::Order;
 use crate::storage::ceph::removal::Removal;
@@ -212,4 +213,30 @@ fn placement_groups_grow_with_the_disks_and_never_shrink() {
     assert_eq!(it.rounds(6), [Order::SetGroups(128)]);
     it.seen.groups = 256;
     assert_eq!(it.rounds(1), []);
+}
+
+#[test]
+fn an_online_node_is_watched_only_while_a_new_mds_may_be_waiting_for_it() {
+    let (mut it, mut evictions) = (Cluster::with(3), Evictions::default());
+    it.model.state.version = crate::version::MANAGED_CEPH;
+    for node in it.model.state.nodes.values() {
+        let report = CephReport {
+            boot_id: node.boot_id.unwrap(),
+            fsid: "f".into(),
+            clients: vec![node.id.0],
+            can_evict: true,
+        };
+        evictions.record_report(node.id, Some(report));
+    }
+    for change in evictions.client_updates(&it.model.state) {
+        it.model.apply(change);
+    }
+    it.seen.quorum.remove(&NODES[0]);
+    let mut due = |is_reconnecting| {
+        evictions.awaited = Snapshot { is_reconnecting, ..it.seen.clone() }.awaited();
+        let all = evictions.begin(&it.model.state, &crate::config::Timing::default(), it.model.now);
+        Vec::from_iter(all.into_iter().map(|it| (it.node, it.by, it.watch.unwrap().quiet_ms)))
+    };
+    assert_eq!(due(false), []);
+    assert_eq!(due(true), [(NODES[0], NODES[1], 10_000)]);
 }

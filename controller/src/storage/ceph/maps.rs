@@ -74,6 +74,7 @@ pub async fn read(monitors: &Monitors) -> Result<Snapshot, Status> {
             .find(|it| it["pool_name"] == DATA_POOL)
             .map_or(0, |it| number(&it["pg_num_target"]) as u32),
         has_file_system: number(&file_system["max_file_size"]) > FILE_BYTES_DEFAULT,
+        is_reconnecting: servers.iter().any(|it| it["state"] == "up:reconnect"),
         has_active_mds: servers.iter().any(|it| it["state"] == "up:active"),
         mds: servers.into_iter().filter_map(host).collect(),
         held: held.filter_map(|it| node_of(it.0)).collect(),

@@ -163,6 +163,8 @@ async fn round(
         .await
         .inspect_err(|it| tracing::debug!(error = it.message(), "cannot read Ceph"));
     let (monitors, seen) = read.ok().unzip();
+    controller.observed().evictions.awaited =
+        seen.as_ref().map(Snapshot::awaited).unwrap_or_default();
     let latest = Latest { reports: reports.into_iter().collect(), seen };
     let (change, orders) = watch.round(
         &controller.state(),

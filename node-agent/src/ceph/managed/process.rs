@@ -26,6 +26,10 @@ const UNIT_PROPERTIES: [&str; 6] = [
     "OOMScoreAdjust=-600",
 ];
 
+/// Without this variable, a daemon's address contains its PID. If a power cut gives an OSD the same PID again, the
+/// monitors take it for the old process, and it never comes up.
+const RANDOM_ADDRESS: &str = "CEPH_USE_RANDOM_NONCE";
+
 /// The program of a daemon such as `osd.3`.
 fn program_of(name: &str) -> String {
     format!("ceph-{}", name.split('.').next().filter(|it| *it != "client").unwrap_or("fuse"))
@@ -107,13 +111,13 @@ impl Managed {
         self.known().starts.insert(name.into(), (Instant::now(), count + 1));
         let (mut daemon, unit) =
             (self.daemon_command(name), format!("--unit=bellwether-ceph-{name}.service"));
-        daemon.arg("-f").args(arguments);
+        daemon.arg("-f").args(arguments).env(RANDOM_ADDRESS, "1");
         self.blocking(move |this| {
             this.create_data_dir("run")?;
             if this.uses_systemd() {
                 let mut start = command("systemd-run");
                 start
-                    .args([&unit, "--collect"])
+                    .args([&unit, "--collect", &format!("--setenv={RANDOM_ADDRESS}=1")])
                     .args(UNIT_PROPERTIES.map(|it| format!("--property={it}")));
                 return run(start.arg(daemon.get_program()).args(daemon.get_args())).map(drop);
             }

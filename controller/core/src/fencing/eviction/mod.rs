@@ -6,6 +6,7 @@
 //!                                          one of them changes, or Ceph stalls: the next node retries later
 //!                                          none changes: the client is blocklisted --> Evicted
 //!   the node's heartbeat advances -----> no eviction, so that the node can hand its VMs over
+//!   managed Ceph waits for the client -> as for an unreachable node, but with a longer watch
 //!   the node has rebooted -------------> the client is blocklisted at once ----------> Evicted
 //!   Ceph has no session for the client ----------------------------------------------> Gone
 //! ```
@@ -15,7 +16,7 @@
 
 pub(crate) mod apply;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 
@@ -32,6 +33,8 @@ pub const CLIENTS_MAX: usize = 16;
 pub const REPORTED_MAX: usize = 8;
 /// The shortest time for which a node must be seen to write nothing before it is evicted: two storage heartbeats.
 const QUIET_MIN_MS: u64 = 2_000;
+/// The same for a node that is online. A shorter outage of its storage network restarts none of its VMs.
+const QUIET_ONLINE_MS: u64 = 10_000;
 /// The delay between eviction attempts grows by this much with each attempt, up to the maximum below.
 const RETRY_STEP_MS: u64 = 500;
 const RETRY_MAX_MS: u64 = 5_000;
@@ -119,6 +122,8 @@ struct Attempts {
 pub struct Evictions {
     reports: BTreeMap<NodeId, CephReport>,
     attempts: BTreeMap<(NodeId, BootId), Attempts>,
+    /// The nodes for whose clients managed Ceph may be waiting, while it serves no others.
+    pub awaited: BTreeSet<NodeId>,
 }
 
 impl Evictions {
@@ -153,7 +158,15 @@ impl Evictions {
     /// The evictions to carry out now. An eviction is not returned again until [`Self::end`] has been called for it.
     pub fn begin(&mut self, state: &State, timing: &Timing, now: u64) -> Vec<Eviction> {
         let mut lost: BTreeMap<(NodeId, BootId, &str), Vec<u64>> = BTreeMap::new();
-        for client in state.ceph_clients.iter().filter(|client| is_lost(state, client, now)) {
+        let is_awaited = |it: &CephClient| {
+            self.awaited.contains(&it.node)
+                && state.is_default_on_ceph()
+                && is_online_in(state, it.node, it.boot_id)
+                && !state.withholds_eviction(it.node, now)
+        };
+        for client in
+            state.ceph_clients.iter().filter(|it| is_lost(state, it, now) || is_awaited(it))
+        {
             let key = (client.node, client.boot_id, client.fsid.as_str());
             lost.entry(key).or_default().push(client.id);
         }
@@ -173,6 +186,7 @@ impl Evictions {
 
     /// Records that an attempt has ended, with any result, and schedules the next one.
     pub fn end(&mut self, eviction: &Eviction, now: u64) {
+        self.awaited.remove(&eviction.node);
         let attempts = self.attempts.entry((eviction.node, eviction.boot_id)).or_default();
         let delay_ms = attempts.ended.saturating_mul(RETRY_STEP_MS).min(RETRY_MAX_MS);
         let not_before = now.saturating_add(delay_ms);
@@ -233,5 +247,6 @@ fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Optio
     // their failover.
     let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
     let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
-    Some(Watch { quiet_ms: quiet_ms.max(QUIET_MIN_MS), vms: vms.iter().map(|vm| vm.id).collect() })
+    let min_ms = if is_online_in(state, node, boot_id) { QUIET_ONLINE_MS } else { QUIET_MIN_MS };
+    Some(Watch { quiet_ms: quiet_ms.max(min_ms), vms: vms.iter().map(|vm| vm.id).collect() })
 }

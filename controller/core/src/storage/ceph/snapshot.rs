@@ -59,6 +59,8 @@ pub struct Snapshot {
     /// Whether the file system exists, and has our settings.
     pub has_file_system: bool,
     pub has_active_mds: bool,
+    /// Whether a new MDS waits for clients to reconnect.
+    pub is_reconnecting: bool,
     /// The nodes with an active or standby MDS.
     pub mds: BTreeSet<NodeId>,
     /// The nodes whose data is not rebuilt elsewhere while they are down.
@@ -107,6 +109,11 @@ impl Snapshot {
     /// The number of copies that the working disks allow.
     pub fn possible_copies(&self) -> u32 {
         super::COPIES_MAX.min(self.host_bytes(Osd::takes_data).len() as u32)
+    }
+
+    /// The nodes for which a new MDS may be waiting. Its predecessor's host had a monitor.
+    pub fn awaited(&self) -> BTreeSet<NodeId> {
+        self.monitors.difference(&self.quorum).copied().filter(|_| self.is_reconnecting).collect()
     }
 
     pub fn rebuilt_percent(&self) -> Option<u32> {

@@ -6,6 +6,7 @@ use super::Operation;
 use crate::choice::Choose;
 use crate::driver::{SITE_NAMES, Scope, Soak};
 use crate::model::{Model, Vm};
+use crate::release::V0_3;
 use crate::setup::BASE_IMAGE;
 
 const SCOPE: Scope = Scope::BothSites;
@@ -17,7 +18,16 @@ pub const OPERATIONS: &[Operation] = &[
 
 async fn at_own_site(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|_| true)?;
-    let line = soak.rng.one_of(mistakes(&soak.model, &vm))?;
+    let mut lines = mistakes(&soak.model, &vm);
+    if soak.release >= V0_3 {
+        let ceph = [
+            "add-disk node1 /dev/null",
+            "remove-disk node1 --all",
+            "replace-disk node1 osd.0 --with /dev/null",
+        ];
+        lines.extend(ceph.map(|it| format!("storage ceph {it}")));
+    }
+    let line = soak.rng.one_of(lines)?;
     soak.refused(vm.site, &line).await
 }
 
