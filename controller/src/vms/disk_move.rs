@@ -68,7 +68,7 @@ impl AdminApi {
             request.disk.clone_from(first);
         }
         request.vm = vm.id.to_string();
-        task.progress.warn(Vec::from_iter(self.controller.state().ceph_warning(&request.storage)));
+        done.move_notes.extend(self.controller.state().ceph_warning(&request.storage));
         let plan = Plan { vm, sources, request };
         self.check_move(&plan).await?;
         let mut new = NewVolumes::of_task(task);

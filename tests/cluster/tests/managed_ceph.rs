@@ -41,6 +41,7 @@ async fn with_servers_two_hosts_and_a_witness_change_their_disks() -> Result<()>
     grows(&hosts).await?;
     cases.run("sparse copies", async { copies_only_the_data(&hosts) }).await;
     let guests = [hosts.guest("one", 2).await?, hosts.guest("other", 1).await?];
+    hosts.refuses(1, "bell vm migrate one --to n3", "a witness")?;
     cases.run("a power cut", fails_over(&hosts, &guests, 2, ["off", "boot"])).await;
     cases.run("a dead disk", unharmed(&guests, replaces_a_disk(&hosts))).await;
     cases.run("a full storage", unharmed(&guests, reports_full(&hosts))).await;

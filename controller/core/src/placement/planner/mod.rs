@@ -500,6 +500,9 @@ fn refuse_outright(node: &Node, request: &PlacementRequest<'_>) -> Result<(), Re
     if request.wanted.is_some_and(|wanted| wanted != node.id) {
         return Err(Reason::NotWanted);
     }
+    if node.is_witness() {
+        return Err(Reason::Witness);
+    }
     if !node.is_online() {
         return Err(Reason::NotOnline(node.phase(0).as_str()));
     }

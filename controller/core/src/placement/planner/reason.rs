@@ -15,6 +15,7 @@ use crate::vm::hardware::needs::Need;
 pub enum Reason {
     NotWanted,
     NotOnline(&'static str),
+    Witness,
     Cordoned,
     Quarantined,
     NotAnOwner,
@@ -39,6 +40,7 @@ impl fmt::Display for Reason {
             Self::NotWanted => f.write_str(NOT_WANTED),
             Self::NotOnline("unknown") => f.write_str("unreachable"),
             Self::NotOnline(phase) => f.write_str(phase),
+            Self::Witness => write!(f, "a witness, which runs no VMs"),
             Self::Cordoned => write!(f, "draining or in maintenance"),
             Self::Quarantined => write!(f, "quarantined after repeated failures"),
             Self::NotAnOwner => write!(f, "not among the VM's possible owners"),
