@@ -72,7 +72,8 @@ async fn with_servers_an_existing_cluster_leaves_its_storage() -> Result<()> {
     hosts.finish()
 }
 
-/// Kills all agents and controllers at a random instant of a task, which must still succeed.
+/// Kills all agents and controllers at a random instant of a task, which must still succeed. It does so again when
+/// the task has erased a disk of the third host.
 async fn with_a_crash(hosts: &Hosts, command: &str) -> Result<()> {
     let task =
         eventually("the task to begin", || hosts.bell(&format!("storage ceph {command} --detach")))
@@ -81,9 +82,13 @@ async fn with_a_crash(hosts: &Hosts, command: &str) -> Result<()> {
     eprintln!("{command}: a crash after {delay:?}");
     tokio::time::sleep(delay).await;
     (1..=3).try_for_each(|host| hosts.act("crash", host))?;
-    eventually("the task to succeed", || hosts.bell(&format!("task wait {}", task["task_id"])))
-        .await
-        .map(drop)
+    if let ["remove-disk" | "replace-disk", "n3", disk, ..] = Vec::from_iter(command.split(' '))[..]
+    {
+        hosts.on(3, &format!("while wipefs {disk} | grep -q .; do sleep 0.1; done"))?;
+        (1..=3).try_for_each(|host| hosts.act("crash", host))?;
+    }
+    eventually("a leader", || hosts.bell("node list")).await?;
+    hosts.bell(&format!("task wait {}", task["task_id"])).map(drop)
 }
 
 async fn adds_ceph(hosts: &Hosts) -> Result<()> {
@@ -99,7 +104,7 @@ async fn adds_ceph(hosts: &Hosts) -> Result<()> {
     // This name is a link.
     with_a_crash(hosts, "remove-disk n3 /dev/sdc").await?;
     with_a_crash(hosts, "replace-disk n3 /dev/sdb --with /dev/sdc").await?;
-    ensure!(hosts.on(3, "wipefs /dev/sdb")?.is_empty());
+
     ensure!(has(&hosts.bell("event list")?, "removal of /dev/sdc on n3"));
     hosts.whole(3).await
 }

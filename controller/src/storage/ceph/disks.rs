@@ -45,6 +45,8 @@ const DEVICE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A new disk may take this many timeouts of a call to come up: ten minutes by default.
 const START_CALLS: u32 = 100;
 const CHECKED: &str = "checked";
+const CREATED: &str = "create";
+const EMPTIED: &str = "emptied";
 const NEW_OSD: &str = "new OSD";
 const OLD_OSDS: &str = "old OSDs";
 
@@ -127,8 +129,10 @@ impl AdminApi {
             .fill(&mut keys.0)
             .map_err(|_| Status::internal("there are no random numbers"))?;
         let create = ManagedChange::Create { fsid, keys, path: path.clone(), network };
-        task.commit(Step::new("create", &()).cannot_be_undone(), Change::ManagedCeph(create))
-            .await?;
+        if task.value(CREATED).is_none() {
+            task.commit(Step::new(CREATED, &()).cannot_be_undone(), Change::ManagedCeph(create))
+                .await?;
+        }
         self.await_disk(task, node.id, &uuid).await?;
         let add = || async {
             if needs_storage() { self.add_storage(storage.clone()).await.map(drop) } else { Ok(()) }
@@ -311,9 +315,11 @@ impl AdminApi {
                 self.change_ceph(ManagedChange::Retire { node: node.id, is_retired: true }).await?;
             }
             task.unless_cancelled(persist(task, || self.empty(&removal))).await?;
-            task.note(Step::new("emptied", &()).cannot_be_undone()).await
+            task.note(Step::new(EMPTIED, &()).cannot_be_undone()).await
         };
-        if let Err(status) = emptied.await {
+        if task.value(EMPTIED).is_none()
+            && let Err(status) = emptied.await
+        {
             persist(task, || self.refill(node.id, &weights)).await?;
             return Err(status);
         }
