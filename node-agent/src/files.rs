@@ -328,11 +328,13 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CopyStorageRequest>,
     ) -> Answered<v1::Done> {
+        let from = PathBuf::from(&request.get_ref().from);
         let (to, attempt) = parse_storage_copy(request.into_inner())?;
         let lane = Lane::Work(Some(to.clone()));
-        let finished = self
-            .threads
-            .run(lane, move |report| volume::finish_storage_copy(&to, &attempt, report));
+        let finished = self.threads.run(lane, move |report| {
+            crate::recovery::relocation::mark(&from, &to);
+            volume::finish_storage_copy(&to, &attempt, report)
+        });
         finished.await.map(done)
     }
 

@@ -23,25 +23,24 @@ struct Args {
 #[tokio::main]
 async fn main() -> Result<()> {
     let args = Args::parse();
-    let hosts = Hosts::boot("ceph_fast_failover = false")?;
-    hosts.form().await?;
-    hosts.on(1, &format!("{CEPH} fs set bellwether allow_standby_replay false"))?;
-    let stock = lose_first_host(&hosts, 1).await?;
-    hosts.finish()?;
-
-    let hosts = Hosts::boot("")?;
-    hosts.form().await?;
-    let managed = lose_first_host(&hosts, 1).await?;
-    let load = under_load(&hosts, args.load_minutes).await?;
-    hosts.finish()?;
-
-    let hosts = Hosts::boot("")?;
-    hosts.form().await?;
-    let thirty = lose_first_host(&hosts, 30).await?;
-
-    hosts.finish()?;
-
-    let result = json!({"stock": stock, "managed": managed, "managed_30": thirty, "load": load});
+    let mut result = json!({});
+    for (name, count, size) in [
+        ("managed_30", 30, "256M"),
+        ("managed_1_tib", 2, "1T"),
+        ("stock", 1, ""),
+        ("managed", 1, ""),
+    ] {
+        let hosts = Hosts::boot(if name == "stock" { "ceph_fast_failover = false" } else { "" })?;
+        hosts.form().await?;
+        if name == "stock" {
+            hosts.on(1, &format!("{CEPH} fs set bellwether allow_standby_replay false"))?;
+        }
+        result[name] = lose_first_host(&hosts, count, size).await?;
+        if name == "managed" {
+            result["load"] = under_load(&hosts, args.load_minutes).await?;
+        }
+        hosts.finish()?;
+    }
     if args.json {
         println!("{result}")
     } else {
@@ -74,10 +73,10 @@ async fn run_elsewhere(hosts: &Hosts, vms: &[String]) {
     }
 }
 
-/// In a new cluster, the first host has every leading role.
-async fn lose_first_host(hosts: &Hosts, count: usize) -> Result<Value> {
+/// In a new cluster, the first host has every leading role. All its VMs except one have a disk of `size`, and write little.
+async fn lose_first_host(hosts: &Hosts, count: usize, size: &str) -> Result<Value> {
     let quiet = (1..count).map(|it| {
-        hosts.start_vm(&format!("vm{it}"), 1, "64M", "journal_ms=2000 journal_sectors=256")
+        hosts.start_vm(&format!("vm{it}"), 1, size, "journal_ms=2000 journal_sectors=256")
     });
     let mut vms = quiet.collect::<Result<Vec<_>>>()?;
     let (lost, other) = (hosts.guest("lost", 1).await?, hosts.guest("other", 3).await?);

@@ -211,7 +211,7 @@ fn slow_failover(vms: &[String]) -> String {
         [] => String::new(),
         _ => format!(
             "{} would wait for the storage server's lease; migrate or restart them once all their \
-             storages use ownership or eviction",
+             storages use ownership, or all use eviction",
             vms.join(", ")
         ),
     }

@@ -66,11 +66,13 @@ async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::Evict
     let by = controller.state().nodes.get(&eviction.by).cloned();
     let by = by.ok_or_else(|| Status::not_found("the evicting node was removed"))?;
     let channel = controller.links.host(&by, Use::Commands).map_err(Status::unavailable)?;
-    let watch = eviction.watch.as_ref().map(|Watch { quiet_ms, vms }| v1::EvictionWatch {
-        node: eviction.node.0,
-        vm_ids: vms.iter().map(ToString::to_string).collect(),
-        quiet_ms: *quiet_ms,
-    });
+    let watch =
+        eviction.watch.as_ref().map(|Watch { quiet_ms, vms, is_online }| v1::EvictionWatch {
+            node: eviction.node.0,
+            vm_ids: vms.iter().map(ToString::to_string).collect(),
+            quiet_ms: *quiet_ms,
+            is_online: *is_online,
+        });
     let timeout = TIMEOUT + Duration::from_millis(watch.as_ref().map_or(0, |it| it.quiet_ms));
     let (fsid, clients) = (eviction.fsid.clone(), eviction.clients.clone());
     let request = within(timeout, v1::EvictRequest { fsid, clients, watch });

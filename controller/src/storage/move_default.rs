@@ -24,7 +24,7 @@ use tonic::Status;
 
 use super::new_volumes::follow_copy;
 use super::storages::normalised;
-use crate::base::agents::within;
+use crate::base::agents::{storage, within};
 use crate::base::commit::{refusal, until};
 use crate::base::files::{self, CALL_TIMEOUT};
 use crate::base::rpc::BoxStream;
@@ -90,6 +90,7 @@ impl AdminApi {
             }
         };
         failpoint::hold("storage.copied").await;
+        copy.from = storage(&self.controller.state());
         let moved =
             Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
         match task.try_commit(Step::result(v1::WorkProgress::default()), moved).await {
@@ -128,6 +129,15 @@ impl AdminApi {
         let state = self.controller.state();
         state.check_default_movable(to).map_err(refusal)?;
         let from = state.storage(DEFAULT_STORAGE).map_err(refusal)?.path;
+        let mut repositories = state.backups.repositories.iter();
+        if let Some((name, _)) =
+            repositories.find(|it| Path::new(&it.1.location.path).starts_with(&from))
+        {
+            return Err(Status::failed_precondition(format!(
+                "cannot move the default storage: the backup repository {name} is inside it; run `bell backup repo remove {name}`, \
+                 and add it again at its new path after the move"
+            )));
+        }
         Ok((from.display().to_string(), state.next_event))
     }
 

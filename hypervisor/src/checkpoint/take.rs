@@ -17,18 +17,20 @@ use crate::units::DiskUnit;
 
 /// The space allocated to a disk. For a block device, whose usage is unknown, it is the full size.
 fn allocated(disk: &Disk) -> u64 {
-    // CephFS reports every file as fully allocated, so there the space is checked only during the copy.
-    if may_be_cephfs(disk.file()) {
-        return 0;
-    }
     let file = disk.file().metadata().ok().filter(|file| file.is_file());
     file.map_or(disk.sectors() * SECTOR_BYTES, |file| file.blocks() * 512)
 }
 
 /// Fails, before anything is written, if the checkpoint would use the free space that is reserved for VM disks.
 pub fn check_free_space(machine: &Machine, directory: &Path) -> io::Result<()> {
-    let disks: u64 =
-        machine.writable_disks().iter().map(|unit| allocated(unit.device.disk())).sum();
+    // CephFS reports every file as fully allocated, so its disks are checked only during the copy.
+    let disks: u64 = machine
+        .writable_disks()
+        .iter()
+        .map(|unit| unit.device.disk())
+        .filter(|disk| !may_be_cephfs(disk.file()))
+        .map(|disk| allocated(disk))
+        .sum();
     let absent_mib = machine.spec.possible_memory_mib() - machine.growth.size().memory_mib;
     SpaceReserve::check(directory, disks + machine.ram.size() - (absent_mib << 20))
         .map_err(about(directory))

@@ -68,6 +68,13 @@ impl FsDump {
         all.filter(move |it| it.name == name).map(|it| it.gid)
     }
 
+    pub(super) fn awaits_clients(&self) -> bool {
+        self.filesystems
+            .iter()
+            .flat_map(|it| it.mdsmap.info.values())
+            .any(|it| it.state == "up:reconnect")
+    }
+
     /// The MDS daemon that serves each rank. Fails during an MDS failover.
     pub(super) fn serving(&self) -> Result<Vec<String>, String> {
         let mut names = Vec::new();

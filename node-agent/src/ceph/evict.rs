@@ -11,7 +11,7 @@ use std::time::Duration;
 use bellwether_agent_core::quiet::{EvictionWatch, Silence};
 use bellwether_claim::{Open, claim_path, open_undelegated};
 use bellwether_proto::v1;
-use bellwether_types::NodeId;
+
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
@@ -56,6 +56,9 @@ impl Ceph {
         if let Some(evicted) = self.evict_if_gone(&request).await? {
             tokio::spawn(hasten_recovery(self.probe.clone(), storage));
             return Ok(v1::EvictReply { alive: false, evicted });
+        }
+        if request.watch.as_ref().is_some_and(|it| it.is_online) {
+            return Ok(v1::EvictReply { alive: true, evicted: vec![] });
         }
         let command = self.command();
         let prepare =
@@ -103,8 +106,7 @@ impl Ceph {
     async fn evict_if_gone(&self, request: &v1::EvictRequest) -> Result<Option<Vec<u64>>, Status> {
         let managed = self.managed.as_ref().filter(|_| self.managed_conf().is_some());
         let Some((managed, watch)) = managed.zip(request.watch.as_ref()) else { return Ok(None) };
-        let evicted =
-            managed.evict_if_gone(NodeId(watch.node), &request.clients, watch.quiet_ms).await;
+        let evicted = managed.evict_if_gone(watch, &request.clients).await;
         evicted.map_err(|error| Status::unavailable(error.0))
     }
 

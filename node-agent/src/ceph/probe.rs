@@ -3,9 +3,10 @@
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bellwether_broker::fs::CEPH_OBJECT_BYTES;
 use tokio::sync::Mutex;
 
 use crate::heartbeat::heartbeat_dir;
@@ -13,8 +14,6 @@ use crate::heartbeat::heartbeat_dir;
 /// The number of objects that a probe writes. Each is in a random placement group, so a stalled OSD very likely delays
 /// one of them.
 const OBJECTS: u64 = 32;
-/// The object size of CephFS's default layout.
-const OBJECT_BYTES: u64 = 4 << 20;
 
 /// An open, unlinked file for test writes. It is created in advance, because a dead client can block changes to a
 /// directory.
@@ -25,6 +24,7 @@ pub struct Probe(Arc<Mutex<Option<Scratch>>>);
 struct Scratch {
     file: File,
     mode: u32,
+    storage: PathBuf,
 }
 
 impl Probe {
@@ -44,7 +44,10 @@ impl Probe {
         let write = move || -> io::Result<()> {
             // After a failure, the next call creates a new file. The old descriptor may be unusable, because this node
             // may itself have been evicted.
-            let mut scratch = held.take().map_or_else(|| Scratch::create(&storage), Ok)?;
+            let mut scratch = held
+                .take()
+                .filter(|it| it.storage == storage)
+                .map_or_else(|| Scratch::create(&storage), Ok)?;
             scratch.write(objects)?;
             *held = Some(scratch);
             Ok(())
@@ -58,12 +61,12 @@ impl Scratch {
         let path = heartbeat_dir(storage).join(format!(".probe-{}", uuid::Uuid::new_v4()));
         let file = File::create_new(&path)?;
         std::fs::remove_file(&path)?;
-        Ok(Self { file, mode: 0o600 })
+        Ok(Self { file, mode: 0o600, storage: storage.into() })
     }
 
     fn write(&mut self, objects: u64) -> io::Result<()> {
         for object in 0..objects {
-            self.file.write_all_at(&[1], object * OBJECT_BYTES)?;
+            self.file.write_all_at(&[1], object * CEPH_OBJECT_BYTES)?;
         }
         // Syncing a change of the mode makes the MDS flush its journal.
         self.mode ^= 0o100;

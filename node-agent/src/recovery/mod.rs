@@ -5,6 +5,7 @@ mod backups;
 pub(crate) mod hardware;
 pub(crate) mod moves;
 pub(crate) mod notice;
+pub(crate) mod relocation;
 mod survey;
 
 use std::io::Write;
@@ -87,7 +88,11 @@ impl HostRecovery for RecoveryService {
         &self,
         request: Request<v1::SurveyRequest>,
     ) -> Answered<v1::StorageSurvey> {
-        self.on_storage(request.into_inner().storage, |root| survey::of_storage(&root)).await
+        self.on_storage(request.into_inner().storage, |root| {
+            relocation::require_current(&root)?;
+            survey::of_storage(&root)
+        })
+        .await
     }
 
     async fn store_configuration(

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
+use super::relocation;
 use crate::node::Node;
 use crate::runtime_dir::read_tail;
 use crate::storage::StorageError;
@@ -113,7 +114,11 @@ pub async fn watch(node: Arc<Node>, storage: PathBuf) {
     loop {
         let (node, known) = (Arc::clone(&node), storage.clone());
         let look = move || {
-            let storage = node.session.storage().unwrap_or(known);
+            let known = relocation::new_path(&node.own_files.data_dir).unwrap_or(known);
+            let storage = node.session.storage().unwrap_or_else(|| known.clone());
+            if storage != known {
+                relocation::mark(&node.own_files.data_dir, &storage);
+            }
             let is_ours = || crate::storage::require_owner(&storage, node.cluster).is_ok();
             let notice = read_shared(&storage).filter(|it| it.term > node.terms.recovery_term());
             notice.filter(|_| is_ours()).map(|notice| apply_notice(&node, &notice))

@@ -43,6 +43,7 @@ async fn with_servers_two_hosts_and_a_witness_change_their_disks() -> Result<()>
     let guests = [hosts.guest("one", 2).await?, hosts.guest("other", 1).await?];
     hosts.refuses(1, "bell vm migrate one --to n3", "a witness")?;
     cases.run("a power cut", fails_over(&hosts, &guests, 2, ["off", "boot"])).await;
+    cases.run("the failover of a large disk", async { has_failed_over(&hosts, "big") }).await;
     cases.run("a dead disk", unharmed(&guests, replaces_a_disk(&hosts))).await;
     cases.run("a full storage", unharmed(&guests, reports_full(&hosts))).await;
     cases.run("the removal of a host", unharmed(&guests, removes_a_host(&hosts))).await;
@@ -61,7 +62,21 @@ async fn with_servers_an_existing_cluster_leaves_its_storage() -> Result<()> {
     let guests = [hosts.guest("one", 2).await?, hosts.guest("other", 1).await?];
     unharmed(&guests, adds_ceph(&hosts)).await?;
     hosts.bell("vm stop --yes one other")?;
-    hosts.bell(&format!("storage move default --to {STORAGE}"))?;
+    let (inside, leave) = (
+        old.join("backups").display().to_string(),
+        format!("bell storage move default --to {STORAGE}"),
+    );
+    hosts.on(1, &format!("mkdir {inside} && bell backup key generate /srv/key"))?;
+    hosts.bell(&format!("backup repo add local --path {inside} --key-file /srv/key"))?;
+    hosts.refuses(1, &leave, "repository local is inside it")?;
+    hosts.bell("backup repo remove local --yes")?;
+    hosts.on(1, &leave)?;
+    for dir in [&old, &hosts.dir.join("3/bw/agent")] {
+        let moved = eventually("a record of the move", || {
+            Ok(std::fs::read_to_string(dir.join("storage-moved-to"))?)
+        });
+        ensure!(moved.await? == STORAGE);
+    }
     std::fs::rename(old, hosts.dir.join("gone"))?;
     hosts.bell("vm start one other")?;
     all_write(&guests).await?;
@@ -173,7 +188,7 @@ async fn grows(hosts: &Hosts) -> Result<()> {
 /// Reading a TiB would exceed the time limit of a command, and reserving space for it would fail.
 fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     let disk_of = |vm| hosts.disk_of(vm);
-    hosts.start_vm("big", 1, "1T", "")?;
+    hosts.start_vm("big", 1, "1T", "journal_ms=1000")?;
     hosts.bell("vm stop --yes big")?;
     // The write is not flushed, and is made on another host than the copy.
     hosts.on(2, &format!("printf far | dd of={} bs=1 seek=900G conv=notrunc", disk_of("big")?))?;
@@ -181,10 +196,9 @@ fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     hosts.on(1, "mkdir /srv/bw/cephfs/backups && bell backup key generate /srv/key")?;
     hosts.bell("backup repo add local --path /srv/bw/cephfs/backups --key-file /srv/key")?;
     hosts.bell("backup create twin")?;
-    hosts.bell("vm start big")?;
+    hosts.bell("vm start big --on n2")?;
     hosts.bell("vm clone big live")?;
     hosts.bell("backup create big")?;
-    hosts.bell("vm stop --yes big")?;
     hosts.bell("backup restore big --latest --as restored")?;
     for vm in ["twin", "live", "restored"] {
         ensure!(
@@ -193,6 +207,13 @@ fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// With Ceph's default layout, the MDS would block this VM's disk for minutes, and the attempts would time out.
+fn has_failed_over(hosts: &Hosts, vm: &str) -> Result<()> {
+    let shown = hosts.bell(&format!("vm show {vm}"))?;
+    ensure!(shown["state"] == "running", "{shown}");
+    hosts.bell(&format!("vm stop --yes {vm}")).map(drop)
 }
 
 async fn keeps_its_vm(hosts: &Hosts, guest: &Watch) -> Result<()> {

@@ -184,6 +184,16 @@ pub fn waiting_for_lease<'a>(state: &'a State, observed: &Observed, node: NodeId
         return Vec::new();
     }
     let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
-    let waits = |vm: &&Vm| observed.fencing.method_of(node, vm.id) == FencingMethod::Locks;
+    // The VMM reports the method of its claim, but an eviction frees no lock on another kind of storage.
+    let keeps_its_lock = |disk: &std::path::Path| {
+        let mut storages = observed.fencing.storages(node).iter();
+        storages.any(|it| disk.starts_with(&it.path) && it.method != Some(FencingMethod::Eviction))
+    };
+    let waits = |vm: &&Vm| match observed.fencing.method_of(node, vm.id) {
+        FencingMethod::Eviction => {
+            vm.spec.disks.iter().any(|it| !it.read_only && keeps_its_lock(&it.path))
+        }
+        method => method == FencingMethod::Locks,
+    };
     state.vms_of(node).filter(runs_there).filter(waits).collect()
 }

@@ -62,7 +62,10 @@ fn an_unreachable_node_is_watched_with_its_own_claims_and_evicted_once() {
     lose(&mut model, home);
     let eviction = begin_one(&mut model);
     assert_eq!(eviction.clients, [100 + home]);
-    assert_eq!(eviction.watch, Some(Watch { quiet_ms: 2_000, vms: vec![vms[0]] }));
+    assert_eq!(
+        eviction.watch,
+        Some(Watch { quiet_ms: 2_000, vms: vec![vms[0]], is_online: false })
+    );
     assert_eq!(begin(&mut model), [], "it is under way");
     commit(&mut model, eviction.changes(&eviction.clients));
     model.observed.evictions.end(&eviction, model.now);

@@ -101,6 +101,26 @@ fn vms_that_started_before_the_probe_wait_for_the_lease() {
 }
 
 #[test]
+fn an_eviction_does_not_free_a_disk_on_nfs() {
+    let (mut model, vm, node) = with_runner();
+    let default = model.state.cluster.as_ref().unwrap().storage.display().to_string();
+    model.state.vms.get_mut(&vm).unwrap().spec.base.disks =
+        vec![bellwether_types::vm::DiskSpec::raw("/other/a")];
+    for (other, waiting) in [(FencingMethod::Eviction, 0), (FencingMethod::Ownership, 1)] {
+        let storages =
+            [(default.as_str(), FencingMethod::Eviction), ("/other", other)].map(|(path, it)| {
+                StorageMethod { path: path.into(), method: Some(it), reason: String::new() }
+            });
+        model.observed.fencing.record_report(
+            node,
+            storages.into(),
+            [(vm, FencingMethod::Eviction)].into(),
+        );
+        assert_eq!(waiting_for_lease(&model.state, &model.observed, node).len(), waiting);
+    }
+}
+
+#[test]
 fn the_source_of_a_sealed_vm_may_be_shut_out_only_once_its_node_is_unknown() {
     let (mut model, vm, node) = with_runner();
     model.begin(vm, TaskKind::Save);

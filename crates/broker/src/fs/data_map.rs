@@ -1,6 +1,6 @@
 //! Finds the data in a sparse file, also on managed Ceph.
 //!
-//! CephFS reports no holes. But it stores a file as objects of 4 MiB, and only those that were written exist. So the
+//! CephFS reports no holes. But it stores a file as objects of a fixed size, and only those that were written exist. So the
 //! list of the pool's objects shows where the data is.
 
 use std::collections::BTreeSet;
@@ -20,9 +20,11 @@ use crate::{Service, call, is_jailed};
 
 /// Has a link to Ceph's configuration file for each mount that an agent has made.
 const MOUNTS_DIR: &str = "/run/bellwether-ceph";
-const OBJECT_BYTES: u64 = 4 << 20;
-/// The default layout, without the pool's name.
-const LAYOUT: &str = "stripe_unit=4194304 stripe_count=1 object_size=4194304 pool=";
+/// The object size of managed Ceph.
+pub const CEPH_OBJECT_BYTES: u64 = 32 << 20;
+/// Before it frees a dead client's file, the MDS asks for each object that the file could have, one stripe at a time.
+/// With the default layout, that takes minutes for a TiB.
+const STRIPE_OBJECTS: u32 = 32;
 /// A smaller file is read about as quickly as the pool is listed.
 const FILE_BYTES_MIN: u64 = 256 << 20;
 /// The listing is given up when it has more lines than the file has blocks of this size.
@@ -76,9 +78,22 @@ fn link_of(file: &File) -> io::Result<PathBuf> {
     Ok(Path::new(MOUNTS_DIR).join(name.replace('/', "")))
 }
 
-/// Lets [`DataMap`] list the objects of a mount's files. The mount must show Ceph's real inode numbers.
+/// Sets the layout of a mount's new files, and lets [`DataMap`] list their objects. The mount must show Ceph's real
+/// inode numbers.
 pub fn register_ceph_mount(mount: &Path, conf: &Path) -> io::Result<()> {
-    let link = link_of(&File::open(mount)?)?;
+    let root = File::open(mount)?;
+    let layout = format!(
+        "stripe_unit={CEPH_OBJECT_BYTES} stripe_count={STRIPE_OBJECTS} object_size={CEPH_OBJECT_BYTES}"
+    );
+    if !attribute(&root, "ceph.dir.layout").is_ok_and(|it| it.starts_with(&layout)) {
+        rustix::fs::fsetxattr(
+            &root,
+            "ceph.dir.layout",
+            layout.as_bytes(),
+            rustix::fs::XattrFlags::empty(),
+        )?;
+    }
+    let link = link_of(&root)?;
     fs::create_dir_all(MOUNTS_DIR)?;
     if link.is_symlink() { Ok(()) } else { std::os::unix::fs::symlink(conf, link) }
 }
@@ -90,7 +105,7 @@ pub(super) fn stored_extents(file: &File) -> Option<Vec<Range<u64>>> {
     let metadata = file.metadata().ok().filter(|it| it.is_file() && it.len() >= FILE_BYTES_MIN)?;
     let conf = fs::read_link(link_of(file).ok()?).ok()?;
     let layout = attribute(file, "ceph.file.layout").ok()?;
-    let pool = layout.strip_prefix(LAYOUT).filter(|it| !it.contains(' '))?;
+    let (object_bytes, pool) = parse_layout(&layout)?;
     // A file in a snapshot has the inode number of the present file, but other objects.
     let own = format!("/proc/self/fd/{}", file.as_raw_fd());
     fs::read_link(&own).ok().filter(|path| path.iter().all(|it| it != ".snap"))?;
@@ -116,7 +131,16 @@ pub(super) fn stored_extents(file: &File) -> Option<Vec<Range<u64>>> {
     if objects.is_none() {
         let _or_has_exited = child.kill();
     }
-    child.wait().ok().filter(|it| it.success()).and(objects).map(|it| extents(&it))
+    child.wait().ok().filter(|it| it.success()).and(objects).map(|it| extents(&it, object_bytes))
+}
+
+/// The object size and the pool. Objects follow each other in the file only if each is one stripe unit.
+fn parse_layout(layout: &str) -> Option<(u64, &str)> {
+    let [unit, _, size, pool] = Vec::from_iter(layout.split(' '))[..] else { return None };
+    let bytes = size
+        .strip_prefix("object_size=")
+        .filter(|it| unit.strip_prefix("stripe_unit=") == Some(it))?;
+    Some((bytes.parse::<std::num::NonZeroU32>().ok()?.get().into(), pool.strip_prefix("pool=")?))
 }
 
 /// The indexes of a file's objects, whose names are `INODE.INDEX` in hexadecimal.
@@ -132,14 +156,14 @@ fn objects_of(listing: impl BufRead, inode: u64, file_bytes: u64) -> Option<BTre
 }
 
 /// Joins the objects into extents. If those are too many for a message, the smallest holes count as data.
-fn extents(objects: &BTreeSet<u32>) -> Vec<Range<u64>> {
-    let mut hole_bytes_min = OBJECT_BYTES;
+fn extents(objects: &BTreeSet<u32>, object_bytes: u64) -> Vec<Range<u64>> {
+    let mut hole_bytes_min = object_bytes;
     loop {
         let mut all: Vec<Range<u64>> = Vec::new();
-        for start in objects.iter().map(|it| u64::from(*it) * OBJECT_BYTES) {
+        for start in objects.iter().map(|it| u64::from(*it) * object_bytes) {
             match all.last_mut().filter(|it| start - it.end < hole_bytes_min) {
-                Some(last) => last.end = start + OBJECT_BYTES,
-                None => all.push(start..start + OBJECT_BYTES),
+                Some(last) => last.end = start + object_bytes,
+                None => all.push(start..start + object_bytes),
             }
         }
         if all.len() <= EXTENTS_MAX {
@@ -154,10 +178,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn interleaved_objects_and_namespaces_are_not_mapped() {
+        assert_eq!(
+            parse_layout("stripe_unit=8 stripe_count=32 object_size=8 pool=a"),
+            Some((8, "a"))
+        );
+        assert_eq!(parse_layout("stripe_unit=4 stripe_count=32 object_size=8 pool=a"), None);
+        assert_eq!(
+            parse_layout("stripe_unit=8 stripe_count=1 object_size=8 pool=a pool_namespace=b"),
+            None
+        );
+    }
+
+    #[test]
     fn the_objects_of_one_inode_are_its_data() {
         let listing = b"1a.0000000a\n1ab.00000005\n1a.00000001\n1a.00000002\n";
-        let map = DataMap(objects_of(&listing[..], 0x1a, 1 << 30).map(|it| extents(&it)));
-        let (file, at) = (tempfile::tempfile().unwrap(), |index| index * OBJECT_BYTES);
+        let map = DataMap(
+            objects_of(&listing[..], 0x1a, 1 << 30).map(|it| extents(&it, CEPH_OBJECT_BYTES)),
+        );
+        let (file, at) = (tempfile::tempfile().unwrap(), |index| index * CEPH_OBJECT_BYTES);
         assert_eq!(map.seek_data(&file, 0).unwrap(), at(1));
         assert_eq!(map.seek_data(&file, at(2) + 5).unwrap(), at(2) + 5);
         assert_eq!(map.seek_hole(&file, at(1)).unwrap(), at(3));
@@ -169,7 +208,7 @@ mod tests {
     #[test]
     fn too_many_extents_are_joined_and_none_is_dropped() {
         let objects = (0..40_000).map(|it| it * 2).chain([500_000]).collect();
-        let at = |index| index * OBJECT_BYTES;
-        assert_eq!(extents(&objects), [0..at(79_999), at(500_000)..at(500_001)]);
+        let at = |index| index * CEPH_OBJECT_BYTES;
+        assert_eq!(extents(&objects, CEPH_OBJECT_BYTES), [0..at(79_999), at(500_000)..at(500_001)]);
     }
 }

@@ -61,27 +61,25 @@ impl Managed {
     pub(super) async fn ensure_mount(self: &Arc<Self>) -> Result<()> {
         let (path, fuse) = (self.config().path, format!("client.{FILE_SYSTEM}"));
         let stored = std::fs::read_to_string(self.dir.path().join(CLIENT_FILE)).unwrap_or_default();
-        let (last_client, boot) = stored.split_once(' ').unzip();
-        // A client that was only detached, by `umount --lazy`, may still serve running VMs.
-        let mut is_dead = boot != Some(&self.node.boot_id.to_string());
+        let mut words = stored.split_whitespace();
+        let (last_client, boot) = (words.next(), words.next());
         match mounted_at(&path)?.as_deref() {
             // An evicted ceph-fuse cannot lock its files again, so it is replaced.
             Some("fuse.ceph-fuse")
                 if self.find(&fuse).await?.is_none() || self.is_evicted(last_client).await =>
             {
                 self.stop(&fuse, Signal::KILL).await?;
+                self.retire_client(last_client).await?;
                 unmount(&path, UnmountFlags::DETACH).context("unmount", path.as_ref())?;
-                is_dead = true;
             }
             Some("ceph" | "fuse.ceph-fuse") => return self.blocking(Self::use_mount).await,
             _ => {}
         }
         self.known().client = None;
         // After a power cut of all hosts, the MDS would wait 45 s for the old clients.
-        if let Some(address) = last_client.filter(|_| is_dead) {
-            self.blocklist(address).await?;
-            self.dir.remove(CLIENT_FILE)?;
-        }
+        // A client of this boot may still serve VMs, after `umount --lazy`.
+        self.retire_client(last_client.filter(|_| boot != Some(&self.node.boot_id.to_string())))
+            .await?;
         let is_served = self.ceph.ask::<FsDump>("", "fs dump").await?.serving().is_ok();
         if is_served && self.is_due(&fuse).await? && !self.blocking(Self::mount_with_kernel).await?
         {
@@ -91,6 +89,13 @@ impl Managed {
             })?;
         }
         Ok(())
+    }
+
+    async fn retire_client(&self, client: Option<&str>) -> Result<()> {
+        let Some(address) = client else { return Ok(()) };
+        self.known().client = None;
+        self.blocklist(address).await?;
+        self.dir.remove(CLIENT_FILE)
     }
 
     async fn is_evicted(&self, client: Option<&str>) -> bool {

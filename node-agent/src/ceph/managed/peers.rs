@@ -162,20 +162,19 @@ impl Managed {
         self.ceph.order(command).await.map(drop)
     }
 
-    /// Blocklists a node's clients once its host has been off the storage network for `quiet_ms`, and returns them.
+    /// Blocklists a node's clients once its host has been off the storage network for `watch.quiet_ms`, and returns them.
     /// Returns `None` if the host answers, or if its files must be watched instead.
     pub async fn evict_if_gone(
         &self,
-        node: NodeId,
+        watch: &v1::EvictionWatch,
         clients: &[u64],
-        quiet_ms: u64,
     ) -> Result<Option<Vec<u64>>> {
         let sessions = Vec::from_iter(
             self.known().sessions.clone().into_iter().filter(|it| clients.contains(&it.0)),
         );
-        let is_gone = |for_ms| self.known().reach.is_gone(node, for_ms);
+        let is_gone = |for_ms| self.known().reach.is_gone(NodeId(watch.node), for_ms);
         // With long rounds, a single lost probe must not be enough.
-        let quiet_ms = quiet_ms.max(ROUNDS_UNTIL_LOST * self.round_ms());
+        let quiet_ms = watch.quiet_ms.max(ROUNDS_UNTIL_LOST * self.round_ms());
         let deadline = Instant::now() + Duration::from_millis(quiet_ms) + INTERVAL;
         while is_gone(1) && !is_gone(quiet_ms) && Instant::now() < deadline {
             sleep(self.node.allow(ROUND) / 5).await;
@@ -190,8 +189,8 @@ impl Managed {
             return Ok(None);
         }
         // Wait for the monitors' quorum first, so that the command does not wait for it while the host comes back.
-        self.ceph.order(json!({"prefix": "osd stat"})).await?;
-        if !is_gone(quiet_ms) {
+        let servers = self.ceph.ask::<FsDump>("", "fs dump").await?;
+        if !is_gone(quiet_ms) || (watch.is_online && !servers.awaits_clients()) {
             return Ok(None);
         }
         try_join_all(sessions.iter().map(|(_, address)| self.blocklist(address))).await?;

@@ -70,7 +70,7 @@ impl Managed {
             Key::Mount => (
                 format!("client.{FILE_SYSTEM}"),
                 format!(
-                    "caps mon = \"allow r\"\ncaps mds = \"allow rw\"\ncaps osd = \"allow rw tag cephfs data={FILE_SYSTEM}\"\n"
+                    "caps mon = \"allow r\"\ncaps mds = \"allow rwp\"\ncaps osd = \"allow rw tag cephfs data={FILE_SYSTEM}\"\n"
                 ),
             ),
         };

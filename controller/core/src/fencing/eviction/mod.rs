@@ -6,7 +6,7 @@
 //!                                          one of them changes, or Ceph stalls: the next node retries later
 //!                                          none changes: the client is blocklisted --> Evicted
 //!   the node's heartbeat advances -----> no eviction, so that the node can hand its VMs over
-//!   managed Ceph waits for the client -> as for an unreachable node, but with a longer watch
+//!   managed Ceph waits for the client -> it is blocklisted if its host stays off the storage network
 //!   the node has rebooted -------------> the client is blocklisted at once ----------> Evicted
 //!   Ceph has no session for the client ----------------------------------------------> Gone
 //! ```
@@ -91,6 +91,8 @@ pub struct Eviction {
 pub struct Watch {
     pub quiet_ms: u64,
     pub vms: Vec<VmId>,
+    /// The node is online, so only its absence from the storage network counts, and only while an MDS waits.
+    pub is_online: bool,
 }
 
 impl Eviction {
@@ -134,7 +136,8 @@ impl Evictions {
             return;
         };
         let key = (node, report.boot_id);
-        if self.attempts.get(&key).is_some_and(|it| !it.is_running) {
+        if self.attempts.get(&key).is_some_and(|it| !it.is_running) && !self.awaited.contains(&node)
+        {
             self.attempts.remove(&key);
         }
         report.clients.truncate(REPORTED_MAX);
@@ -186,7 +189,6 @@ impl Evictions {
 
     /// Records that an attempt has ended, with any result, and schedules the next one.
     pub fn end(&mut self, eviction: &Eviction, now: u64) {
-        self.awaited.remove(&eviction.node);
         let attempts = self.attempts.entry((eviction.node, eviction.boot_id)).or_default();
         let delay_ms = attempts.ended.saturating_mul(RETRY_STEP_MS).min(RETRY_MAX_MS);
         let not_before = now.saturating_add(delay_ms);
@@ -247,6 +249,11 @@ fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Optio
     // their failover.
     let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
     let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
-    let min_ms = if is_online_in(state, node, boot_id) { QUIET_ONLINE_MS } else { QUIET_MIN_MS };
-    Some(Watch { quiet_ms: quiet_ms.max(min_ms), vms: vms.iter().map(|vm| vm.id).collect() })
+    let is_online = is_online_in(state, node, boot_id);
+    let min_ms = if is_online { QUIET_ONLINE_MS } else { QUIET_MIN_MS };
+    Some(Watch {
+        is_online,
+        quiet_ms: quiet_ms.max(min_ms),
+        vms: vms.iter().map(|vm| vm.id).collect(),
+    })
 }
