@@ -159,7 +159,7 @@ impl LeaseGuard {
     }
 
     /// Whether disk I/O is allowed now. If not, it also pauses the guest.
-    fn permits(&self) -> bool {
+    pub fn permits(&self) -> bool {
         let permitted =
             matches!(self.judge(), LeaseValidity::Valid { .. }) && !self.is_promise_due();
         if !permitted {

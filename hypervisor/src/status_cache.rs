@@ -78,6 +78,8 @@ impl View {
     }
 
     fn shown_running(&self) -> (&'static str, String) {
+        // After a freeze of the host, this can run before the lease thread has paused the guest.
+        let _or_paused_now = self.lease.as_ref().map(|it| it.permits());
         let held =
             |reason| self.machine.as_ref().is_some_and(|machine| machine.gate.is_held(reason));
         let shut_out = self.machine.as_ref().and_then(|machine| machine.disk_faults.why_shut_out());

@@ -24,12 +24,9 @@ struct Args {
 async fn main() -> Result<()> {
     let args = Args::parse();
     let mut result = json!({});
-    for (name, count, size) in [
-        ("managed_30", 30, "256M"),
-        ("managed_1_tib", 2, "1T"),
-        ("stock", 1, ""),
-        ("managed", 1, ""),
-    ] {
+    for (name, count, size) in
+        [("managed_30", 30, "1G"), ("managed_1_tib", 2, "1T"), ("stock", 1, ""), ("managed", 1, "")]
+    {
         let hosts = Hosts::boot(if name == "stock" { "ceph_fast_failover = false" } else { "" })?;
         hosts.form().await?;
         if name == "stock" {

@@ -63,6 +63,23 @@ fn client_at(path: &Path) -> Found<Option<Client>> {
     Ok(Some(Client { fsid: attribute("ceph.cluster_fsid")?, id, is_fuse }))
 }
 
+/// Refuses a directory whose new files are striped. When Ceph recovers a small one from a dead client, it extends it.
+fn check_layout(path: &Path) -> Found<()> {
+    let count_of = |dir: &Path| {
+        let mut value = [0_u8; 16];
+        let length =
+            rustix::fs::getxattr(dir, "ceph.dir.layout.stripe_count", &mut value[..]).ok()?;
+        str::from_utf8(&value[..length]).ok()?.parse::<u32>().ok()
+    };
+    match path.ancestors().find_map(count_of) {
+        Some(count @ 2..) => Err(format!(
+            "`{}` has the stripe count {count}, with which a host's loss damages files; set it to 1, and copy the files",
+            path.display()
+        )),
+        _ => Ok(()),
+    }
+}
+
 #[derive(Debug, Default)]
 struct Known {
     /// The default storage, then the named ones.
@@ -122,6 +139,7 @@ pub struct Ceph {
     known: Mutex<Known>,
     storages_changed: Notify,
     mounts: Lookups<Option<Client>>,
+    layouts: Lookups<()>,
     contents: Lookups<Vec<u8>>,
     probe: Probe,
 }
@@ -134,6 +152,7 @@ impl Ceph {
             known: Mutex::default(),
             storages_changed: Notify::new(),
             mounts: Lookups::new(client_at),
+            layouts: Lookups::new(check_layout),
             contents: Lookups::new(evict::read),
             probe: Probe::default(),
         })
@@ -246,7 +265,10 @@ impl Ceph {
     }
 
     async fn validate(&self) -> Vec<v1::SelftestCheck> {
-        let problems = self.refresh_clients().await;
+        let mut problems = self.refresh_clients().await;
+        let on_ceph = Vec::from_iter(self.known().clients.iter().map(|it| it.0.clone()));
+        let layouts = self.layouts.all(&on_ceph, STORAGE_TIMEOUT).await;
+        problems.extend(layouts.into_iter().flatten().filter_map(Result::err));
         let Some((_, fsid)) = self.default_storage() else { return Vec::new() };
         let mounts = if problems.is_empty() {
             // The agent itself chooses the settings of a managed mount.

@@ -178,7 +178,7 @@ impl Hosts {
 
     /// Starts a guest that writes all over its disk, so that the loss of any OSD stalls it at once.
     pub async fn guest(&self, name: &str, host: usize) -> Result<Watch> {
-        let id = self.start_vm(name, host, "256M", "journal_ms=100 load_iops=10")?;
+        let id = self.start_vm(name, host, "1G", "journal_ms=100 load_iops=10")?;
         let watch = Watch::start(self.runtime_dirs(), &id);
         writes(&watch, Instant::now(), |_| true).await?;
         Ok(watch)

@@ -84,6 +84,8 @@ async fn with_servers_an_existing_cluster_leaves_its_storage() -> Result<()> {
     hosts.on(2, "echo damaged >/srv/bw/agent-ceph/config.pb")?;
     fails_over(&hosts, &guests, 2, ["off", "boot"]).await?;
     guests.iter().try_for_each(|it| hosts.check_journal(it))?;
+    hosts.on(1, &format!("python3 -c 'import os; os.setxattr(\"{STORAGE}\", \"ceph.dir.layout.stripe_count\", b\"2\")'"))?;
+    hosts.refuses(1, "bell cluster validate", "has the stripe count 2")?;
     hosts.finish()
 }
 

@@ -239,4 +239,6 @@ fn an_online_node_is_watched_only_while_a_new_mds_may_be_waiting_for_it() {
     };
     assert_eq!(due(false), []);
     assert_eq!(due(true), [(NODES[0], NODES[1], 10_000)]);
+    it.model.state.ceph_clients.retain(|it| it.node != NODES[0]);
+    assert!(evictions.client_updates(&it.model.state).is_empty(), "it would be evicted twice");
 }

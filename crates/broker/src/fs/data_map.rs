@@ -20,11 +20,10 @@ use crate::{Service, call, is_jailed};
 
 /// Has a link to Ceph's configuration file for each mount that an agent has made.
 const MOUNTS_DIR: &str = "/run/bellwether-ceph";
-/// The object size of managed Ceph.
-pub const CEPH_OBJECT_BYTES: u64 = 32 << 20;
-/// Before it frees a dead client's file, the MDS asks for each object that the file could have, one stripe at a time.
-/// With the default layout, that takes minutes for a TiB.
-const STRIPE_OBJECTS: u32 = 32;
+/// The object size of managed Ceph. Before it frees a dead client's file, the MDS asks in turn for each object that the
+/// file could have. With the default size, that takes minutes for a TiB. Stripes would be faster, but damage files
+/// (ADR 0058).
+pub const CEPH_OBJECT_BYTES: u64 = 64 << 20;
 /// A smaller file is read about as quickly as the pool is listed.
 const FILE_BYTES_MIN: u64 = 256 << 20;
 /// The listing is given up when it has more lines than the file has blocks of this size.
@@ -82,9 +81,8 @@ fn link_of(file: &File) -> io::Result<PathBuf> {
 /// inode numbers.
 pub fn register_ceph_mount(mount: &Path, conf: &Path) -> io::Result<()> {
     let root = File::open(mount)?;
-    let layout = format!(
-        "stripe_unit={CEPH_OBJECT_BYTES} stripe_count={STRIPE_OBJECTS} object_size={CEPH_OBJECT_BYTES}"
-    );
+    let layout =
+        format!("stripe_unit={CEPH_OBJECT_BYTES} stripe_count=1 object_size={CEPH_OBJECT_BYTES}");
     if !attribute(&root, "ceph.dir.layout").is_ok_and(|it| it.starts_with(&layout)) {
         rustix::fs::fsetxattr(
             &root,

@@ -154,7 +154,9 @@ impl Evictions {
             let client = move |id: &u64| CephClient { node, boot_id, fsid: fsid.clone(), id: *id };
             report.clients.iter().map(client)
         });
-        let new = clients.filter(|client| !state.ceph_clients.contains(client));
+        // An awaited node still reports its client after the eviction, which must not be repeated.
+        let new = clients
+            .filter(|it| !state.ceph_clients.contains(it) && !self.awaited.contains(&it.node));
         new.map(|client| Change::Ceph(CephChange::Mounted(client))).collect()
     }
 
