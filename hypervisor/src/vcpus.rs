@@ -232,7 +232,10 @@ impl Runner {
             self.exits.fetch_add(1, Ordering::Relaxed);
             match outcome {
                 Ok(RunOutcome::Continue) => {}
-                Ok(RunOutcome::Interrupted) => return None,
+                Ok(RunOutcome::Interrupted) => {
+// The process may have been stopped beyond its lease. This closes the gate before the lease thread wakes.
+self.gate.may_submit(None);
+return None; }
                 Ok(RunOutcome::Ended(end)) => return Some(end),
                 Err(error) => return Some(GuestEnd::Internal(error.to_string())),
             }
