@@ -233,9 +233,10 @@ impl Runner {
             match outcome {
                 Ok(RunOutcome::Continue) => {}
                 Ok(RunOutcome::Interrupted) => {
-// The process may have been stopped beyond its lease. This closes the gate before the lease thread wakes.
-self.gate.may_submit(None);
-return None; }
+                    // The process may have been stopped beyond its lease. This closes the gate before the lease thread wakes.
+                    self.gate.may_submit(None);
+                    return None;
+                }
                 Ok(RunOutcome::Ended(end)) => return Some(end),
                 Err(error) => return Some(GuestEnd::Internal(error.to_string())),
             }

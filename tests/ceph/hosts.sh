@@ -66,7 +66,7 @@ make_devices() {
 write_settings() {
     mkdir -p -m 755 "$dir/$n" "$dir/$n/bw"
     {
-        printf '%s\n' 'runtime_dir = "/srv/bw/run"' 'manage_networks = false' "${AGENT_SETTINGS:-}"
+        printf '%s\n' 'runtime_dir = "/srv/bw/run"' 'manage_networks = false' 'vcpu_overcommit = 16' "${AGENT_SETTINGS:-}"
         echo 'reboot_command = ["/usr/bin/touch", "/srv/reboot"]'
     } >"$dir/$n/bw/agent.toml"
 }

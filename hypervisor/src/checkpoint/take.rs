@@ -29,7 +29,7 @@ pub fn check_free_space(machine: &Machine, directory: &Path) -> io::Result<()> {
         .iter()
         .map(|unit| unit.device.disk())
         .filter(|disk| !may_be_cephfs(disk.file()))
-        .map(|disk| allocated(disk))
+        .map(allocated)
         .sum();
     let absent_mib = machine.spec.possible_memory_mib() - machine.growth.size().memory_mib;
     SpaceReserve::check(directory, disks + machine.ram.size() - (absent_mib << 20))

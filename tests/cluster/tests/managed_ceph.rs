@@ -1,4 +1,5 @@
 //! Managed Ceph with real daemons on loop devices, and running guests.
+#![allow(clippy::print_stderr, reason = "the log shows when each fault came")]
 
 use std::time::{Duration, Instant};
 

@@ -60,9 +60,7 @@ fn form_by_host(lab: &Lab, first: &str, others: &[String], with_network: bool) -
     let mut setup = vec!["setup", "--address", &own];
     setup.extend(disk.unwrap_or(["--storage", STORAGE_PATH]));
     setup.extend((!with_network).then_some("--no-network"));
-    // Ceph's start can starve an emulated host, and the manual says to repeat the command.
-let set_up = || bell_within(lab, first, &setup, limit);
-set_up().or_else(|error| if disk.is_some() { set_up() } else { Err(error) })?;
+    bell_within(lab, first, &setup, limit)?;
     lab.note(&format!("{first} is set up"));
     for (members, node) in (1..).zip(others) {
         let (token, own) = (bell(lab, first, &["cluster", "join-token"])?, address(node)?);

@@ -94,6 +94,8 @@ impl Lab {
             let mut node = Spec::of(Role::Node, &format!("node{index}"), index);
             if plan.storage == Storage::Own {
                 (node.memory_mib, node.disk_mib) = (4096, 8192);
+                // In real time, Ceph and a guest overload one emulated CPU.
+                node.clock = Clock::Instructions;
             }
             lab.add(plan, node)?;
         }
@@ -103,7 +105,7 @@ impl Lab {
     /// Creates a lab with a single host, which can read this machine's files.
     pub fn for_tests(plan: &Plan, name: &str, clock: Clock) -> Result<Self> {
         let mut lab = Self::empty(&plan.directory)?;
-        lab.add(plan, Spec::of(Role::Tests(clock), name, 1))?;
+        lab.add(plan, Spec { clock, ..Spec::of(Role::Tests, name, 1) })?;
         Ok(lab)
     }
 

@@ -21,7 +21,7 @@ pub enum Role {
     Node,
     Storage,
     /// Runs this machine's test programs, and belongs to no cluster.
-    Tests(Clock),
+    Tests,
 }
 
 /// The time source of a host.
@@ -40,6 +40,7 @@ pub struct Spec {
     pub name: String,
     pub index: u8,
     pub role: Role,
+    pub clock: Clock,
     pub memory_mib: u32,
     pub cpus: u32,
     /// The size of the machine's own disk, without `extra_disks`.
@@ -66,7 +67,7 @@ impl Spec {
             Role::Node => (768, 1, 2048),
             // Use only one CPU. With two, each emulated by its own QEMU thread, the host's guests die of triple faults
             // (docs/dev/lab.md).
-            Role::Tests(_) => (5120, 1, 32 << 10),
+            Role::Tests => (5120, 1, 32 << 10),
         };
         Self {
             name: name.to_owned(),
@@ -77,6 +78,7 @@ impl Spec {
             disk_mib,
             extra_disks: Vec::new(),
             ceph_key: None,
+            clock: Clock::Real,
         }
     }
 }
@@ -165,10 +167,10 @@ impl Machine {
     }
 
     fn arguments(&self) -> Vec<String> {
-        let accelerator = match self.spec.role {
+        let accelerator = match self.spec.clock {
             // QEMU counts instructions only with a single thread. A whole cluster's code needs the default cache size.
-            Role::Tests(Clock::Instructions) => "-accel tcg".to_owned(),
-            _ => format!("-accel tcg,thread=multi,tb-size={TRANSLATION_MIB}"),
+            Clock::Instructions => "-accel tcg -icount shift=0".to_owned(),
+            Clock::Real => format!("-accel tcg,thread=multi,tb-size={TRANSLATION_MIB}"),
         };
         let mut words = vec![
             accelerator,
@@ -179,11 +181,10 @@ impl Machine {
             format!("-m {} -smp {}", self.spec.memory_mib, self.spec.cpus),
             "-device virtio-rng-pci -device i6300esb -action watchdog=reset".to_owned(),
         ];
-        if let Role::Tests(clock) = self.spec.role {
+        if self.spec.role == Role::Tests {
             let files =
                 "local,path=/,mount_tag=machine,security_model=none,readonly=on,multidevs=remap";
             words.push(format!("-virtfs {files}"));
-            words.extend((clock == Clock::Instructions).then(|| "-icount shift=0".to_owned()));
         }
         words.push(self.ports());
         words.extend(Network::ALL.map(|network| self.nic(network)));
@@ -259,7 +260,7 @@ impl Machine {
         let role = match self.spec.role {
             Role::Node => "node",
             Role::Storage => "storage",
-            Role::Tests(_) => "tests",
+            Role::Tests => "tests",
         };
         let ceph = self.spec.ceph_key.as_ref().map(|key| format!(" lab.ceph={key}"));
         // With `norandmaps` and `init_on_alloc=0`, an emulated host starts processes in half the time. The memory
