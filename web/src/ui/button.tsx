@@ -71,12 +71,18 @@ export function Menu({ label, items, icon, ...look }: MenuProps) {
     if (!button.current || !list.current) return;
     event.preventDefault();
     if (!list.current.togglePopover()) return;
+    follow();
+    list.current.querySelector('button')?.focus();
+  };
+  // The button moves when the page scrolls or rows change, and the menu must not end up beside another row.
+  const follow = () => {
+    if (!button.current || !list.current?.matches(':popover-open')) return;
     const anchor = button.current.getBoundingClientRect();
     const { offsetWidth, offsetHeight, style } = list.current;
     const fitsBelow = anchor.bottom + offsetHeight + MENU_GAP < innerHeight;
     style.top = `${fitsBelow ? anchor.bottom + MENU_GAP : Math.max(0, anchor.top - offsetHeight - MENU_GAP)}px`;
     style.left = `${anchor.right > offsetWidth ? anchor.right - offsetWidth : anchor.left}px`;
-    list.current.querySelector('button')?.focus();
+    requestAnimationFrame(follow);
   };
   const close = () => {
     list.current?.hidePopover();
