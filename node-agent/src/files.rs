@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::storages::Storage;
 use self::threads::{Lane, Threads};
 use crate::node::Node;
+use crate::recovery::relocation;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for calls that report no progress. Removing a large, fragmented file takes the longest.
@@ -298,11 +299,12 @@ impl HostFiles for FilesService {
                         return volume::copy_storage(&from, &to, STORAGE_MARK, &progress);
                     }
                     let copied =
-                        volume::resume_storage_copy(&from, &to, STORAGE_MARK, &attempt, &progress);
+                        volume::resume_storage_copy(&from, &to, STORAGE_MARK, &attempt, &progress)
+                            .and_then(|bytes| relocation::mark(&from, &to).map(|()| bytes));
                     // No leader resumes attempt 0, and its own leader may be gone.
                     if copied.is_err() && attempt.number == 0 {
                         let _the_first_error_is_reported =
-                            volume::discard_storage_copy(&to, STORAGE_MARK, &attempt, &|_| Ok(()));
+                            discard_copy(&from, &to, &attempt, &|_| Ok(()));
                     }
                     copied
                 })
@@ -328,13 +330,11 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CopyStorageRequest>,
     ) -> Answered<v1::Done> {
-        let from = PathBuf::from(&request.get_ref().from);
         let (to, attempt) = parse_storage_copy(request.into_inner())?;
         let lane = Lane::Work(Some(to.clone()));
-        let finished = self.threads.run(lane, move |report| {
-            crate::recovery::relocation::mark(&from, &to);
-            volume::finish_storage_copy(&to, &attempt, report)
-        });
+        let finished = self
+            .threads
+            .run(lane, move |report| volume::finish_storage_copy(&to, &attempt, report));
         finished.await.map(done)
     }
 
@@ -342,13 +342,23 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CopyStorageRequest>,
     ) -> Answered<v1::Done> {
+        let from = parse_path(&request.get_ref().from)?;
         let (to, attempt) = parse_storage_copy(request.into_inner())?;
         let lane = Lane::Work(Some(to.clone()));
-        let discarded = self.threads.run(lane, move |report| {
-            volume::discard_storage_copy(&to, STORAGE_MARK, &attempt, report)
-        });
+        let discarded =
+            self.threads.run(lane, move |report| discard_copy(&from, &to, &attempt, report));
         discarded.await.map(done)
     }
+}
+
+/// Removes the copy of a storage whose move was given up, and the mark on the storage.
+fn discard_copy(from: &Path, to: &Path, attempt: &Attempt, report: Report) -> volume::Result<()> {
+    let discarded = volume::discard_storage_copy(to, STORAGE_MARK, attempt, report);
+    // A delayed call must not undo the mark of a later move to the same directory.
+    if !to.join(STORAGE_MARK).exists() {
+        relocation::unmark(from, to)?;
+    }
+    discarded
 }
 
 /// The destination and the attempt of a storage copy.

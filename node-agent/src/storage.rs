@@ -13,7 +13,7 @@ const ENTRIES_MAX: usize = 1_000_000;
 /// An error of the shared storage.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    #[error("the default storage has moved to {}; recover from a configuration backup there, or delete {} to return to the old disks", to.display(), mark.display())]
+    #[error("the default storage has moved to {}; recover from a configuration backup there. If the move never finished, or to return to the old disks, delete {}", to.display(), mark.display())]
     Moved { mark: PathBuf, to: PathBuf },
     #[error("shared storage `{}` is not an absolute path", path.display())]
     Relative { path: PathBuf },

@@ -90,7 +90,6 @@ impl AdminApi {
             }
         };
         failpoint::hold("storage.copied").await;
-        copy.from = storage(&self.controller.state());
         let moved =
             Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
         match task.try_commit(Step::result(v1::WorkProgress::default()), moved).await {
@@ -134,8 +133,8 @@ impl AdminApi {
             repositories.find(|it| Path::new(&it.1.location.path).starts_with(&from))
         {
             return Err(Status::failed_precondition(format!(
-                "cannot move the default storage: the backup repository {name} is inside it; run `bell backup repo remove {name}`, \
-                 and add it again at its new path after the move"
+                "cannot move the default storage: the backup repository {name} is inside it; make sure that you have its key file, \
+                 run `bell backup repo remove {name}`, and add it again at its new path after the move"
             )));
         }
         Ok((from.display().to_string(), state.next_event))
@@ -168,7 +167,7 @@ impl AdminApi {
 
     /// Removes a copy that has a key, unless its directory has become a storage. The node removes a copy without
     /// a key itself, but only if it is incomplete.
-    async fn discard_copy(&self, to: &Path, copy: v1::CopyStorageRequest) {
+    async fn discard_copy(&self, to: &Path, mut copy: v1::CopyStorageRequest) {
         let storages = self.controller.state().storages();
         let is_used =
             storages.values().any(|it| it.path.starts_with(to) || to.starts_with(&it.path));
@@ -176,6 +175,7 @@ impl AdminApi {
             return;
         }
         let Ok(mut worker) = self.first_worker() else { return };
+        copy.from = storage(&self.controller.state());
         let discarded = worker.client.discard_storage_copy(within(DISCARD_TIMEOUT, copy)).await;
         if let Err(status) = discarded {
             tracing::warn!(error = status.message(), "cannot remove an unused copy of the storage");

@@ -36,7 +36,7 @@ pub use space::{Space, require_space, space};
 pub use target::{Target, checked_path, sync_parent};
 pub use transfer::{FRAME_BYTES_MAX, Frame, download, download_from, upload, upload_from};
 pub use tree::{
-    Attempt, begin_storage_copy, copy_storage, discard_storage_copy, finish_storage_copy,
+    Attempt, MOVED_TO, begin_storage_copy, copy_storage, discard_storage_copy, finish_storage_copy,
     resume_storage_copy,
 };
 

@@ -32,6 +32,9 @@ use crate::{Progress, Report};
 /// hold both `NAME` and `NAME.part`.
 const STAGED: &str = "storage-move.file";
 
+/// The file that names a storage's new directory. It belongs to the old one, and is not copied.
+pub const MOVED_TO: &str = "storage-moved-to";
+
 /// Copies the contents of `from` with their holes, modes and modification times, and returns their size.
 ///
 /// The file named `mark` appears last, so an incomplete copy is never mistaken for the storage. A failure removes all
@@ -241,6 +244,10 @@ impl NewTree<'_> {
         // The version is read before the data. So if the source changes during the copy, the next attempt starts again.
         let version = version_of(&source.metadata);
         let (staged, path) = (self.staged()?, self.to.join(name));
+        // Do not reuse the partial copy of another file: on Ceph it keeps a layout that may suit only a large one.
+        if read_sidecar(staged.path()).1 != version {
+            remove(&staged)?;
+        }
         let Resumed::Part(mut part) = Part::resume(&staged, Ok, &|_| reached(0))? else {
             return Err(not_empty(self.to, Path::new(STAGED)));
         };

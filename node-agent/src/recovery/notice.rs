@@ -111,14 +111,19 @@ pub fn publish(storage: &Path, notice: &Notice) -> Result<(), StorageError> {
 /// For as long as the agent runs, polls the storage for the notice that announces a recovery from a lost quorum. The
 /// path `storage` is used until a controller has named the cluster's storage.
 pub async fn watch(node: Arc<Node>, storage: PathBuf) {
+    let mut known = relocation::new_path(&node.own_files.data_dir).unwrap_or(storage);
     loop {
-        let (node, known) = (Arc::clone(&node), storage.clone());
-        let look = move || {
-            let known = relocation::new_path(&node.own_files.data_dir).unwrap_or(known);
-            let storage = node.session.storage().unwrap_or_else(|| known.clone());
-            if storage != known {
-                relocation::mark(&node.own_files.data_dir, &storage);
+        let node = Arc::clone(&node);
+        let storage = node.session.storage().unwrap_or_else(|| known.clone());
+        if storage != known {
+            match relocation::mark(&node.own_files.data_dir, &storage) {
+                Ok(()) => known.clone_from(&storage),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot record the move of the default storage")
+                }
             }
+        }
+        let look = move || {
             let is_ours = || crate::storage::require_owner(&storage, node.cluster).is_ok();
             let notice = read_shared(&storage).filter(|it| it.term > node.terms.recovery_term());
             notice.filter(|_| is_ours()).map(|notice| apply_notice(&node, &notice))

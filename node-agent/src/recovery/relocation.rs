@@ -1,30 +1,56 @@
 //! Records a move of the default storage, so that a recovery does not use the old directory.
+//!
+//! The old directory is marked before the move is committed, because the quorum can be lost right after the commit. Each
+//! agent also marks its data directory, from which it learns the path without a controller.
 
+use std::fs::File;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::sync_parent;
 use bellwether_member::write_atomic;
+use bellwether_volume::{MOVED_TO, VolumeError};
 
 use crate::storage::StorageError;
 
-/// The file with the new path, in the old directory and in each agent's data directory.
-const FILE: &str = "storage-moved-to";
+/// Stores the storage's new path in `dir`.
+pub fn mark(dir: &Path, to: &Path) -> Result<(), VolumeError> {
+    let path = dir.join(MOVED_TO);
+    write_atomic(&path, to.as_os_str().as_encoded_bytes(), 0o644)
+        // A storage is often moved because it is full. An empty file still fits.
+        .or_else(|_| File::create(&path).and_then(|_| sync_parent(&path)))
+        // A storage that has failed to read-only must still move. No recovery can write its notice there.
+        .or_else(|it| if it.kind() == ErrorKind::ReadOnlyFilesystem { Ok(()) } else { Err(it) })
+        .map_err(|source| VolumeError::Io { operation: "write", path, source })
+}
 
-/// Stores the storage's new path in `dir`. The move is already committed, so a failure is only logged.
-pub fn mark(dir: &Path, to: &Path) {
-    if dir.is_absolute()
-        && let Err(error) = write_atomic(&dir.join(FILE), to.as_os_str().as_encoded_bytes(), 0o644)
-    {
-        tracing::warn!(%error, "cannot record the move of the default storage");
+/// Removes the mark of a move to `to`, which was given up.
+pub fn unmark(dir: &Path, to: &Path) -> Result<(), VolumeError> {
+    let path = dir.join(MOVED_TO);
+    match std::fs::read(&path) {
+        Ok(named) if named.is_empty() || named == to.as_os_str().as_encoded_bytes() => {
+            let removed = std::fs::remove_file(&path).and_then(|()| sync_parent(&path));
+            removed.map_err(|source| VolumeError::Io { operation: "remove", path, source })
+        }
+        _ => Ok(()),
     }
 }
 
 pub fn new_path(dir: &Path) -> Option<PathBuf> {
-    std::fs::read_to_string(dir.join(FILE)).ok().map(PathBuf::from)
+    std::fs::read_to_string(dir.join(MOVED_TO)).ok().filter(|it| !it.is_empty()).map(PathBuf::from)
 }
 
 /// Refuses an old directory. Its disks are out of date, and its claims do not show what runs.
 pub fn require_current(storage: &Path) -> Result<(), StorageError> {
-    new_path(storage).map_or(Ok(()), |to| Err(StorageError::Moved { mark: storage.join(FILE), to }))
+    let mark = storage.join(MOVED_TO);
+    match mark.try_exists() {
+        Ok(false) => Ok(()),
+        Ok(true) => {
+            let to = new_path(storage).unwrap_or_else(|| "another directory".into());
+            Err(StorageError::Moved { mark, to })
+        }
+        Err(source) => Err(StorageError::Io { operation: "read", path: mark, source }),
+    }
 }
 
 #[cfg(test)]
@@ -32,10 +58,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_refused_after_its_move() {
+    fn a_directory_is_refused_until_its_own_move_is_given_up() {
         let old = tempfile::tempdir().unwrap();
-        require_current(old.path()).unwrap();
-        mark(old.path(), "/new".as_ref());
+        mark(old.path(), "/new".as_ref()).unwrap();
+        unmark(old.path(), "/other".as_ref()).unwrap();
         assert!(require_current(old.path()).unwrap_err().to_string().contains("moved to /new"));
+        unmark(old.path(), "/new".as_ref()).unwrap();
+        require_current(old.path()).unwrap();
+        File::create(old.path().join(MOVED_TO)).unwrap();
+        assert!(require_current(old.path()).is_err(), "the mark of a full storage is empty");
     }
 }

@@ -143,12 +143,14 @@ async fn a_move_of_the_default_storage_keeps_its_complete_files(
     let hold = site.cluster.failpoints()?.hold("storage.copied")?;
     let task = site.bell(&line).await?["task_id"].clone();
     hold.wait_reached(SOON).await?;
+    let mark = site.cluster.storage().join("storage-moved-to");
+    ensure!(mark.exists(), "a recovery would accept the old directory right after the commit");
     let spare = site.cluster.root().join("spare");
     fs::create_dir(&spare)?;
     site.bell(&format!("storage add spare --path {}", spare.display())).await?;
     hold.release();
     site.refused(&format!("task wait {task}"), "the cluster changed").await?;
-    ensure!(files_below(&to).is_empty(), "the rejected move left its files");
+    ensure!(files_below(&to).is_empty() && !mark.exists(), "the rejected move left its files");
     // The same holds for a client of release 0.2, which does not set `keep_running`.
     let hold = site.cluster.failpoints()?.hold("storage.copied")?;
     let request = v1::MoveStorageRequest { path: to.display().to_string(), ..Default::default() };
@@ -190,6 +192,7 @@ async fn a_move_of_the_default_storage_keeps_its_complete_files(
         ensure!(fs::metadata(&disk)?.ino() == copy.metadata()?.ino(), "it was copied again");
     }
     ensure!(disks_of(site, "web").await?[0] == disk && !to.join("storage-move.journal").exists());
+    ensure!(mark.exists() && !to.join("storage-moved-to").exists(), "only the old one is marked");
     has_both_disks(site, "web", contents).await
 }
 

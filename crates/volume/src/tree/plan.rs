@@ -45,7 +45,8 @@ impl Plan {
     /// must be canonical.
     pub(super) fn new(from: &Path, to: &Path, mark: &Path, report: Report) -> Result<Self> {
         let mut plan = Self::default();
-        let mut skipped = vec![mark.to_owned(), JOURNAL.into(), LOST_AND_FOUND.into()];
+        let mut skipped =
+            vec![mark.to_owned(), JOURNAL.into(), super::MOVED_TO.into(), LOST_AND_FOUND.into()];
         let staged = Path::new(STAGED);
         skipped.extend([staged.to_owned(), part_path(staged), sidecar_path(staged)]);
         let mut directories = vec![PathBuf::new()];
