@@ -7,11 +7,16 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use rustix::fs::XattrFlags;
 
 use super::operation::{Outcome, Request};
 use super::{may_be_cephfs, seek_data, seek_hole};
@@ -20,15 +25,19 @@ use crate::{Service, call, is_jailed};
 
 /// Has a link to Ceph's configuration file for each mount that an agent has made.
 const MOUNTS_DIR: &str = "/run/bellwether-ceph";
-/// The object size of managed Ceph. Before it frees a dead client's file, the MDS asks in turn for each object that the
-/// file could have. With the default size, that takes minutes for a TiB. Stripes would be faster, but damage files
-/// (ADR 0058).
+/// The object size of managed Ceph. Before it frees a dead client's file, the MDS asks for each object that the file could
+/// have, one stripe at a time. With the default layout, that takes minutes for a TiB.
 pub const CEPH_OBJECT_BYTES: u64 = 64 << 20;
+/// The objects in a stripe of a large file. The MDS extends a dead client's file that is shorter than a stripe, so only
+/// far larger files have stripes (ADR 0058).
+const STRIPE_COUNT: u64 = 32;
+const STRIPED_BYTES_MIN: u64 = 8 * STRIPE_COUNT * CEPH_OBJECT_BYTES;
 /// A smaller file is read about as quickly as the pool is listed.
 const FILE_BYTES_MIN: u64 = 256 << 20;
 /// The listing is given up when it has more lines than the file has blocks of this size.
 const BYTES_PER_LINE: u64 = 4096;
 const EXTENTS_MAX: usize = 32_768;
+const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Where a file has data. It includes every write that completed before it was made; later ones may be missing.
 #[derive(Clone, Default, Debug)]
@@ -49,6 +58,27 @@ impl DataMap {
         }
     }
 
+    /// Like [`Self::of`], but stops waiting for the listing when `may_continue` returns false.
+    pub fn while_wanted(file: &File, may_continue: impl Fn() -> bool) -> Self {
+        let Some(own) = may_be_cephfs(file).then(|| file.try_clone().ok()).flatten() else {
+            return Self::default();
+        };
+        let (sender, listing) = mpsc::channel();
+        // If the thread cannot start, the channel is closed.
+        let _detached = thread::Builder::new().spawn(move || {
+            // Abandoned listings must not use up the channels to the jailer.
+            static TURN: Mutex<()> = Mutex::new(());
+            let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+            sender.send(Self::of(&own)).is_ok()
+        });
+        loop {
+            match listing.recv_timeout(CANCEL_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) if may_continue() => {}
+                outcome => return outcome.unwrap_or_default(),
+            }
+        }
+    }
+
     fn listed(&self, offset: u64) -> Option<Option<&Range<u64>>> {
         self.0.as_ref().map(|all| all.get(all.partition_point(|it| it.end <= offset)))
     }
@@ -66,13 +96,14 @@ impl DataMap {
     }
 }
 
-fn attribute(file: &File, name: &str) -> io::Result<String> {
+fn attribute(file: impl AsFd, name: &str) -> io::Result<String> {
     let mut value = [0_u8; 256];
     let length = rustix::fs::fgetxattr(file, name, &mut value[..])?;
     Ok(String::from_utf8_lossy(&value[..length]).into_owned())
 }
 
-fn link_of(file: &File) -> io::Result<PathBuf> {
+fn link_of(file: impl AsFd) -> io::Result<PathBuf> {
+    let file = file.as_fd();
     let name = attribute(file, "ceph.cluster_fsid")? + "-" + &attribute(file, "ceph.client_id")?;
     Ok(Path::new(MOUNTS_DIR).join(name.replace('/', "")))
 }
@@ -84,16 +115,22 @@ pub fn register_ceph_mount(mount: &Path, conf: &Path) -> io::Result<()> {
     let layout =
         format!("stripe_unit={CEPH_OBJECT_BYTES} stripe_count=1 object_size={CEPH_OBJECT_BYTES}");
     if !attribute(&root, "ceph.dir.layout").is_ok_and(|it| it.starts_with(&layout)) {
-        rustix::fs::fsetxattr(
-            &root,
-            "ceph.dir.layout",
-            layout.as_bytes(),
-            rustix::fs::XattrFlags::empty(),
-        )?;
+        rustix::fs::fsetxattr(&root, "ceph.dir.layout", layout.as_bytes(), XattrFlags::empty())?;
     }
     let link = link_of(&root)?;
     fs::create_dir_all(MOUNTS_DIR)?;
     if link.is_symlink() { Ok(()) } else { std::os::unix::fs::symlink(conf, link) }
+}
+
+/// Gives an empty file on managed Ceph stripes, if its length is about to become large. Each object remains one stripe
+/// unit, so no byte changes its place.
+pub(super) fn stripe_if_large(file: BorrowedFd, bytes: u64) {
+    let is_empty = || rustix::fs::fstat(file).is_ok_and(|it| it.st_size == 0);
+    if bytes >= STRIPED_BYTES_MIN && link_of(file).is_ok_and(|it| it.is_symlink()) && is_empty() {
+        let (name, count) = ("ceph.file.layout.stripe_count", STRIPE_COUNT.to_string());
+        // Ceph refuses this for a file that has had data. Its failover is then only slower.
+        let _or_stays = rustix::fs::fsetxattr(file, name, count.as_bytes(), XattrFlags::empty());
+    }
 }
 
 /// `None` after any doubt or failure: the whole file must then be read.

@@ -126,8 +126,12 @@ impl OnFile {
                     as u64
             }
             (Self::SetLen(bytes), [file]) => {
+                let is_ceph = super::may_be_cephfs(file);
+                if is_ceph {
+                    super::data_map::stripe_if_large(*file, bytes);
+                }
                 rustix::fs::ftruncate(file, bytes)?;
-                if super::may_be_cephfs(file) {
+                if is_ceph {
                     rustix::fs::fsync(file)?;
                 }
                 0

@@ -78,7 +78,8 @@ impl<'a> Copier<'a> {
         if !may_be_cephfs(file) {
             self.reserve((file.metadata()?.blocks() * STAT_BLOCK_BYTES).min(bytes))?;
         }
-        let (map, mut offset) = (DataMap::of(file), 0);
+        let is_copying = || self.mirror.stage() == Stage::Copying;
+        let (map, mut offset) = (DataMap::while_wanted(file, is_copying), 0);
         while let Some(data) = data_from(&map, file, offset).filter(|data| *data < bytes) {
             let start = data - data % BLOCK_BYTES;
             offset = start + CHUNK_BYTES;
