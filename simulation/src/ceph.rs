@@ -1,5 +1,5 @@
-//! A rolling reboot on managed Ceph, while controllers are killed. The leader runs the product's rounds on a model of Ceph,
-//! whose statistics are late. No host may reboot before the last one's data is rebuilt.
+//! Managed Ceph. The leader runs the product's rounds on a model of Ceph, whose statistics are late. No host may reboot
+//! before the last one's data is rebuilt. The first host has the active MDS, whose successor waits for that host's client.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -33,7 +33,7 @@ const END_MS: u64 = 300_000;
 #[derive(Default)]
 pub(crate) struct Model(Vec<Nanos>);
 
-/// Returns the run, and how many hosts have rebooted.
+/// Runs a rolling reboot, while controllers are killed.
 pub fn rolling_reboot(seed: u64) -> (Run, usize) {
     let mut rng = Rng::of(seed, "ceph");
     let mut events = vec![Timed {
@@ -45,8 +45,6 @@ pub fn rolling_reboot(seed: u64) -> (Run, usize) {
         event: Event::Fault(Fault::KillController { id: rng.within(1, 3), for_ms: 2_000 }),
     }));
     let cluster = Cluster { is_latest: true, ..Cluster::of(3, &["a", "b"]) };
-    let world = World::new(seed, &cluster);
-    *world.ceph.borrow_mut() = Some(Model::default());
     let scenario = Scenario {
         seed,
         cluster,
@@ -55,7 +53,14 @@ pub fn rolling_reboot(seed: u64) -> (Run, usize) {
         heal_at_ms: END_MS,
         settle_ms_max: None,
     };
-    let run = run_in(Rc::clone(&world), &scenario, |_| {});
+    run(&scenario)
+}
+
+/// Runs a scenario of three hosts on managed Ceph. Returns the run, and how many hosts have rebooted.
+pub fn run(scenario: &Scenario) -> (Run, usize) {
+    let world = World::new(scenario.seed, &scenario.cluster);
+    *world.ceph.borrow_mut() = Some(Model::default());
+    let run = run_in(Rc::clone(&world), scenario, |_| {});
     (run, world.ceph.take().unwrap_or_default().0.len())
 }
 
@@ -81,14 +86,9 @@ async fn reconcile(world: Shared, leader: Leadership) {
     let mut watch = Watch::default();
     while leader.still_leads() {
         let change = if leader.state().ceph.is_some() {
-            watch
-                .round(
-                    &leader.state(),
-                    &reports(&leader.state()),
-                    Some(&snapshot(&world)),
-                    leader.now_ms(),
-                )
-                .0
+            let (state, seen) = (leader.state(), snapshot(&world));
+            leader.this.await_ceph_clients(seen.awaited());
+            watch.round(&state, &reports(&state), Some(&seen), leader.now_ms()).0
         } else {
             Some(ManagedChange::Create {
                 fsid: "f".into(),
@@ -127,7 +127,9 @@ fn snapshot(world: &World) -> Snapshot {
     let lacks_copies = last_reboot
         .is_some_and(|at| (NOTICED_AFTER..REBUILT_AFTER).contains(&(world.kernel.now() - at)));
     let all = BTreeSet::from([1, 2, 3].map(NodeId));
-    let up = BTreeSet::from_iter(all.iter().copied().filter(|it| world.kernel.is_up(HostId(it.0))));
+    let is_cut = |node: u64| world.storage.cut_from_ceph_at(HostId(node)).is_some();
+    let is_up = |it: &NodeId| world.kernel.is_up(HostId(it.0)) && !is_cut(it.0);
+    let up = BTreeSet::from_iter(all.iter().copied().filter(is_up));
     let osd = |node: &NodeId| Osd {
         node: Some(*node),
         is_up: up.contains(node),
@@ -143,6 +145,7 @@ fn snapshot(world: &World) -> Snapshot {
             .map(|it| (it.into(), Pool { copies: 3, copies_min: 2 }))
             .into(),
         has_active_mds: true,
+        is_reconnecting: is_cut(1),
         data: if lacks_copies { Data::LacksCopies } else { Data::Complete },
         ..Snapshot::default()
     }

@@ -96,6 +96,39 @@ fn no_ceph_eviction_of_a_writing_host_or_during_a_stall() {
 }
 
 #[test]
+fn a_host_that_leaves_the_storage_network_is_evicted_early_only_if_an_mds_waits() {
+    for (node, for_ms, expected_ms) in
+        [(1, 8_000, None), (1, 60_000, Some(10_000)), (3, 25_000, None), (3, 60_000, Some(30_000))]
+    {
+        let mut scenario = Scenario::calm(Cluster {
+            is_ceph: true,
+            is_latest: true,
+            storage: StorageKind::Network { lease_ms: 90_000 },
+            ownership_nodes: 3,
+            ..Cluster::of(3, &["web"])
+        });
+        let migrate = Request::Migrate { vm: "web".into(), node: Some(node) };
+        scenario.events = vec![
+            Timed { at_ms: 6_000, event: Event::Request(migrate) },
+            Timed { at_ms: FAULT_AT_MS, event: Event::Fault(Fault::CutStorage { node, for_ms }) },
+        ];
+        scenario.heal_at_ms = 80_000;
+        let (result, _) = bellwether_simulation::ceph::run(&scenario);
+        assert_eq!(result.verdict, RunResult::Held);
+        let mut evictions = result.log.iter().filter(|it| it.text.contains("was evicted"));
+        let after_ms = evictions.next().map(|it| (it.at_ms - FAULT_AT_MS) / 10_000 * 10_000);
+        assert_eq!((after_ms, evictions.count()), (expected_ms, 0), "n{node} for {for_ms} ms");
+        let took_ms = failover_ms(&result);
+        assert_eq!(
+            took_ms.is_some_and(|it| it < 40_000),
+            expected_ms.is_some(),
+            "{:#?}",
+            result.log
+        );
+    }
+}
+
+#[test]
 fn a_rolling_reboot_waits_for_ceph_under_every_leader() {
     for seed in 0..4 {
         let (result, reboots) = bellwether_simulation::ceph::rolling_reboot(seed);

@@ -2,11 +2,13 @@
 //! The check that the silent node has stopped writing runs in the leader's process, but reads through the evicting
 //! node's connection to the storage.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bellwether_agent_core::quiet::{EvictionWatch, Silence};
 use bellwether_core::fencing::eviction::{CephReport, Eviction, Watch};
-use bellwether_types::{BootId, NodeId};
+use bellwether_core::fencing::storage_access::AccessReport;
+use bellwether_types::{BootId, FencingMethod, NodeId};
 
 use super::This;
 use crate::kernel::{HostId, MS, Nanos, SECOND};
@@ -19,7 +21,13 @@ const COMMIT: Nanos = 150 * MS;
 const COMMAND_MAX: Nanos = 10 * SECOND;
 
 impl super::Controller {
-    /// Records the Ceph client of a node's boot, as a lease renewal reports it.
+    /// Records the nodes for whose clients managed Ceph is waiting.
+    pub(crate) fn await_ceph_clients(&self, nodes: BTreeSet<NodeId>) {
+        self.observed.borrow_mut().evictions.awaited = nodes;
+    }
+
+    /// Records the Ceph client of a node's boot, as a lease renewal reports it. On managed Ceph, it also records for
+    /// how long the node has been without the storage.
     pub(super) async fn record_ceph_client(&self, node: NodeId, boot_id: BootId) {
         if !self.world.cluster.is_ceph {
             return;
@@ -28,6 +36,14 @@ impl super::Controller {
         let (fsid, clients) = (String::new(), vec![high.rotate_left(32) ^ low]);
         let report = CephReport { boot_id, fsid, clients, can_evict: true };
         self.observed.borrow_mut().evictions.record_report(node, Some(report));
+        let methods = self.state().vms.keys().map(|it| (*it, FencingMethod::Eviction)).collect();
+        self.observed.borrow_mut().fencing.record_report(node, Vec::new(), methods);
+        if self.world.ceph.borrow().is_some() {
+            let since = self.world.storage.cut_from_ceph_at(HostId(node.0));
+            let silent_ms = since.map_or(0, |at| (self.world.kernel.now() - at) / MS);
+            let (report, now) = (AccessReport { silent_ms, problem: String::new() }, self.now_ms());
+            self.observed.borrow_mut().witness.record_report(node, report, Vec::new(), now);
+        }
         let updates = self.observed.borrow().evictions.client_updates(&self.state());
         for change in updates {
             let _found_again = self.propose(change).await;

@@ -5,7 +5,7 @@
 use bellwether_types::{BootId, NodeId};
 
 use super::{IoError, Lock, Server, Storage};
-use crate::kernel::HostId;
+use crate::kernel::{HostId, Nanos};
 
 impl Storage {
     /// Checks that `host` can write to the storage, and returns the contents of the heartbeat and the claims of `node`.
@@ -26,6 +26,10 @@ impl Storage {
             Ok(std::iter::once(heartbeat).chain(claims.iter().map(claim)).collect())
         })
         .await
+    }
+
+    pub fn cut_from_ceph_at(&self, host: HostId) -> Option<Nanos> {
+        self.server(|server| server.silent_since.get(&host).copied())
     }
 
     /// Blocklists the Ceph client of one boot of a host. The client reconnects by itself, without its locks.

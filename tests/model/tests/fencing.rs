@@ -58,7 +58,7 @@ fn every_injected_flaw_in_the_pause_promise_is_detected() {
 }
 
 #[test]
-fn managed_ceph_blocklists_only_a_host_that_has_lost_both_networks() {
+fn managed_ceph_blocklists_only_a_host_that_has_left_the_storage_network() {
     use lost_host::{Flaw, explore};
     assert_eq!(finds(&explore(None, false)), (None, vec!["blocklisted"]));
     assert_eq!(finds(&explore(None, true)), (None, vec![]));
@@ -68,6 +68,7 @@ fn managed_ceph_blocklists_only_a_host_that_has_lost_both_networks() {
         Flaw::NoMajority,
         Flaw::UnseenIsSilent,
         Flaw::NoSecondCheck,
+        Flaw::NoMdsCheck,
     ] {
         assert_eq!(finds(&explore(Some(flaw), false)).0, Some(LIVE_HOST_STAYS), "{flaw:?}");
     }

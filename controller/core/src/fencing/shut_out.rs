@@ -123,8 +123,9 @@ fn is_reported(state: &State, observed: &Observed, vm: VmId, runner: &Runner) ->
         && observed.report(runner.node, vm, runner.epoch).is_some()
 }
 
-/// The nodes that can fence only through locks: they have not reported that they can shut a runner out of the default
-/// storage. The set is empty if no node has reported that ability.
+/// The nodes that can fence only through locks: their reports do not say that they can shut a runner out of the default
+/// storage. The set is empty if no node has that ability. It omits the nodes that have not reported to this leader yet, or
+/// a new leader would send all VMs to the first that has.
 pub(crate) fn limited_to_locks(state: &State, observed: &Observed) -> BTreeSet<NodeId> {
     let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
     let shuts_out = |node: &NodeId| {
@@ -132,7 +133,7 @@ pub(crate) fn limited_to_locks(state: &State, observed: &Observed) -> BTreeSet<N
         method.is_some_and(StorageMethod::shuts_out)
     };
     let (able, limited): (BTreeSet<_>, BTreeSet<_>) =
-        state.nodes.keys().copied().partition(shuts_out);
+        observed.fencing.storages.keys().copied().partition(shuts_out);
     if able.is_empty() { BTreeSet::new() } else { limited }
 }
 
@@ -184,16 +185,20 @@ pub fn waiting_for_lease<'a>(state: &'a State, observed: &Observed, node: NodeId
         return Vec::new();
     }
     let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
+    state.vms_of(node).filter(runs_there).filter(|vm| keeps_locks(observed, node, vm)).collect()
+}
+
+/// Whether a VMM keeps any of its locks when its node is shut out of the default storage.
+pub(crate) fn keeps_locks(observed: &Observed, node: NodeId, vm: &Vm) -> bool {
     // The VMM reports the method of its claim, but an eviction frees no lock on another kind of storage.
     let keeps_its_lock = |disk: &std::path::Path| {
         let mut storages = observed.fencing.storages(node).iter();
         storages.any(|it| disk.starts_with(&it.path) && it.method != Some(FencingMethod::Eviction))
     };
-    let waits = |vm: &&Vm| match observed.fencing.method_of(node, vm.id) {
+    match observed.fencing.method_of(node, vm.id) {
         FencingMethod::Eviction => {
             vm.spec.disks.iter().any(|it| !it.read_only && keeps_its_lock(&it.path))
         }
         method => method == FencingMethod::Locks,
-    };
-    state.vms_of(node).filter(runs_there).filter(waits).collect()
+    }
 }

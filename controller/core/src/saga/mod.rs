@@ -368,9 +368,12 @@ fn prove(
             Some(Action::Wait { until: u64::MAX })
         }
         // The guest is blocked, because its node cannot reach the storage while other nodes can. Release the VM on this
-        // node, and restart it elsewhere.
+        // node, and restart it elsewhere. On CephFS the VMM may be unable to exit, and an eviction frees its locks.
         Liveness::Online if node.has_lost_storage() => {
-            Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
+            let is_freed = !leased
+                && observed.evictions.has_freed(state, node)
+                && !crate::fencing::shut_out::keeps_locks(observed, node.id, vm);
+            (!is_freed).then_some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
         Liveness::Online if asks_claim_first(state, observed, task, vm, old) => None,
         Liveness::Online => Some(ask_living(state, observed, task, vm, old)),

@@ -179,3 +179,21 @@ fn a_takeover_blocked_by_locks_retries_at_once_during_an_eviction() {
     model.plan();
     assert!(matches!(model.state.tasks[&id].step, Step::Prepare(_)));
 }
+
+#[test]
+fn an_online_node_without_the_storage_is_evicted_once() {
+    let (mut model, node) = (cluster(), NodeId(2));
+    let boot_id = model.hosts[&node].boot;
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessUpdate::Lost("cut".into()) });
+    assert_eq!(begin(&mut model), [], "an older leader would wait for the release");
+    model.state.version = version::MANAGED_CEPH;
+    let eviction = begin_one(&mut model);
+    assert_eq!((eviction.node, eviction.by), (node, NodeId(3)));
+    commit(&mut model, eviction.changes(&eviction.clients));
+    model.observed.evictions.end(&eviction, model.now);
+    report(&mut model, 2, 102, true);
+    assert_eq!(begin(&mut model), []);
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessUpdate::Back });
+    report(&mut model, 2, 102, true);
+    assert_eq!(model.state.ceph_clients.len(), 3);
+}

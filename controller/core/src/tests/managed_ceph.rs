@@ -207,12 +207,14 @@ fn a_lost_host_counts_before_the_next_round() {
 }
 
 #[test]
-fn placement_groups_grow_with_the_disks_and_never_shrink() {
+fn placement_groups_follow_the_disks_but_shrink_late() {
     let mut it = Cluster::with(3);
     it.seen.osds = [&it.seen.osds[..]; 3].concat();
     assert_eq!(it.rounds(6), [Order::SetGroups(128)]);
     it.seen.groups = 256;
     assert_eq!(it.rounds(1), []);
+    it.seen.groups = 512;
+    assert_eq!(it.rounds(1), [Order::SetGroups(128)]);
 }
 
 #[test]

@@ -141,6 +141,9 @@ fn a_takeover_prefers_a_node_that_can_shut_out() {
         let method = Some(FencingMethod::Ownership);
         let storage = StorageMethod { path, method, reason: String::new() };
         model.observed.fencing.record_report(able, vec![storage], BTreeMap::new());
+        let limited = crate::fencing::shut_out::limited_to_locks(&model.state, &model.observed);
+        assert!(limited.is_empty(), "the other node has not reported yet");
+        model.observed.fencing.record_report(NodeId(5 - able.0), Vec::new(), BTreeMap::new());
         revoke(&mut model, node);
         model.plan();
         let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];

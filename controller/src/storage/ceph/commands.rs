@@ -94,8 +94,9 @@ fn commands(order: Order) -> Vec<Value> {
             of_fs("max_file_size", &(64_u64 << 40).to_string()),
         ],
         Order::SetGroups(groups) => [("pg_autoscale_mode", "off".into()), ("pg_num", groups.to_string())]
-.map(|(name, value)| json!({"prefix": "osd pool set", "pool": DATA_POOL, "var": name, "val": value})).into(),
-Order::Hold { node, is_held } => {
+            .map(|(name, value)| json!({"prefix": "osd pool set", "pool": DATA_POOL, "var": name, "val": value}))
+            .into(),
+        Order::Hold { node, is_held } => {
             let prefix = if is_held { "osd set-group" } else { "osd unset-group" };
             vec![json!({"prefix": prefix, "flags": "noout", "who": [host_name(node)]})]
         }

@@ -1,6 +1,7 @@
 //! A model of blocklisting a host of managed Ceph without watching its files. It runs the product's [`Reach`].
 //!
-//! Node 1 probes node 3, and all three have a monitor. Each link and Ceph itself can fail and recover at any time.
+//! Node 1 probes node 3, and all three have a monitor. Each link and Ceph itself can fail and recover at any time. A host
+//! that still has its management network is blocklisted only while a new MDS waits for its client.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +24,8 @@ pub enum Flaw {
     UnseenIsSilent,
     /// The silence is not checked again after the wait for Ceph's monitors.
     NoSecondCheck,
+    /// Only the leader checks that an MDS waits, and its view can be old.
+    NoMdsCheck,
 }
 
 pub fn explore(flaw: Option<Flaw>, has_firewall: bool) -> Findings {
@@ -45,6 +48,8 @@ enum Fault {
     Daemons,
     /// All of Ceph is stalled.
     Ceph,
+    /// A new MDS waits for its clients to reconnect.
+    MdsWaits,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug)]
@@ -53,7 +58,8 @@ struct State {
     reach: Reach,
     /// In how many of the last rounds only the host was off the storage network.
     absent_rounds: u64,
-    is_decided: bool,
+    /// Whether the host was online when the leader ordered its eviction.
+    ordered: Option<bool>,
     is_blocklisted: bool,
 }
 
@@ -98,8 +104,14 @@ impl System for LostHost {
     }
 
     fn actions(&self, _: &State) -> Vec<Action> {
-        let faults =
-            [Fault::Management, Fault::Storage, Fault::OwnStorage, Fault::Daemons, Fault::Ceph];
+        let faults = [
+            Fault::Management,
+            Fault::Storage,
+            Fault::OwnStorage,
+            Fault::Daemons,
+            Fault::Ceph,
+            Fault::MdsWaits,
+        ];
         faults
             .into_iter()
             .map(Action::Toggle)
@@ -112,15 +124,22 @@ impl System for LostHost {
             self.flaw == Some(Flaw::UnseenIsSilent) && state.reach.silent_ms(HOST).is_none();
         let (is_gone, mut next) =
             (is_unseen || state.reach.is_gone(HOST, QUIET_ROUNDS), state.clone());
+        let mds_waits = state.faults.contains(&Fault::MdsWaits);
         match action {
             _ if state.is_blocklisted => return None,
             Action::Toggle(fault) => next.faults = &state.faults ^ &[fault].into(),
             Action::Round => self.round(&mut next),
             Action::Decide => {
-                next.is_decided = is_gone && state.faults.contains(&Fault::Management)
+                let is_online = !state.faults.contains(&Fault::Management);
+                next.ordered = (is_gone && (!is_online || mds_waits)).then_some(is_online);
             }
-            Action::Blocklist if state.is_decided && !state.faults.contains(&Fault::Ceph) => {
-                next.is_blocklisted = is_gone || self.flaw == Some(Flaw::NoSecondCheck);
+            Action::Blocklist
+                if state.ordered.is_some() && !state.faults.contains(&Fault::Ceph) =>
+            {
+                next.is_blocklisted = (is_gone || self.flaw == Some(Flaw::NoSecondCheck))
+                    && (state.ordered == Some(false)
+                        || mds_waits
+                        || self.flaw == Some(Flaw::NoMdsCheck));
             }
             Action::Blocklist => return None,
         }
@@ -128,7 +147,9 @@ impl System for LostHost {
     }
 
     fn broken(&self, state: &State) -> Option<&'static str> {
-        (state.is_blocklisted && state.absent_rounds < QUIET_ROUNDS).then_some(LIVE_HOST_STAYS)
+        let is_needless = state.ordered == Some(true) && !state.faults.contains(&Fault::MdsWaits);
+        (state.is_blocklisted && (state.absent_rounds < QUIET_ROUNDS || is_needless))
+            .then_some(LIVE_HOST_STAYS)
     }
 
     fn helps(&self, _: Action) -> bool {

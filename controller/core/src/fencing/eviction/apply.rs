@@ -4,6 +4,7 @@ use super::{CLIENTS_MAX, CephChange, CephClient};
 use crate::apply::EventSubject;
 use crate::command::Outcome;
 use crate::state::{Level, State};
+use crate::version;
 
 impl State {
     pub(crate) fn change_ceph(&mut self, at: u64, change: CephChange) -> Outcome {
@@ -41,10 +42,12 @@ impl State {
         }
         if let Some(node) = self.nodes.get(&client.node) {
             let (name, id) = (node.name.clone(), client.id);
-            let (level, why) = if node.boot_id == Some(client.boot_id) {
-                (Level::Warn, "was unreachable and wrote nothing to the storage")
-            } else {
+            let (level, why) = if node.boot_id != Some(client.boot_id) {
                 (Level::Info, "has rebooted")
+            } else if node.is_online() && self.version >= version::MANAGED_CEPH {
+                (Level::Warn, "is online, but wrote nothing to the storage")
+            } else {
+                (Level::Warn, "was unreachable and wrote nothing to the storage")
             };
             let text = format!("{name} {why}: its Ceph client {id} was evicted and blocklisted");
             self.event(at, level, EventSubject::node(&name), text);

@@ -5,6 +5,7 @@
 //!   the client's node is unreachable --> an online node watches that node's heartbeat and claims
 //!                                          one of them changes, or Ceph stalls: the next node retries later
 //!                                          none changes: the client is blocklisted --> Evicted
+//!   the node has lost the storage -----> the same, because its VMMs cannot exit while their I/O hangs
 //!   the node's heartbeat advances -----> no eviction, so that the node can hand its VMs over
 //!   managed Ceph waits for the client -> it is blocklisted if its host stays off the storage network
 //!   the node has rebooted -------------> the client is blocklisted at once ----------> Evicted
@@ -91,7 +92,8 @@ pub struct Eviction {
 pub struct Watch {
     pub quiet_ms: u64,
     pub vms: Vec<VmId>,
-    /// The node is online, so only its absence from the storage network counts, and only while an MDS waits.
+    /// The node is online and has not lost the storage yet, so only its absence from the storage network counts,
+    /// and only while an MDS waits.
     pub is_online: bool,
 }
 
@@ -135,11 +137,6 @@ impl Evictions {
             self.reports.remove(&node);
             return;
         };
-        let key = (node, report.boot_id);
-        if self.attempts.get(&key).is_some_and(|it| !it.is_running) && !self.awaited.contains(&node)
-        {
-            self.attempts.remove(&key);
-        }
         report.clients.truncate(REPORTED_MAX);
         self.reports.insert(node, report);
     }
@@ -149,7 +146,7 @@ impl Evictions {
         if state.version < version::STORAGE_FENCING {
             return Vec::new();
         }
-        let clients = self.of_online(state).flat_map(|(node, report)| {
+        let clients = self.of_working(state).flat_map(|(node, report)| {
             let (boot_id, fsid) = (report.boot_id, &report.fsid);
             let client = move |id: &u64| CephClient { node, boot_id, fsid: fsid.clone(), id: *id };
             report.clients.iter().map(client)
@@ -166,7 +163,7 @@ impl Evictions {
         let is_awaited = |it: &CephClient| {
             self.awaited.contains(&it.node)
                 && state.is_default_on_ceph()
-                && is_online_in(state, it.node, it.boot_id)
+                && works_in(state, it.node, it.boot_id)
                 && !state.withholds_eviction(it.node, now)
         };
         for client in
@@ -175,6 +172,9 @@ impl Evictions {
             let key = (client.node, client.boot_id, client.fsid.as_str());
             lost.entry(key).or_default().push(client.id);
         }
+        self.attempts.retain(|(node, boot_id), it| {
+            it.is_running || self.awaited.contains(node) || !works_in(state, *node, *boot_id)
+        });
         let mut due = Vec::new();
         for ((node, boot_id, fsid), clients) in lost {
             let attempts = self.attempts.get(&(node, boot_id)).copied().unwrap_or_default();
@@ -201,15 +201,22 @@ impl Evictions {
         self.attempts.get(&(node, boot_id)).is_some_and(|it| it.is_running)
     }
 
-    fn of_online(&self, state: &State) -> impl Iterator<Item = (NodeId, &CephReport)> {
+    /// Whether a node without the storage has lost its Ceph clients, and with them its locks.
+    pub(crate) fn has_freed(&self, state: &State, node: &Node) -> bool {
+        is_without_storage(state, node)
+            && self.reports.contains_key(&node.id)
+            && !state.ceph_clients.iter().any(|it| it.node == node.id)
+    }
+
+    fn of_working(&self, state: &State) -> impl Iterator<Item = (NodeId, &CephReport)> {
         let reports = self.reports.iter().map(|(node, report)| (*node, report));
-        reports.filter(move |(node, report)| is_online_in(state, *node, report.boot_id))
+        reports.filter(move |(node, report)| works_in(state, *node, report.boot_id))
     }
 
     /// Chooses the node that evicts. The nodes take turns, starting after the lost one, so that the work for several
     /// lost nodes is spread over the cluster.
     fn evictor(&self, state: &State, lost: NodeId, fsid: &str, turn: u64) -> Option<NodeId> {
-        let able = self.of_online(state).filter(|(_, it)| it.can_evict && it.fsid == fsid);
+        let able = self.of_working(state).filter(|(_, it)| it.can_evict && it.fsid == fsid);
         let mut able: Vec<NodeId> = able.map(|(node, _)| node).collect();
         able.sort_by_key(|node| (*node <= lost, *node));
         let index = turn.checked_rem(able.len() as u64)?;
@@ -217,23 +224,31 @@ impl Evictions {
     }
 }
 
-fn is_online_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.is_online() && node.boot_id == Some(boot_id))
+fn is_without_storage(state: &State, node: &Node) -> bool {
+    state.version >= version::MANAGED_CEPH && node.is_online() && node.has_lost_storage()
+}
+
+/// Whether a node is online in this boot, and has the storage.
+fn works_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| {
+        node.is_online() && node.boot_id == Some(boot_id) && !is_without_storage(state, node)
+    })
 }
 
 /// Whether a Ceph client is lost, and so should be evicted. Nodes on one kernel can share a client. A shared client is
-/// lost only when none of those nodes is online.
+/// lost only when none of those nodes works.
 fn is_lost(state: &State, client: &CephClient, now: u64) -> bool {
-    let is_online = |it: &CephClient| is_online_in(state, it.node, it.boot_id);
+    let works = |it: &CephClient| works_in(state, it.node, it.boot_id);
     let is_suspended = |node: &Node| {
-        matches!(node.liveness, Liveness::Unknown { .. }) && state.withholds_eviction(node.id, now)
+        (matches!(node.liveness, Liveness::Unknown { .. }) || is_without_storage(state, node))
+            && state.withholds_eviction(node.id, now)
     };
     let is_spared = |node: &Node| {
         node.boot_id == Some(client.boot_id) && (node.is_cut_off() || is_suspended(node))
     };
     state.nodes.get(&client.node).is_some_and(|node| !is_spared(node))
-        && !is_online(client)
-        && !state.ceph_clients.iter().any(|other| other.is_same_mount(client) && is_online(other))
+        && !works(client)
+        && !state.ceph_clients.iter().any(|other| other.is_same_mount(client) && works(other))
 }
 
 fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Option<Watch> {
@@ -251,7 +266,7 @@ fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Optio
     // their failover.
     let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
     let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
-    let is_online = is_online_in(state, node, boot_id);
+    let is_online = works_in(state, node, boot_id);
     let min_ms = if is_online { QUIET_ONLINE_MS } else { QUIET_MIN_MS };
     Some(Watch {
         is_online,

@@ -20,7 +20,7 @@ pub enum Order {
         copies: u32,
     },
     CreateFileSystem,
-    /// Raises the number of the data pool's placement groups.
+    /// Sets the number of the data pool's placement groups.
     SetGroups(u32),
     /// Sets or clears `noout` for a host.
     Hold {
@@ -121,9 +121,11 @@ pub(super) fn orders(state: &State, seen: &Snapshot, is_settled: bool) -> Vec<Or
         }
     }
     // Ceph's autoscaler waits for data, and does not load on Debian 13.
-    let osds = seen.osds.iter().filter(|it| it.takes_data()).count() as u32;
-    let groups = 1 << (osds * GROUPS_PER_OSD).ilog2();
-    if groups > seen.groups.max(GROUPS_MIN) && is_settled && seen.data == Data::Complete {
+    // Disks that are down count, and groups are merged late, so that a single disk never moves all data twice.
+    let osds = seen.osds.iter().filter(|it| it.weight_bytes > 0).count() as u32;
+    let groups = 1 << (osds * GROUPS_PER_OSD).max(GROUPS_MIN).ilog2();
+    let is_off = groups > seen.groups.max(GROUPS_MIN) || 2 * groups < seen.groups;
+    if is_off && is_settled && seen.data == Data::Complete {
         orders.push(Order::SetGroups(groups));
     }
     for node in seen.host_bytes(|_| true).into_keys() {
