@@ -235,6 +235,9 @@ impl Renewal {
     }
 
     fn failed(&mut self, status: &Status) -> Duration {
+        if status.metadata().contains_key(bellwether_proto::REMOVED_KEY) {
+            self.ceph.note_removal(true);
+        }
         let controller = self.rotation.current().map(|controller| controller.api_addr());
         let reason = refusal_by_peer(status).unwrap_or_else(|| status.message().to_owned());
         let was_in_touch = std::mem::replace(&mut self.in_touch, false);
@@ -323,6 +326,7 @@ impl Renewal {
         }
         self.lease_ms = reply.lease_ms;
         self.node.session.registered(reply.lease_ms, &reply.storage);
+        self.ceph.note_removal(false);
         tracing::info!(
             node_id = %self.node.id,
             boot_id = %self.node.boot_id,

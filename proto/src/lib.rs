@@ -15,6 +15,9 @@ pub use progress::ProgressReply;
 /// have not yet heard of the recovery accept that controller.
 pub const RECOVERY_TERM_KEY: &str = "bellwether-recovery-term";
 
+/// The metadata key of a refused registration, if the node was removed from the cluster.
+pub const REMOVED_KEY: &str = "bellwether-removed";
+
 /// The term that a request names under [`RECOVERY_TERM_KEY`].
 pub fn recovery_term<T>(request: &tonic::Request<T>) -> Option<u64> {
     request.metadata().get(RECOVERY_TERM_KEY)?.to_str().ok()?.parse().ok()

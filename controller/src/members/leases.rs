@@ -11,13 +11,14 @@ use bellwether_core::fencing::storage_access::{AccessReport, Beat, to_watch};
 use bellwether_core::fencing::watchdog::Promise;
 use bellwether_core::members::contact::{Contact, Next};
 use bellwether_core::observe::VmReport;
-use bellwether_member::not_started;
+use bellwether_member::{MemberRole, not_started};
 use bellwether_pki::caller;
-use bellwether_proto::v1;
 use bellwether_proto::v1::nodes_server::Nodes;
+use bellwether_proto::{REMOVED_KEY, v1};
 use bellwether_types::{
     Balloon, BootId, Epoch, FencingMethod, NodeId, Processor, VmId, VmState, WatchdogBound,
 };
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use super::confirmations::Confirmations;
@@ -186,7 +187,12 @@ impl Nodes for NodesApi {
             commit(&self.controller, change).await?;
         }
         let contact = Contact::registration(registration, message.nonce, vms);
-        let answer = self.take(contact, Duration::ZERO).await?;
+        let answer = self.take(contact, Duration::ZERO).await.map_err(|mut status| {
+            if self.controller.was_removed(MemberRole::Agent, node.0) {
+                status.metadata_mut().insert(REMOVED_KEY, MetadataValue::from_static("true"));
+            }
+            status
+        })?;
         if let Some(processor) = processor.filter(|_| answer.known.is_none()) {
             self.note_cpu(node, boot_id, processor).await?;
         }

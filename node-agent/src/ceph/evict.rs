@@ -29,8 +29,10 @@ const QUIET_MAX_MS: u64 = 600_000;
 const ROUNDS: u32 = 20;
 /// The most bytes that are read from a file. This exceeds the size of a heartbeat or a claim.
 const FILE_BYTES_MAX: u64 = 8_192;
-/// How many times the MDS is made to flush its journal after an eviction.
+/// How many times the MDS is made to flush its journal after an eviction. The successors of the VMs wait for their claims
+/// in turn, so each VM adds some.
 const FLUSHES: u32 = 40;
+const FLUSHES_PER_VM: usize = 5;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 
 const STALLED: &str = "Ceph is too slow for this node to tell whether the other one writes";
@@ -53,8 +55,9 @@ impl Ceph {
         let storage = self.admit(&request)?;
         let files = request.watch.as_ref().map(|it| watched_files(&storage, it)).transpose()?;
         let quiet_ms = request.watch.as_ref().map_or(0, |it| it.quiet_ms);
+        let vms = request.watch.as_ref().map_or(0, |it| it.vm_ids.len());
         if let Some(evicted) = self.evict_if_gone(&request).await? {
-            tokio::spawn(hasten_recovery(self.probe.clone(), storage));
+            tokio::spawn(hasten_recovery(self.probe.clone(), storage, vms));
             return Ok(v1::EvictReply { alive: false, evicted });
         }
         if request.watch.as_ref().is_some_and(|it| it.is_online) {
@@ -96,7 +99,7 @@ impl Ceph {
         blocklisted.map_err(Status::unavailable)?;
         if !addresses.is_empty() {
             tracing::warn!(?addresses, "blocklisted the Ceph clients of a lost node");
-            tokio::spawn(hasten_recovery(self.probe.clone(), storage));
+            tokio::spawn(hasten_recovery(self.probe.clone(), storage, vms));
         }
         Ok(v1::EvictReply { alive: false, evicted: sessions.iter().map(|(id, _)| *id).collect() })
     }
@@ -131,8 +134,8 @@ impl Ceph {
 
 /// Makes the MDS flush its journal repeatedly. The evicted client's files stay blocked until the MDS has journalled
 /// their recovery, and the MDS normally flushes only every 5 s.
-async fn hasten_recovery(probe: Probe, storage: PathBuf) {
-    for _ in 0..FLUSHES {
+async fn hasten_recovery(probe: Probe, storage: PathBuf, vms: usize) {
+    for _ in 0..FLUSHES as usize + FLUSHES_PER_VM * vms {
         let _only_slower = timeout(FLUSH_INTERVAL * FLUSHES, probe.touch(&storage)).await;
         sleep(FLUSH_INTERVAL).await;
     }

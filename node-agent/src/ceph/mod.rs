@@ -42,35 +42,31 @@ struct Client {
     is_fuse: bool,
 }
 
+fn attribute(path: &Path, name: &str) -> Found<String> {
+    let mut value = [0_u8; 64];
+    let length = rustix::fs::getxattr(path, name, &mut value[..]).map_err(|error| {
+        let remedy = "check the mount, which needs Linux 5.11 or ceph-fuse 16";
+        format!("cannot read {name} of `{}` ({error}); {remedy}", path.display())
+    })?;
+    Ok(String::from_utf8_lossy(&value[..length]).into_owned())
+}
+
 /// The Ceph client of the mount at `path`; `None` if it is not on CephFS.
 fn client_at(path: &Path) -> Found<Option<Client>> {
     if check_mount(path).map_err(|error| error.to_string())? != StorageClass::CephFs {
         return Ok(None);
     }
-    let attribute = |name: &str| {
-        let mut value = [0_u8; 64];
-        let length = rustix::fs::getxattr(path, name, &mut value[..]).map_err(|error| {
-            let remedy = "check the mount, which needs Linux 5.11 or ceph-fuse 16";
-            format!("cannot read {name} of `{}` ({error}); {remedy}", path.display())
-        })?;
-        Ok::<_, String>(String::from_utf8_lossy(&value[..length]).into_owned())
-    };
-    let name = attribute("ceph.client_id")?;
+    let name = attribute(path, "ceph.client_id")?;
     let id = name.strip_prefix("client").and_then(|id| id.parse().ok());
     let id =
         id.ok_or_else(|| format!("`{}` has the unknown client ID {name:?}", path.display()))?;
     let is_fuse = File::open(path).is_ok_and(|directory| is_on_ceph_fuse(&directory));
-    Ok(Some(Client { fsid: attribute("ceph.cluster_fsid")?, id, is_fuse }))
+    Ok(Some(Client { fsid: attribute(path, "ceph.cluster_fsid")?, id, is_fuse }))
 }
 
 /// Refuses a directory whose new files are striped. When Ceph recovers a small one from a dead client, it extends it.
 fn check_layout(path: &Path) -> Found<()> {
-    let count_of = |dir: &Path| {
-        let mut value = [0_u8; 16];
-        let length =
-            rustix::fs::getxattr(dir, "ceph.dir.layout.stripe_count", &mut value[..]).ok()?;
-        str::from_utf8(&value[..length]).ok()?.parse::<u32>().ok()
-    };
+    let count_of = |dir| attribute(dir, "ceph.dir.layout.stripe_count").ok()?.parse::<u32>().ok();
     match path.ancestors().find_map(count_of) {
         Some(count @ 2..) => Err(format!(
             "`{}` has the stripe count {count}, with which a host's loss damages files; set it to 1, and copy the files",
@@ -178,6 +174,13 @@ impl Ceph {
         self.managed.as_ref().map_or(0, |it| it.reserved_mib())
     }
 
+    /// Records whether this node was removed from the cluster. If so, its host leaves managed Ceph.
+    pub fn note_removal(&self, is_removed: bool) {
+        if let Some(managed) = &self.managed {
+            managed.is_removed.send_replace(is_removed);
+        }
+    }
+
     /// Takes the cluster's storages from a renewal's reply.
     pub fn update_storages(&self, reply: &v1::RenewReply) {
         let all = std::iter::once(&reply.storage).chain(&reply.named_storages);
@@ -268,8 +271,13 @@ impl Ceph {
         let mut problems = self.refresh_clients().await;
         let on_ceph = Vec::from_iter(self.known().clients.iter().map(|it| it.0.clone()));
         let layouts = self.layouts.all(&on_ceph, STORAGE_TIMEOUT).await;
-        problems.extend(layouts.into_iter().flatten().filter_map(Result::err));
-        let Some((_, fsid)) = self.default_storage() else { return Vec::new() };
+        let striped = Vec::from_iter(layouts.into_iter().flatten().filter_map(Result::err));
+        let Some((_, fsid)) = self.default_storage() else {
+            // Other checks report a named storage that does not answer.
+            let layout = striped.first().map(|why| Err(("failed", why.clone())));
+            return Vec::from_iter(layout.map(|it| finding("ceph-mount", it, "")));
+        };
+        problems.extend(striped);
         let mounts = if problems.is_empty() {
             // The agent itself chooses the settings of a managed mount.
             let checked = if self.managed_conf().is_some() {

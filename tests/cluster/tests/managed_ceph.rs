@@ -18,12 +18,9 @@ async fn with_servers_three_hosts_survive_each_fault() -> Result<()> {
         .run("a cut of the management network", unharmed(&guests, keeps_its_vm(&hosts, guest)))
         .await;
     cases.run("a stall of Ceph", unharmed(&guests, evicts_nobody_in_a_stall(&hosts, guest))).await;
-    cases
-        .run(
-            "a cut of the storage network",
-            fails_over(&hosts, &guests, 1, ["cut storage", "heal storage"]),
-        )
-        .await;
+    for has_mds in [false, true] {
+        cases.run("a cut of the storage network", loses_storage(&hosts, &guests, has_mds)).await;
+    }
     for host in 1..=3 {
         cases.run("a power cut", fails_over(&hosts, &guests, host, ["off", "boot"])).await;
     }
@@ -199,8 +196,13 @@ fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     hosts.on(1, "mkdir /srv/bw/cephfs/backups && bell backup key generate /srv/key")?;
     hosts.bell("backup repo add local --path /srv/bw/cephfs/backups --key-file /srv/key")?;
     hosts.bell("backup create twin")?;
+    for vm in ["big", "twin"] {
+        let count = format!("os.getxattr({}, \"ceph.file.layout.stripe_count\")", disk_of(vm)?);
+        ensure!(hosts.on(1, &format!("python3 -c 'import os; print(int({count}))'"))? == "32");
+    }
     hosts.bell("vm start big --on n2")?;
     hosts.bell("vm clone big live")?;
+    cancels_during_the_listing(hosts)?;
     hosts.bell("backup create big")?;
     hosts.bell("backup restore big --latest --as restored")?;
     for vm in ["twin", "live", "restored"] {
@@ -212,11 +214,28 @@ fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
+/// A checkpoint is cancelled while the list of the objects never ends.
+fn cancels_during_the_listing(hosts: &Hosts) -> Result<()> {
+    let endless = "printf '#!/bin/sh\\ntouch /run/listing; exec tail -f /dev/null' >/srv/rados && chmod +x /srv/rados";
+    hosts.on(2, &format!("{endless} && mount --bind /srv/rados /usr/bin/rados"))?;
+    let task = hosts.bell("vm checkpoint create big --name slow --detach")?["task_id"].clone();
+    hosts.on(2, "until test -e /run/listing; do sleep 0.1; done")?;
+    hosts.bell(&format!("task cancel {task}"))?;
+    hosts.bell("vm pause big")?;
+    hosts.bell("vm resume big")?;
+    hosts
+        .on(2, "umount --lazy /usr/bin/rados && pkill --exact --full 'tail -f /dev/null'")
+        .map(drop)
+}
+
 /// With Ceph's default layout, the MDS would block this VM's disk for minutes, and the attempts would time out.
 fn has_failed_over(hosts: &Hosts, vm: &str) -> Result<()> {
     let shown = hosts.bell(&format!("vm show {vm}"))?;
     ensure!(shown["state"] == "running", "{shown}");
-    hosts.bell(&format!("vm stop --yes {vm}")).map(drop)
+    hosts.bell(&format!("vm stop --yes {vm}"))?;
+    let bytes = hosts.on(1, &format!("stat --format %s {}", hosts.disk_of(vm)?))?;
+    ensure!(bytes.parse() == Ok(1_u64 << 40), "the recovery has changed the length to {bytes}");
+    Ok(())
 }
 
 async fn keeps_its_vm(hosts: &Hosts, guest: &Watch) -> Result<()> {
@@ -278,6 +297,15 @@ async fn fails_over(
         move_to(hosts, lost, host).await
     })
     .await
+}
+
+/// Without an eviction, Ceph would keep the host's locks for 60 s.
+async fn loses_storage(hosts: &Hosts, guests: &[Watch; 2], has_mds: bool) -> Result<()> {
+    let servers = hosts.on(1, &format!("{CEPH} mds stat"))?;
+    let host = (1..=3).find(|it| servers.contains(&format!("bw{it}=up:active")) == has_mds);
+    fails_over(hosts, guests, host.context(servers)?, ["cut storage", "heal storage"]).await?;
+    ensure!(has(&hosts.bell("event list")?, "is online, but wrote nothing"));
+    Ok(())
 }
 
 async fn starts_cold(hosts: &Hosts, guests: &[Watch]) -> Result<()> {
@@ -366,6 +394,9 @@ async fn removes_a_host(hosts: &Hosts) -> Result<()> {
     hosts.bell("storage ceph remove-disk n2 --all --reduce-redundancy")?;
     ensure!(hosts.on(2, "wipefs /dev/sdb")?.is_empty());
     hosts.bell("node remove n2")?;
+    let has_left = "! grep ceph /proc/mounts && ! pgrep ^ceph- && ! grep -rE 'key = ' /srv/bw/agent-ceph \
+                    && ! test -e /srv/bw/agent-ceph/config.pb";
+    eventually("the host to leave Ceph", || hosts.on(2, has_left)).await?;
     hosts.act("off", 2)?;
     hosts.refuses(1, "bell storage ceph remove-disk n1 --all --reduce-redundancy", "no disk left")
 }

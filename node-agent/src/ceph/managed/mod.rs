@@ -5,6 +5,7 @@
 
 mod connection;
 mod daemons;
+mod leave;
 mod mount;
 mod osds;
 mod peers;
@@ -23,7 +24,7 @@ use bellwether_ceph::{CephDir, Context, Disk, Error, Result, host};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, sleep};
 
 use self::connection::Connection;
@@ -41,7 +42,6 @@ struct Known {
     can_run_monitor: bool,
     /// The ID of this node's client, while the file system is mounted.
     client: Option<u64>,
-
     reserved_mib: u64,
     /// The last failure of each step, by the step's name.
     problems: BTreeMap<&'static str, String>,
@@ -67,6 +67,10 @@ pub struct Managed {
     known: Mutex<Known>,
     /// Held while an OSD is created, started or erased.
     osd_turn: tokio::sync::Mutex<()>,
+    /// Shared by all blocking work, which continues even if its caller is dropped.
+    work: Arc<RwLock<()>>,
+    /// Whether the cluster says that this node was removed.
+    pub(super) is_removed: watch::Sender<bool>,
 }
 
 impl std::fmt::Debug for Managed {
@@ -95,6 +99,8 @@ impl Managed {
             settings: settings.clone(),
             known: Mutex::default(),
             osd_turn: <_>::default(),
+            work: Arc::default(),
+            is_removed: watch::Sender::new(false),
             node,
             dir,
         };
@@ -151,16 +157,31 @@ impl Managed {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let this = Arc::clone(self);
-        tokio::task::spawn_blocking(move || work(&this))
-            .await
-            .map_err(|it| Error(it.to_string()))?
+        let (this, running) = (Arc::clone(self), Arc::clone(&self.work).read_owned().await);
+        tokio::task::spawn_blocking(move || {
+            let _running = running;
+            work(&this)
+        })
+        .await
+        .map_err(|it| Error(it.to_string()))?
     }
 
     /// Runs for as long as the agent does.
     pub async fn run(self: &Arc<Self>) {
-        let _never_closed =
-            self.config.subscribe().wait_for(|it| !it.fsid.is_empty()).await.is_ok();
+        loop {
+            let _never_closed =
+                self.config.subscribe().wait_for(|it| !it.fsid.is_empty()).await.is_ok();
+            tokio::select! {
+                () = self.serve() => {}
+                () = self.await_removal() => {}
+            }
+            while self.note("removal", self.leave().await).is_none() {
+                sleep(INTERVAL).await;
+            }
+        }
+    }
+
+    async fn serve(self: &Arc<Self>) {
         let write_settings =
             async || self.note("settings", self.blocking(Self::write_settings).await);
         while write_settings().await.is_none() {

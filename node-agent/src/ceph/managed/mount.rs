@@ -29,7 +29,7 @@ struct Blocklisted {
 }
 
 /// The type of the file system that is mounted at `path`. This reads only the mount table, and so cannot block.
-fn mounted_at(path: &str) -> Result<Option<String>> {
+pub(super) fn mounted_at(path: &str) -> Result<Option<String>> {
     let table = Path::new("/proc/self/mounts");
     let text = std::fs::read(table).context("read", table)?;
     let type_of = |line: &str| {

@@ -27,6 +27,17 @@ const FAST_TIMERS: [(&str, f64); 10] = [
 ];
 /// An OSD's read lease as a share of `osd_heartbeat_grace`, 20 s. Its successor must wait until the lease has ended.
 const READ_LEASE_RATIO: f64 = 0.15;
+/// By default these subsystems format several messages for each request, which only a crash would write to the log.
+const LOG_LEVELS: [(&str, u8); 8] = [
+    ("auth", 1),
+    ("bluefs", 1),
+    ("bluestore", 1),
+    ("client", 0),
+    ("mds", 1),
+    ("mon", 1),
+    ("osd", 1),
+    ("paxos", 1),
+];
 /// The header of a key: its type (AES), its time of creation, and its length.
 const KEY_HEADER: [u8; 12] = [1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 16, 0];
 
@@ -122,6 +133,7 @@ impl Managed {
         let (monitor, cache) = (target / 2, target / 4);
         let (ipv4, ipv6) = (address.is_ipv4(), address.is_ipv6());
         let (own, timers) = (SocketAddr::new(address, 0), self.timers());
+        let levels = LOG_LEVELS.map(|(name, it)| format!("debug_{name} = {it}/{it}")).join("\n");
         let daemon = format!("keyring = {dir}/$name.keyring\npublic_addr = {own}");
         format!(
             "# The Bellwether agent rewrites this file. Change other settings with `ceph config set`.
@@ -134,6 +146,7 @@ run_dir = {dir}/run
 crash_dir = {dir}/run
 log_file = {logs}/bellwether-$name.log
 mgr_stats_period = 2
+{levels}
 {timers}
 [mon]
 mon_data = {dir}/$name

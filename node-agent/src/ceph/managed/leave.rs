@@ -1,0 +1,52 @@
+//! Takes a host out of Ceph when its node was removed: it unmounts the file system, and deletes Ceph's keys.
+
+use std::sync::Arc;
+
+use bellwether_ceph::{Context, Result};
+use bellwether_types::ceph::{FILE_SYSTEM, host_name};
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::Signal;
+use tokio::time::sleep;
+
+use super::mount::mounted_at;
+use super::{CONFIG_FILE, INTERVAL, Managed};
+
+impl Managed {
+    /// Waits for the node's removal, and then until the other loops have seen that Ceph's maps no longer have this host's
+    /// monitor and disks. So the cluster's word alone deletes no data.
+    pub(super) async fn await_removal(&self) {
+        let _never_closed = self.is_removed.subscribe().wait_for(|it| *it).await.is_ok();
+        self.config.send_modify(|it| it.hosts.retain(|host| host.node != self.node.id.0));
+        let monitor = self.dir.path().join(format!("mon.{}", host_name(self.node.id)));
+        while monitor.exists() || !self.dir.disks().is_ok_and(|it| it.is_empty()) {
+            sleep(INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn leave(self: &Arc<Self>) -> Result<()> {
+        // A mount or a key that is being made would appear after its removal.
+        drop(self.work.write().await);
+        let (path, host) = (self.config().path, host_name(self.node.id));
+        if matches!(mounted_at(&path)?.as_deref(), Some("ceph" | "fuse.ceph-fuse")) {
+            unmount(&path, UnmountFlags::DETACH).context("unmount", path.as_ref())?;
+        }
+        for name in [format!("mgr.{host}"), format!("mds.{host}"), format!("client.{FILE_SYSTEM}")]
+        {
+            self.stop(&name, Signal::TERM).await?;
+        }
+        self.blocking(|this| {
+            let dir = this.dir.path();
+            let names = std::fs::read_dir(dir).context("read", dir)?.flatten();
+            let names = names.map(|it| it.file_name().to_string_lossy().into_owned());
+            names.filter(|it| it.ends_with(".keyring")).try_for_each(|it| this.dir.remove(&it))?;
+            // This file goes last, because without it a restarted agent would not continue here.
+            this.dir.remove(CONFIG_FILE)
+        })
+        .await?;
+        // A recovery from an older state can make this node a member again.
+        self.config.send_replace(<_>::default());
+        *self.known() = <_>::default();
+        tracing::warn!("this node was removed, so its host has left Ceph and deleted the keys");
+        Ok(())
+    }
+}
