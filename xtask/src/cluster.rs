@@ -235,6 +235,9 @@ pub enum Bench {
         /// How long to look for false failovers under CPU and disk load [default: 15]
         #[arg(long, value_name = "N")]
         load_minutes: Option<String>,
+        /// Measure only these rows: managed, stock, managed_30, managed_1_tib
+        #[arg(long, value_name = "ROW,..")]
+        only: Option<String>,
     },
     Migrate(BenchMigrate),
     Scale(scale::Args),
@@ -313,13 +316,13 @@ pub fn bench(which: &Bench) -> Result<()> {
     let args = match which {
         Bench::Backup(args) => return bench_backup(args),
         Bench::Dr(args) => return bench_dr(args),
-        Bench::Failover { json, load_minutes } => {
+        Bench::Failover { json, load_minutes, only } => {
             setup::ensure(&crate::web::CEPH)?;
             // Timers and Ceph decide these times, so a release build would only take longer.
             return launch(
                 "bellwether-bench-failover",
                 Profile::Lab,
-                &forwarded(&[("json", *json)], &[("load-minutes", load_minutes)]),
+                &forwarded(&[("json", *json)], &[("load-minutes", load_minutes), ("only", only)]),
             );
         }
         Bench::Scale(args) => return scale::bench(args),

@@ -18,15 +18,21 @@ struct Args {
     json: bool,
     #[arg(long, default_value_t = 15)]
     load_minutes: u64,
+    /// Measure only these rows
+    #[arg(long, value_delimiter = ',', value_parser = ROWS.map(|it| it.0))]
+    only: Vec<String>,
 }
+
+/// Each row's name, its number of VMs, and the size of all their disks except one.
+const ROWS: [(&str, usize, &str); 4] =
+    [("managed_30", 30, "1G"), ("managed_1_tib", 2, "1T"), ("stock", 1, ""), ("managed", 1, "")];
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let args = Args::parse();
     let mut result = json!({});
-    for (name, count, size) in
-        [("managed_30", 30, "1G"), ("managed_1_tib", 2, "1T"), ("stock", 1, ""), ("managed", 1, "")]
-    {
+    let is_wanted = |name| args.only.is_empty() || args.only.iter().any(|it| it == name);
+    for (name, count, size) in ROWS.into_iter().filter(|it| is_wanted(it.0)) {
         let hosts = Hosts::boot(if name == "stock" { "ceph_fast_failover = false" } else { "" })?;
         hosts.form().await?;
         if name == "stock" {
@@ -118,6 +124,9 @@ async fn under_load(hosts: &Hosts, minutes: u64) -> Result<Value> {
         for guest in &guests {
             writes(guest, since + Duration::from_secs(minute * 60), |_| true).await?;
         }
+    }
+    for host in 1..=3 {
+        hosts.on(host, "pkill --full '^sh -c while '")?;
     }
     ensure!(hosts.on(1, &format!("test -s {STORAGE}/fill1")).is_ok(), "the disk load did not run");
     guests.iter().try_for_each(|it| hosts.check_journal(it))?;
