@@ -122,10 +122,8 @@ pub(crate) fn open(path: &Path, how: Open) -> io::Result<File> {
     open_undelegated(path, how.flags(OFlags::NOFOLLOW.bits().cast_signed()))
 }
 
-fn open_part(target: &Target) -> Result<File> {
-    target.create_directories()?;
-    let path = part_path(target.path());
-    open(&path, Open::read_write().create(FILE_MODE)).context("create", &path)
+fn open_part(path: &Path) -> Result<File> {
+    open(path, Open::read_write().create(FILE_MODE)).context("create", path)
 }
 
 fn names(path: &Path, file: &File) -> bool {
@@ -177,9 +175,11 @@ impl Part {
         // Fail if a VM is using the destination. The commit checks this again, but failing now avoids a long, useless
         // copy.
         if_found(open_locked(target.path()))?;
-        let file = open_part(target)?;
-        let lock = lock(&file, &part_path(target.path()), false)?;
-        let part = Self::new(target, file, lock);
+        target.create_directories()?;
+        let path = part_path(target.path());
+        let file = open_part(&path)?;
+        let lock = lock(&file, &path, false)?;
+        let mut part = Self::new(target, file, lock);
         if remove_sidecar(&part.destination)?.is_some() {
             sync_parent(&part.path)?;
         }
@@ -201,7 +201,8 @@ impl Part {
                 return Ok(Resumed::Complete(bytes));
             }
             report(stored_bytes(destination))?;
-            let file = open_part(target)?;
+            target.create_directories()?;
+            let file = open_part(&path)?;
             match lock(&file, &path, false) {
                 Ok(lock) => Ok(Resumed::Part(Self::new(target, file, lock))),
                 // The previous writer has committed or removed the `.part` file since we opened it, so try again.
@@ -265,7 +266,25 @@ impl Part {
         self.cut()
     }
 
-    fn cut(&self) -> Result<()> {
+    fn bytes(&self) -> Result<u64> {
+        Ok(self.file.metadata().context("read the size of", &self.path)?.len())
+    }
+
+    /// Replaces the file with an empty one. If a waiting writer locks that one first, this writer fails.
+    fn renew(&mut self) -> Result<()> {
+        self.require_names()?;
+        fs::remove_file(&self.path).context("remove", &self.path)?;
+        let file = open_part(&self.path)?;
+        self._lock = lock(&file, &self.path, false)?;
+        self.file = file;
+        sync_parent(&self.path)
+    }
+
+    fn cut(&mut self) -> Result<()> {
+        // On Ceph, a truncated file keeps a layout that may suit only its old length (ADR 0058).
+        if self.offset() == 0 && self.bytes()? > 0 {
+            self.renew()?;
+        }
         self.writer().set_len(self.offset())?;
         // A jailed process does not own the file, and so may not set its mode.
         if !bellwether_broker::is_jailed() {
@@ -298,7 +317,7 @@ impl Part {
         let Some(sidecar) = &self.sidecar else { return Ok(()) };
         // Zeros are not written. So if the data ends in zeros and the writer did not set the final size, the file is
         // too short.
-        if self.file.metadata().context("read the size of", &self.path)?.len() < self.offset() {
+        if self.bytes()? < self.offset() {
             self.writer().set_len(self.offset())?;
         }
         // Use `sync_all`, because on CephFS `sync_data` does not flush the file's length.

@@ -56,7 +56,7 @@ impl Source {
     /// The first range of data at or after `offset`.
     pub(crate) fn next_extent(&self, offset: u64) -> Result<Option<Range<u64>>> {
         next_extent(
-            self.data.get_or_init(|| DataMap::of(&self.file)),
+            self.data.get_or_init(|| DataMap::of(&self.file, || true)),
             &self.file,
             &self.path,
             offset..self.bytes,

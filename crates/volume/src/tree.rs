@@ -244,10 +244,6 @@ impl NewTree<'_> {
         // The version is read before the data. So if the source changes during the copy, the next attempt starts again.
         let version = version_of(&source.metadata);
         let (staged, path) = (self.staged()?, self.to.join(name));
-        // Do not reuse the partial copy of another file: on Ceph it keeps a layout that may suit only a large one.
-        if read_sidecar(staged.path()).1 != version {
-            remove(&staged)?;
-        }
         let Resumed::Part(mut part) = Part::resume(&staged, Ok, &|_| reached(0))? else {
             return Err(not_empty(self.to, Path::new(STAGED)));
         };

@@ -114,7 +114,7 @@ fn revert_disk(disk: &Disk, file: &File, pace: &Pace) -> io::Result<()> {
 /// Copies the parts that differ. Ranges that are holes in both files are skipped.
 fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()> {
     let (mut then, mut now) = (AlignedBuf::new(PART), AlignedBuf::new(PART));
-    let both = [file, disk.file()].map(|it| (fs::DataMap::while_wanted(it, || pace.take(0)), it));
+    let both = [file, disk.file()].map(|it| (fs::DataMap::of(it, || pace.take(0)), it));
     let next = |from| both.iter().filter_map(|(map, it)| data_from(map, it, from)).min();
     let mut offset = 0;
     while let Some(data) = next(offset).filter(|data| *data < bytes) {

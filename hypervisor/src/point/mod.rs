@@ -127,7 +127,8 @@ impl Point {
     /// Syncs the disks and their changed-block tracking, so that a later backup can ask for the changes since this
     /// point even after a crash. Returns the blocks to read from each disk.
     pub fn offer(&self) -> Result<Vec<Bitmap>, PointError> {
-        let wanted = self.disks.iter().map(|it| it.narrow(&self.options)).collect();
+        let is_valid = || self.check().is_ok();
+        let wanted = self.disks.iter().map(|it| it.narrow(&self.options, is_valid)).collect();
         for disk in self.disks.iter().map(PointDisk::disk) {
             let failed =
                 |error| PointError::Failed(format!("flush {}: {error}", disk.path().display()));
@@ -208,7 +209,7 @@ impl PointDisk {
     }
 
     /// Finds the blocks that the backup or replication must read. From now on, only those blocks are preserved.
-    fn narrow(&self, options: &PointOptions) -> Bitmap {
+    fn narrow(&self, options: &PointOptions, may_continue: impl Fn() -> bool) -> Bitmap {
         let file = self.disk().file();
         let mut wanted = Bitmap::new(options.block_bytes);
         let changed = self.cut.changed.as_ref().ok().filter(|_| !options.everything);
@@ -218,7 +219,11 @@ impl PointDisk {
             None => Some(offset..self.bytes()),
         };
         // Changed blocks are few, and not worth a listing on Ceph.
-        let map = if changed.is_none() { fs::DataMap::of(file) } else { fs::DataMap::default() };
+        let map = if changed.is_none() {
+            fs::DataMap::of(file, may_continue)
+        } else {
+            fs::DataMap::default()
+        };
         let (mut offset, mut data) = (0, 0..0);
         while let Some(candidate) = next_candidate(offset).filter(|_| offset < self.bytes()) {
             if data.end <= candidate.start {

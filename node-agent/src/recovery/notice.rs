@@ -116,11 +116,10 @@ pub async fn watch(node: Arc<Node>, storage: PathBuf) {
         let node = Arc::clone(&node);
         let storage = node.session.storage().unwrap_or_else(|| known.clone());
         if storage != known {
-            match relocation::mark(&node.own_files.data_dir, &storage) {
-                Ok(()) => known.clone_from(&storage),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot record the move of the default storage")
-                }
+            let (dir, to) = (node.own_files.data_dir.clone(), storage.clone());
+            match tokio::task::spawn_blocking(move || relocation::mark(&dir, &to)).await {
+                Ok(Ok(())) => known.clone_from(&storage),
+                error => tracing::warn!(?error, "cannot record the move of the default storage"),
             }
         }
         let look = move || {

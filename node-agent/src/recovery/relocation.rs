@@ -19,8 +19,17 @@ pub fn mark(dir: &Path, to: &Path) -> Result<(), VolumeError> {
     write_atomic(&path, to.as_os_str().as_encoded_bytes(), 0o644)
         // A storage is often moved because it is full. An empty file still fits.
         .or_else(|_| File::create(&path).and_then(|_| sync_parent(&path)))
-        // A storage that has failed to read-only must still move. No recovery can write its notice there.
-        .or_else(|it| if it.kind() == ErrorKind::ReadOnlyFilesystem { Ok(()) } else { Err(it) })
+        .or_else(|error| {
+            // A storage that has failed to read-only must still move. No recovery can write its notice there.
+            if error.kind() != ErrorKind::ReadOnlyFilesystem {
+                return Err(error);
+            }
+            tracing::warn!(
+                path = %dir.display(),
+                "cannot mark the read-only storage as moved; if it is repaired, do not use it for a recovery"
+            );
+            Ok(())
+        })
         .map_err(|source| VolumeError::Io { operation: "write", path, source })
 }
 

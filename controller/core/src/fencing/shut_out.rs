@@ -132,8 +132,9 @@ pub(crate) fn limited_to_locks(state: &State, observed: &Observed) -> BTreeSet<N
         let method = path.and_then(|path| observed.fencing.of_storage(*node, path));
         method.is_some_and(StorageMethod::shuts_out)
     };
-    let (able, limited): (BTreeSet<_>, BTreeSet<_>) =
-        observed.fencing.storages.keys().copied().partition(shuts_out);
+    let reported =
+        state.nodes.keys().copied().filter(|it| observed.fencing.storages.contains_key(it));
+    let (able, limited): (BTreeSet<_>, BTreeSet<_>) = reported.partition(shuts_out);
     if able.is_empty() { BTreeSet::new() } else { limited }
 }
 

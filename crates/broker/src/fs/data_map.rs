@@ -44,22 +44,9 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct DataMap(Option<Vec<Range<u64>>>);
 
 impl DataMap {
-    /// On managed Ceph, this can take seconds. The default value asks only the file system.
-    pub fn of(file: &File) -> Self {
-        if !may_be_cephfs(file) || !jailer_serves(3) {
-            return Self::default();
-        }
-        if !is_jailed() {
-            return Self(stored_extents(file));
-        }
-        match call(Service::Files, &Request::StoredExtents, &[file.as_fd()]) {
-            Ok((Outcome::Extents(extents), _)) => Self(extents),
-            _ => Self::default(),
-        }
-    }
-
-    /// Like [`Self::of`], but stops waiting for the listing when `may_continue` returns false.
-    pub fn while_wanted(file: &File, may_continue: impl Fn() -> bool) -> Self {
+    /// On managed Ceph, this can take seconds. If `may_continue` returns false meanwhile, the result is the default value,
+    /// which asks only the file system.
+    pub fn of(file: &File, may_continue: impl Fn() -> bool) -> Self {
         let Some(own) = may_be_cephfs(file).then(|| file.try_clone().ok()).flatten() else {
             return Self::default();
         };
@@ -69,13 +56,26 @@ impl DataMap {
             // Abandoned listings must not use up the channels to the jailer.
             static TURN: Mutex<()> = Mutex::new(());
             let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-            sender.send(Self::of(&own)).is_ok()
+            sender.send(Self::list(&own)).is_ok()
         });
         loop {
             match listing.recv_timeout(CANCEL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if may_continue() => {}
                 outcome => return outcome.unwrap_or_default(),
             }
+        }
+    }
+
+    fn list(file: &File) -> Self {
+        if !jailer_serves(3) {
+            return Self::default();
+        }
+        if !is_jailed() {
+            return Self(stored_extents(file));
+        }
+        match call(Service::Files, &Request::StoredExtents, &[file.as_fd()]) {
+            Ok((Outcome::Extents(extents), _)) => Self(extents),
+            _ => Self::default(),
         }
     }
 

@@ -255,3 +255,17 @@ fn removal_during_an_upload_leaves_no_files_wherever_the_upload_is_cancelled() {
         assert!(names(dir.path()).is_empty(), "{removed_at}, {cancelled_at}");
     }
 }
+
+/// On Ceph, the old file would keep its layout.
+#[test]
+fn a_write_that_starts_again_gets_a_new_file() {
+    let (_dir, disk) = storage();
+    interrupt(&disk);
+    let old = File::open(part_path(disk.path())).unwrap();
+    let mut draft = bellwether_volume::Draft::resume(&disk, || Ok(())).unwrap().unwrap();
+    assert_eq!(old.metadata().unwrap().nlink(), 1, "a resumed write keeps its file");
+    draft.restart("other").unwrap();
+    assert_eq!(old.metadata().unwrap().nlink(), 0);
+    assert_eq!(draft.file().metadata().unwrap().len(), 0);
+    assert_fails(create(&disk, None, BYTES, &proceed), "in use");
+}

@@ -79,7 +79,7 @@ impl<'a> Copier<'a> {
             self.reserve((file.metadata()?.blocks() * STAT_BLOCK_BYTES).min(bytes))?;
         }
         let is_copying = || self.mirror.stage() == Stage::Copying;
-        let (map, mut offset) = (DataMap::while_wanted(file, is_copying), 0);
+        let (map, mut offset) = (DataMap::of(file, is_copying), 0);
         while let Some(data) = data_from(&map, file, offset).filter(|data| *data < bytes) {
             let start = data - data % BLOCK_BYTES;
             offset = start + CHUNK_BYTES;

@@ -86,7 +86,7 @@ impl OldContent {
     /// the copy by returning false. Returns the space that the file uses.
     pub fn complete(&self, disk: &File, may_continue: impl Fn(u64) -> bool) -> io::Result<u64> {
         let mut next = if self.is_cloned.load(Ordering::SeqCst) { None } else { Some(0) };
-        let (map, mut unsynced) = (DataMap::while_wanted(disk, || may_continue(0)), 0);
+        let (map, mut unsynced) = (DataMap::of(disk, || may_continue(0)), 0);
         while let Some(block) = next.and_then(|next| self.next_data(&map, disk, next)) {
             if !may_continue(BLOCK) {
                 return Err(io::Error::other("the copy was cancelled"));
