@@ -17,6 +17,7 @@ mod marks;
 mod model;
 mod set;
 pub mod sites;
+pub mod standby;
 mod state;
 mod tidy;
 
