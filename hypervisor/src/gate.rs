@@ -14,12 +14,19 @@
 //! Each hold is set and released only by its owner, so a renewed lease never resumes a guest that an administrator
 //! paused. The guest resumes in the same way whichever hold is released last. The gate counts its openings, and a vCPU
 //! sees from a new count that it was paused. The gate is not persistent and is lost if the process crashes.
+//!
+//! A *freeze* stops the machine for a sync with its standby. It is no hold: the gate stays open, threads only wait to
+//! enter, and neither the guest nor its devices are told.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::barrier::Barrier;
 use crate::clock;
+
+/// How often a freeze checks whether it is cancelled.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A reason why the guest does not run. If several are set, the one with the lowest bit is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,10 +83,14 @@ struct Inside {
     opening: u64,
     /// CLOCK_BOOTTIME when the first vCPU entered after the gate opened.
     first_entry_ns: Option<u64>,
+    are_vcpus_frozen: bool,
 }
 
 pub struct Gate {
+    pub barrier: Barrier,
     holds: AtomicU32,
+    /// Changed only while `inside` is locked.
+    are_devices_frozen: AtomicBool,
     inside: Mutex<Inside>,
     changed: Condvar,
     kick: OnceLock<Kick>,
@@ -97,6 +108,29 @@ pub struct Pass<'a> {
     pub opening: u64,
 }
 
+/// A guard for a freeze. Dropping it lets the machine continue.
+pub struct Frozen<'a> {
+    gate: &'a Gate,
+    since: Instant,
+}
+
+impl Frozen<'_> {
+    /// For how long the vCPUs have been stopped.
+    pub fn elapsed(&self) -> Duration {
+        self.since.elapsed()
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        let mut inside = self.gate.lock();
+        inside.are_vcpus_frozen = false;
+        self.gate.are_devices_frozen.store(false, Ordering::SeqCst);
+        drop(inside);
+        self.gate.changed.notify_all();
+    }
+}
+
 impl Default for Gate {
     fn default() -> Self {
         Self::new()
@@ -107,7 +141,9 @@ impl Gate {
     /// A closed gate: the guest has not started.
     pub fn new() -> Self {
         Self {
+            barrier: Barrier::default(),
             holds: AtomicU32::new(Hold::NotStarted as u32),
+            are_devices_frozen: AtomicBool::new(false),
             inside: Mutex::default(),
             changed: Condvar::new(),
             kick: OnceLock::new(),
@@ -181,6 +217,35 @@ impl Gate {
         before & reason as u32 != 0
     }
 
+    /// Stops the devices, and then the vCPUs, which therefore do not wait for the storage. Returns `None` if it is
+    /// cancelled. Only one thread may freeze the gate.
+    pub fn freeze(&self, is_cancelled: impl Fn() -> bool) -> Option<Frozen<'_>> {
+        let wait = |done: fn(&Inside) -> bool| {
+            while !self.wait_until(CANCEL_POLL_INTERVAL, done) {
+                if is_cancelled() {
+                    return None;
+                }
+            }
+            Some(())
+        };
+        let mut frozen = Frozen { gate: self, since: Instant::now() };
+        {
+            let _inside = self.lock();
+            self.are_devices_frozen.store(true, Ordering::SeqCst);
+        }
+        wait(|inside| inside.disks == 0)?;
+        frozen.since = Instant::now();
+        self.lock().are_vcpus_frozen = true;
+        self.kick_vcpus();
+        wait(|inside| inside.vcpus == 0)?;
+        Some(frozen)
+    }
+
+    /// Whether a freeze waits for the devices. They must take no more requests, and leave.
+    pub fn is_freezing(&self) -> bool {
+        self.are_devices_frozen.load(Ordering::SeqCst)
+    }
+
     pub fn is_held(&self, reason: Hold) -> bool {
         self.holds.load(Ordering::SeqCst) & reason as u32 != 0
     }
@@ -221,7 +286,7 @@ impl Gate {
     /// Waits until the gate is open, then enters as a vCPU. `prepare` runs under the gate's lock. So any later `hold`
     /// kicks the vCPU only after `prepare` has run, and the kick is not lost.
     pub fn enter(&self, prepare: impl FnOnce()) -> Pass<'_> {
-        let mut inside = self.wait_open_locked();
+        let mut inside = self.wait_while(|inside| !self.is_open() || inside.are_vcpus_frozen);
         prepare();
         inside.vcpus += 1;
         let opening = inside.opening;
@@ -244,9 +309,10 @@ impl Gate {
         }
     }
 
-    /// Enters as a disk worker, if the gate is open. If `despite` names a hold, that hold does not count.
+    /// Enters as a disk worker, if the gate is open. If `despite` names a hold, that hold does not count. It waits during
+    /// a freeze, so a thread that is inside the gate must not call it.
     pub fn try_enter(&self, despite: Option<Hold>) -> Option<Pass<'_>> {
-        let mut inside = self.lock();
+        let mut inside = self.wait_while(|_| self.is_freezing());
         if !self.is_open_but(despite) {
             return None;
         }
@@ -256,7 +322,7 @@ impl Gate {
 
     /// Waits until the gate is open.
     pub fn wait_open(&self) {
-        drop(self.wait_open_locked());
+        drop(self.wait_while(|_| !self.is_open()));
     }
 
     /// Like `wait_open`, but returns false after `longest`.
@@ -280,10 +346,14 @@ impl Gate {
         inside.vcpus == 0 && inside.disks == 0
     }
 
-    /// The CLOCK_BOOTTIME since which the guest has been running, or `None` while it is paused.
+    /// The CLOCK_BOOTTIME since which the guest has been running, or `None` while it is paused. A long wait for its
+    /// standby counts like a pause that has just ended.
     pub fn open_since(&self) -> Option<u64> {
         let inside = self.lock();
-        inside.first_entry_ns.filter(|_| self.is_open())
+        inside
+            .first_entry_ns
+            .filter(|_| self.is_open())
+            .map(|it| it.max(self.barrier.stalled_at_ns()))
     }
 
     /// Waits until a vCPU has entered the guest. Returns the CLOCK_BOOTTIME of that entry.
@@ -305,12 +375,8 @@ impl Gate {
         }
     }
 
-    fn wait_open_locked(&self) -> MutexGuard<'_, Inside> {
-        let mut inside = self.lock();
-        while !self.is_open() {
-            inside = self.changed.wait(inside).unwrap_or_else(PoisonError::into_inner);
-        }
-        inside
+    fn wait_while(&self, waits: impl FnMut(&mut Inside) -> bool) -> MutexGuard<'_, Inside> {
+        self.changed.wait_while(self.lock(), waits).unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, Inside> {
@@ -414,5 +480,20 @@ mod tests {
         assert!(gate.may_submit(None));
         valid.store(false, Ordering::SeqCst);
         assert!(!gate.may_submit(None));
+    }
+
+    #[test]
+    fn a_long_wait_for_the_standby_is_not_counted_as_run_time() {
+        let gate = Gate::new();
+        gate.release(Hold::NotStarted);
+        drop(gate.enter(|| ()));
+        let entered = gate.open_since();
+        drop(gate.freeze(|| false));
+        assert_eq!((gate.enter(|| ()).opening, gate.open_since()), (1, entered));
+        gate.barrier.begin_wait();
+        bellwether_test_support::wait::eventually("a stall", || gate.open_since() > entered);
+        gate.barrier.acknowledge();
+        let resumed = gate.open_since();
+        assert!(resumed > entered && gate.open_since() == resumed);
     }
 }

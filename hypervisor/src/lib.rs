@@ -15,6 +15,7 @@
 #![deny(unsafe_code)]
 
 pub mod api;
+pub mod barrier;
 pub mod boot;
 pub mod checkpoint;
 pub mod claim_watch;
@@ -42,6 +43,7 @@ pub mod precopy;
 pub mod selftest;
 pub mod silence;
 pub mod snapshot;
+pub mod standby;
 pub mod status_cache;
 pub mod throttle;
 pub mod units;

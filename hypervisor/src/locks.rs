@@ -1,5 +1,6 @@
 //! The locks that make this VMM the VM's only runner: first the claim with its epoch, then each disk's lock.
 
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +31,7 @@ pub enum LockError {
     OlderEpoch { held: u64, asked: u64 },
     #[error("start the claim monitor: {0}")]
     Watch(std::io::Error),
-    #[error("cannot record a handover: this standalone VMM has no claim")]
+    #[error("a handover or a standby needs a claim, and this standalone VMM has none")]
     NoClaim,
     #[error("cancelled the wait for locks: the VMM is stopping")]
     Cancelled,
@@ -263,8 +264,23 @@ impl Locks {
 
     /// Records in the claim that the VM is sealed and handed over.
     pub fn hand_over(&self, handover: Handover) -> Result<(), LockError> {
-        let claim = self.claim.as_ref().ok_or(LockError::NoClaim)?;
-        Ok(claim.with(|claim| claim.hand_over(handover)).ok_or(LockError::NoClaim)??)
+        self.with_claim(|claim| claim.hand_over(handover))
+    }
+
+    /// Records in the claim which standby may resume the VM.
+    pub fn name_standby(&self, token: Option<NonZeroU64>) -> Result<(), LockError> {
+        self.with_claim(|claim| claim.name_standby(token))
+    }
+
+    pub fn standby(&self) -> Result<Option<NonZeroU64>, LockError> {
+        self.with_claim(|claim| claim.standby())
+    }
+
+    fn with_claim<T>(
+        &self,
+        work: impl FnOnce(&mut Claim) -> Result<T, ClaimError>,
+    ) -> Result<T, LockError> {
+        Ok(self.claim.as_ref().and_then(|it| it.with(work)).ok_or(LockError::NoClaim)??)
     }
 
     /// Proves by a write that the claim is still held.

@@ -153,6 +153,7 @@ impl Machine {
         let clock_page = Arc::new(GuestRam::with_regions(&[vmclock::REGION])?);
         let vm = Arc::new(Vm::with_shared(&ram, Some(&clock_page), layout::Room::of(&spec).bytes)?);
         let serial = Arc::new(build_serial(&vm, serial)?);
+        gate.barrier.register(serial.console());
         let interrupts = Interrupts::of(Arc::clone(&vm.irq));
         let acpi_pm = Arc::new(AcpiPm::new(interrupts.isa(layout::SCI_IRQ)));
         let disk_faults = DiskFaults::new(Arc::clone(&gate));

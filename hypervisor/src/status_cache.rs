@@ -15,6 +15,7 @@ use crate::lifecycle::Phase;
 use crate::machine::Machine;
 use crate::precopy::Watched;
 use crate::snapshot::{SaveTimes, Saved};
+use crate::standby::Report;
 
 /// A sealed state file, as the API reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +62,7 @@ pub struct View {
     pub ahead_bytes: u64,
     /// The last pre-copy, which may still be running.
     pub pre_copy: Option<Arc<Watched>>,
+    pub protection: Report,
 }
 
 impl View {
@@ -137,6 +139,7 @@ impl Default for StatusCache {
             memory: None,
             ahead_bytes: 0,
             pre_copy: None,
+            protection: Report::default(),
         };
         Self(Mutex::new(view), Notify::new())
     }

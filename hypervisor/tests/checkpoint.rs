@@ -141,7 +141,7 @@ async fn bring_back(vmm: &mut Vmm, from: &str, to: &str) -> Result<CopyProgress,
 
 /// Returns the number of the last record in the journal that the test guest writes to its disk, after checking that the
 /// records form one chain.
-fn last_record(disk: &Path) -> u64 {
+pub fn last_record(disk: &Path) -> u64 {
     let bytes = fs::read(disk).unwrap();
     let (sectors, _) = bytes[..4096 * SECTOR_BYTES].as_chunks::<SECTOR_BYTES>();
     let mut records: Vec<_> =

@@ -589,3 +589,34 @@ fn a_restored_disk_keeps_the_queue_count_that_its_driver_saw() {
     assert_eq!(queues_of(&new), [1, 1]);
     assert_eq!(new.save(), state);
 }
+
+#[test]
+fn a_write_waits_for_the_sync_that_covers_it_and_a_read_does_not() {
+    let (image, mut driver) = (image(MIB), Driver::new(3, 4096));
+    let device = Device::new(image.path(), "", &driver.ram);
+    device.start(&driver);
+    let cut = || {
+        let _frozen = device.gate.freeze(|| false);
+        device.gate.barrier.cut();
+    };
+    let assert_waits = |driver: &Driver| {
+        device.ring();
+        device.gate.barrier.wait_wanted(LONG);
+        assert!(device.gate.wait_disks_idle(LONG) && !driver.has_answers());
+    };
+    cut();
+    driver.put(0, READ, 0, 4096);
+    device.ring();
+    assert_eq!(driver.wait(), (0, 0));
+    driver.put(1, WRITE, 0, 4096);
+    device.gate.barrier.acknowledge();
+    assert_waits(&driver);
+    cut();
+    driver.put(2, WRITE, 8, 4096);
+    device.gate.barrier.acknowledge();
+    assert_eq!(driver.wait(), (1, 0));
+    assert_waits(&driver);
+    assert_eq!(device.block.save().queues[0].unwrap().next_avail, 2, "a standby repeats it");
+    device.gate.barrier.open();
+    assert_eq!(driver.wait(), (2, 0));
+}

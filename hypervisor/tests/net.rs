@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::attack::{DATA, Descriptor, NEXT, RAM, WRITE, at, queue, used, write_queue};
+use crate::attack::{AVAILABLE, DATA, Descriptor, NEXT, RAM, WRITE, at, queue, used, write_queue};
 use crate::common::{Config, Vmm};
 use bellwether_memory::GuestRam;
 use bellwether_proto::v1::Nic;
@@ -141,6 +141,7 @@ fn an_existing_tap_has_one_user_at_a_time() {
 struct TestNic {
     net: Net,
     ram: Arc<GuestRam>,
+    gate: Arc<Gate>,
     _vm: Vm,
 }
 
@@ -157,9 +158,10 @@ impl TestNic {
         let gate = Arc::new(Gate::new());
         gate.release(Hold::NotStarted);
         let taps = Tap::of(&"bridge=br0".parse().unwrap(), pairs).unwrap();
-        let net = Net::new(taps, mac(9), options, ram.memory().clone(), gate, link).unwrap();
+        let net =
+            Net::new(taps, mac(9), options, ram.memory().clone(), Arc::clone(&gate), link).unwrap();
         net.connect();
-        Self { net, ram, _vm: vm }
+        Self { net, ram, gate, _vm: vm }
     }
 
     fn status(&self) -> u16 {
@@ -250,6 +252,48 @@ fn nic_sends_frames_only_while_its_link_is_up() {
         }
         nic.net.set_link(LinkState::Down);
         assert_eq!(nic.status(), 0);
+    });
+}
+
+#[test]
+fn a_frame_leaves_only_after_the_sync_that_covers_it() {
+    in_a_network_of_its_own("a_frame_leaves_only_after_the_sync_that_covers_it", || {
+        let listener = Tap::plug("br0", 0).unwrap();
+        listener.set_up(true).unwrap();
+        let nic = TestNic::new(&NicOptions::default());
+        let (begun, soon) = (Instant::now(), || next_mark(&listener, Instant::now() + SOON));
+        while soon().is_none() {
+            assert!(begun.elapsed() < LONG, "nothing arrives");
+            nic.send(&[packet(mac(9), 9)]);
+        }
+        while soon().is_some() {}
+
+        let table = [1, 2].map(|mark: u8| {
+            let place = DATA + u64::from(mark) * 0x1000;
+            nic.ram.memory().write_slice(&packet(mac(9), mark), GuestAddress(place)).unwrap();
+            at(place, 76, 0, 0)
+        });
+        write_queue(&nic.ram, &table, &[0, 1], 0);
+        nic.net.activate(1 << 32, vec![None, Some(queue())]);
+        let offer = |count: u16| {
+            nic.ram.memory().write_obj(count, GuestAddress(AVAILABLE + 2)).unwrap();
+            nic.net.queue_events()[1].write(1).unwrap();
+        };
+        let cut = || {
+            let _frozen = nic.gate.freeze(|| false);
+            nic.gate.barrier.cut();
+        };
+        cut();
+        offer(1);
+        nic.gate.barrier.acknowledge();
+        assert_eq!(soon(), None, "the first sync did not have it");
+        cut();
+        offer(2);
+        assert_eq!(soon(), None, "the second sync is not acknowledged");
+        nic.gate.barrier.acknowledge();
+        assert_eq!((next_mark(&listener, begun + LONG), soon()), (Some(1), None));
+        nic.gate.barrier.open();
+        assert_eq!(next_mark(&listener, begun + LONG), Some(2));
     });
 }
 

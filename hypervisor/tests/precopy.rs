@@ -1,6 +1,7 @@
 //! Pre-copy of a running guest that verifies its own memory. The tests send the same requests as an agent.
 
 mod direct;
+mod standby;
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,12 +28,17 @@ struct Busy {
 
 impl Busy {
     async fn new(dirty_mib_s: u64) -> Self {
+        Self::with(dirty_mib_s, |_, _| ()).await
+    }
+
+    async fn with(dirty_mib_s: u64, adapt: impl FnOnce(&mut Config, &Path)) -> Self {
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let disk = disk(directory.path(), "disk.raw", 8 * MIB);
         let mut config = Config::new().with_disk(&disk);
         config.spec().memory_mib = 128;
         config.spec().cmdline =
             format!("tick_ms=10 journal_ms=20 mem_mib=48 fill=50 dirty_mib_s={dirty_mib_s}");
+        adapt(&mut config, directory.path());
         let vmm = Vmm::running(directory.path(), &config, 1).await;
         let mut this = Self { directory, config, vmm };
         this.vmm.console().await.wait_for("filled ").await;

@@ -21,7 +21,9 @@ pub mod tcp;
 mod vmm_files;
 pub mod wire;
 
-pub use client::{Confinement, call, connect_from_env, host_pid, is_jailed, is_runner};
+pub use client::{
+    Confinement, call, connect_from_env, host_pid, is_jailed, is_runner, jailer_serves,
+};
 pub use grants::{DiskGrant, FileGrant, Grants, NicGrant, Reach, RunnerGrant};
 pub use server::{Serve, Server, refused};
 pub use sys::{inherited_socket, pass_socket, with_fsuid};

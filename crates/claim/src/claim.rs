@@ -6,11 +6,12 @@ pub(crate) mod held;
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use bellwether_broker::fs::Open;
-use bellwether_broker::{is_runner, refused};
+use bellwether_broker::{is_runner, jailer_serves, refused};
 use bellwether_types::{Epoch, FencingMethod, Handover, PausePromise, VmId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -36,9 +37,9 @@ pub struct ClaimView {
 /// Why a claim is acquired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Purpose {
-    /// Only to hold the claim. A recorded handover is preserved.
+    /// Only to hold the claim. A recorded handover or standby is preserved.
     Hold,
-    /// A guest is about to run. The write that takes the claim also erases any recorded handover, which saves one sync
+    /// A guest is about to run. The write that takes the claim also erases any recorded handover or standby, which saves one sync
     /// during a migration's downtime.
     Run,
 }
@@ -165,7 +166,7 @@ impl Claim {
         self.change(Change::HandOver(handover))
     }
 
-    /// Erases an earlier runner's handover, because a guest is about to run and its disk writes will make the
+    /// Erases an earlier runner's handover and standby, because a guest is about to run and its disk writes will make the
     /// handed-over state stale. The erasure is durable on return. From then on, claim writes record only this runner's
     /// pause promise, not its predecessor's.
     pub fn consume_handover(&mut self) -> Result<(), ClaimError> {
@@ -177,6 +178,24 @@ impl Claim {
     /// still counts as held, unless a later runner has created a new claim file at the same path.
     pub fn renew(&mut self) -> Result<(), ClaimError> {
         self.change(Change::Renew)
+    }
+
+    /// Like [`Self::renew`], but also names the standby that may resume the VM, or none. After an error the file can
+    /// have either value. Call [`Self::standby`] first, which fails under a jailer that cannot do this.
+    pub fn name_standby(&mut self, token: Option<NonZeroU64>) -> Result<(), ClaimError> {
+        self.change(Change::NameStandby(token))
+    }
+
+    /// The standby that the claim names.
+    pub fn standby(&self) -> Result<Option<NonZeroU64>, ClaimError> {
+        match &self.holder {
+            Holder::Here(held) => Ok(held.standby()),
+            Holder::Jailer(_) if jailer_serves(4) => ask(&Request::Standby, None),
+            Holder::Jailer(_) => {
+                Err(io::Error::other("it is too old for a standby; restart the VM"))
+            }
+        }
+        .map_err(io_error("the request to the jailer", &self.path))
     }
 
     /// Sets the lease deadline from which later claim writes compute the pause promise.

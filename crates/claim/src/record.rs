@@ -17,7 +17,8 @@
 //! | 112 | 32 | handover: Blake3 hash that roots the state file's checksums |
 //! | 144 | 4 | promise: `pause_ms`, or 0 if there is none |
 //! | 148 | 4 | promise: `beyond_lease_ms` |
-//! | 152 | 352 | zero |
+//! | 152 | 8 | the token of the standby that may resume the VM, or 0 |
+//! | 160 | 344 | zero |
 //! | 504 | 8 | XXH3-64 over the 504 bytes before |
 //!
 //! A record is written to the slot that is not current, and is durable before it is relied on. The other slot keeps
@@ -25,6 +26,7 @@
 //! only when both slots are written, so a file with no valid slot is corrupt, not new.
 
 use std::fmt;
+use std::num::NonZeroU64;
 
 use bellwether_types::{BootId, Epoch, Handover, NodeId, PausePromise, VmId};
 use serde::{Deserialize, Serialize};
@@ -37,7 +39,7 @@ pub const SLOT_OFFSETS: [u64; 2] = [0, 4096];
 pub const FILE_LENGTH: usize = 4096 + SLOT;
 
 const MAGIC: [u8; 8] = *b"BWCLAIM1";
-const FIELDS: usize = 152;
+const FIELDS: usize = 160;
 const CHECKSUM_AT: usize = SLOT - 8;
 
 /// Why the stored record refuses a claim.
@@ -78,6 +80,8 @@ pub struct Slot {
     /// The pause promise: how long the guest may keep running once its runner can neither renew its lease nor write the
     /// claim.
     pub promise: Option<PausePromise>,
+    /// The token of the standby that has the state behind all the guest's output.
+    pub standby: Option<NonZeroU64>,
 }
 
 impl Slot {
@@ -96,7 +100,7 @@ impl Slot {
     }
 
     /// Returns the contents of the next write, which hold `record`, and which of the claim file's two slots to write
-    /// them to. `index` is the slot that `self` is stored in. The handover and the pause promise are carried over.
+    /// them to. `index` is the slot that `self` is stored in. All other fields are carried over.
     pub fn succeed(&self, index: usize, record: ClaimRecord) -> (Self, usize) {
         let serial = self.serial.saturating_add(1);
         (Self { serial, claimed: true, record, ..*self }, 1 - index)
@@ -108,7 +112,7 @@ impl Slot {
         let none = Handover { epoch: Epoch(0), generation: 0, bytes: 0, hash: [0; 32] };
         let handover = self.handover.unwrap_or(none);
         let promise = self.promise.unwrap_or(PausePromise { pause_ms: 0, beyond_lease_ms: 0 });
-        let fields: [&[u8]; 15] = [
+        let fields: [&[u8]; 16] = [
             &MAGIC,
             &self.serial.to_le_bytes(),
             vm_id.as_bytes(),
@@ -124,6 +128,7 @@ impl Slot {
             &handover.hash,
             &promise.pause_ms.to_le_bytes(),
             &promise.beyond_lease_ms.to_le_bytes(),
+            &self.standby.map_or(0, NonZeroU64::get).to_le_bytes(),
         ];
         let mut slot = [0; SLOT];
         slot[..FIELDS].copy_from_slice(&fields.concat());
@@ -141,6 +146,7 @@ impl Slot {
         let (pause_ms, beyond_lease_ms) = (half_word(covered, 144)?, half_word(covered, 148)?);
         Some(Self {
             promise: (pause_ms != 0).then_some(PausePromise { pause_ms, beyond_lease_ms }),
+            standby: NonZeroU64::new(word(covered, 152)?),
             serial: word(covered, 8)?,
             claimed: word(covered, 72)? != 0,
             record: ClaimRecord {
@@ -191,7 +197,8 @@ pub fn unclaimed_file(record: &ClaimRecord) -> Vec<u8> {
     let mut file = vec![0; FILE_LENGTH];
     for (serial, offset) in SLOT_OFFSETS.into_iter().enumerate() {
         let serial = serial as u64 + 1;
-        let slot = Slot { serial, claimed: false, record, handover: None, promise: None };
+        let slot =
+            Slot { serial, claimed: false, record, handover: None, promise: None, standby: None };
         file[offset as usize..offset as usize + SLOT].copy_from_slice(&slot.encode());
     }
     file
@@ -222,6 +229,7 @@ mod tests {
             record: record(9),
             handover: Some(Handover { epoch: Epoch(9), generation: 2, bytes: 3, hash: [4; 32] }),
             promise: Some(PausePromise { pause_ms: 2000, beyond_lease_ms: u32::MAX }),
+            standby: NonZeroU64::new(5),
         };
         file[..SLOT].copy_from_slice(&newer.encode());
         assert_eq!(current(&file), Some((newer, 0)));

@@ -11,6 +11,7 @@ pub(crate) mod wire;
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -43,6 +44,8 @@ pub enum Request {
     RaiseLock(u64),
     HasNewPath(u64),
     RegisterPaths(u64),
+    // The position of a variant is part of the protocol, so new ones come last.
+    Standby,
 }
 
 /// The jailer's reply. Only the variant's content is sent, without the enum tag. The caller knows which variant answers
@@ -57,6 +60,7 @@ pub enum Reply {
     Locked(Result<(u64, bool), DiskLockError>),
     Raised(Result<(), DiskLockError>),
     Is(bool),
+    Standby(Option<NonZeroU64>),
 }
 
 /// Asks the jailer for a result.
@@ -109,6 +113,9 @@ impl Serve for LockService {
             Request::ReleaseClaim => {
                 *lock(&self.claim) = None;
                 Reply::Done
+            }
+            Request::Standby => {
+                Reply::Standby(lock(&self.claim).as_ref().and_then(HeldClaim::standby))
             }
             Request::ServerLease { mount } => Reply::Lease(server_lease(mount)),
             Request::OpenDisk { path, read_only, flags } => {

@@ -349,3 +349,26 @@ fn handover_is_preserved_until_it_is_consumed() {
     let claim = Claim::acquire(&path, record(7, 1)).unwrap();
     assert_eq!((claim.handover(), claim.record()), (None, record(7, 1)));
 }
+
+#[test]
+fn a_standby_stays_in_the_claim_until_it_is_cleared_or_a_guest_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, token) = (dir.path().join("vm.claim"), std::num::NonZeroU64::new(77));
+    let named = || Claim::inspect(&path).unwrap().0.standby;
+    let mut claim = Claim::acquire(&path, record(1, 1)).unwrap();
+    claim.name_standby(token).unwrap();
+    claim.renew().unwrap();
+    drop(claim);
+    let mut claim = Claim::acquire(&path, record(2, 2)).unwrap();
+    assert_eq!((claim.standby().unwrap(), named()), (token, token));
+    claim.consume_handover().unwrap();
+    assert_eq!(named(), None);
+    claim.name_standby(token).unwrap();
+    claim.name_standby(None).unwrap();
+    claim.renew().unwrap();
+    assert_eq!(named(), None);
+    claim.name_standby(token).unwrap();
+    drop(claim);
+    Claim::acquire_within(Purpose::Run, &path, record(3, 1), Instant::now()).unwrap();
+    assert_eq!(named(), None);
+}

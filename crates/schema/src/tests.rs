@@ -32,6 +32,7 @@ const INTERNAL: &[&str] = &[
     "Raft",
     "SiteLink",
     "Vmm",
+    "VmmStandby",
     "VmmUsage",
 ];
 

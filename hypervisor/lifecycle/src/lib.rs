@@ -48,6 +48,7 @@ pub enum Verb {
     Resize,
     Checkpoint,
     Revert,
+    Protect,
     Stop,
 }
 
@@ -69,7 +70,7 @@ pub fn next(phase: Phase, verb: Verb) -> Result<Phase, Refused> {
         (Created, V::Load) => Loaded,
         (Created | Loaded | Sealed, V::Start) => Running,
         (Running, V::Pause | V::Resume | V::PreCopy | V::Checkpoint) => Running,
-        (Running, V::Shutdown | V::Plug | V::Resize) => Running,
+        (Running, V::Shutdown | V::Plug | V::Resize | V::Protect) => Running,
         (Running, V::Save) => Sealed,
         // Both requests are idempotent.
         (Sealed, V::Save | V::HandOver) => Sealed,
@@ -93,6 +94,7 @@ fn hint(verb: Verb) -> &'static str {
         | Verb::Shutdown
         | Verb::Plug
         | Verb::Resize
+        | Verb::Protect
         | Verb::Checkpoint => "start the VM first",
         Verb::HandOver => "save the VM first",
         Verb::Stop => "",
@@ -129,7 +131,7 @@ mod tests {
     use super::*;
     use Phase::*;
 
-    const VERBS: [Verb; 16] = [
+    const VERBS: [Verb; 17] = [
         Verb::Create,
         Verb::Lock,
         Verb::LoadAhead,
@@ -145,6 +147,7 @@ mod tests {
         Verb::Resize,
         Verb::Checkpoint,
         Verb::Revert,
+        Verb::Protect,
         Verb::Stop,
     ];
 
@@ -171,6 +174,7 @@ mod tests {
                 Verb::Plug,
                 Verb::Resize,
                 Verb::Checkpoint,
+                Verb::Protect,
                 Verb::Stop
             ]
         );

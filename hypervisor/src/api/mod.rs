@@ -11,6 +11,7 @@ mod screen;
 mod seats;
 mod service;
 mod socket;
+mod standby;
 mod usage;
 
 use std::os::unix::net::UnixListener;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use bellwether_proto::v1::capture_server::CaptureServer;
 use bellwether_proto::v1::guest_server::GuestServer;
 use bellwether_proto::v1::vmm_server::VmmServer;
+use bellwether_proto::v1::vmm_standby_server::VmmStandbyServer;
 use bellwether_proto::v1::vmm_usage_server::VmmUsageServer;
 use tokio::sync::oneshot;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -98,6 +100,7 @@ impl Listener {
         let server = Server::builder()
             .add_service(VmmServer::new(service.clone()))
             .add_service(capture)
+            .add_service(VmmStandbyServer::new(service.clone()))
             .add_service(GuestServer::new(service))
             .add_service(VmmUsageServer::new(usage::UsageService))
             .serve_with_incoming_shutdown(UnixListenerStream::new(self.listener), until);

@@ -30,6 +30,7 @@ use crate::clock;
 use crate::driver::{CallError, Driver, Handle, MoveProgress, StartOptions, VmmError};
 use crate::machine::{Machine, with_names};
 use crate::snapshot::LoadOptions;
+use crate::standby::StandbyError;
 
 /// The longest wait for the claim and disk locks that a caller may request. A larger value is assumed to be a mistake,
 /// such as a wrong time unit.
@@ -63,7 +64,7 @@ impl Service {
     }
 
     /// Runs a call that has no result of its own, and then replies with the VMM's status.
-    async fn change(
+    pub(super) async fn change(
         &self,
         work: impl FnOnce(&mut Driver) -> Result<(), VmmError> + Send + 'static,
     ) -> Result<Response<VmmStatus>, Status> {
@@ -236,7 +237,12 @@ impl Vmm for Service {
                 (vcpus, memory_mib) = (spec.vcpus, spec.memory_mib);
             }
         }
-        let grown = self.machine()?.growth.grow(vcpus, memory_mib);
+        let machine = self.machine()?;
+        let size = machine.growth.size();
+        if !machine.gate.barrier.is_open() && (vcpus > size.vcpus || memory_mib > size.memory_mib) {
+            return Err(VmmError::from(StandbyError::Protected).into());
+        }
+        let grown = machine.growth.grow(vcpus, memory_mib);
         grown.map_err(|error| Status::failed_precondition(error.to_string()))?;
         if let Some(DiskSize { path, bytes }) = disk {
             self.handle.call(move |driver| driver.resize(path.as_ref(), bytes)).await?;

@@ -7,8 +7,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
+use crate::barrier::Outlet;
+
 /// The size of the ring buffer, which is the history that a late reader sees.
 const RING_BYTES: usize = 64 * 1024;
+/// Output that waits for a standby is dropped beyond this size.
+const HELD_BYTES_MAX: usize = 1 << 20;
 /// A line longer than this goes to the file in parts.
 const LINE_BYTES_MAX: usize = 1024;
 
@@ -29,6 +33,8 @@ struct Ring {
     /// Set after a failed write has been logged, so that the guest cannot flood the log.
     is_failing: bool,
     is_closed: bool,
+    /// While the barrier is closed: the waiting output, and how much of it the last sync covers.
+    held: Option<(Vec<u8>, usize)>,
 }
 
 /// The output of a serial port or a console.
@@ -85,12 +91,36 @@ impl Console {
     }
 
     pub(crate) fn push(&self, bytes: &[u8]) {
-        let end = self.lock().push(bytes);
+        let mut ring = self.lock();
+        if let Some((held, _)) = &mut ring.held {
+            held.extend(bytes.iter().take(HELD_BYTES_MAX - held.len()));
+            return;
+        }
+        let end = ring.push(bytes);
+        drop(ring);
         self.changed.send_replace(end);
     }
 
     fn lock(&self) -> MutexGuard<'_, Ring> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Outlet for Console {
+    fn cut(&self, _: bool) {
+        let mut ring = self.lock();
+        let (held, covered) = ring.held.get_or_insert_default();
+        *covered = held.len();
+    }
+
+    fn release(&self, is_open: bool) {
+        let mut ring = self.lock();
+        let Some((mut held, covered)) = ring.held.take() else { return };
+        let rest = held.split_off(if is_open { held.len() } else { covered });
+        ring.held = (!is_open).then_some((rest, 0));
+        for part in held.chunks(RING_BYTES) {
+            self.changed.send_replace(ring.push(part));
+        }
     }
 }
 

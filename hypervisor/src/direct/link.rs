@@ -5,6 +5,7 @@
 
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ pub(super) enum Message {
     },
     /// The end of a round.
     Mark,
-    /// The reply to `Hello` and `Mark`.
+    /// The reply to `Hello`, `Mark` and `Sync`.
     Done,
     /// The final message, with the kind, version and payload of each state section.
     End {
@@ -40,6 +41,15 @@ pub(super) enum Message {
         sections: Vec<(String, u32, Vec<u8>)>,
     },
     Failed(String),
+    Sync(SyncHead),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SyncHead {
+    pub token: NonZeroU64,
+    pub sections: Vec<(String, u32, Vec<u8>)>,
+    /// The size of the batches that follow the message. They are not frames.
+    pub batch_bytes: u64,
 }
 
 pub(super) enum Frame {
@@ -71,10 +81,14 @@ impl Socket {
             Timeout::At(deadline) => Some(deadline),
         };
         while !self.stop.is_set() {
-            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return Err(io::Error::new(ErrorKind::TimedOut, "no response"));
+            // If this process was stopped meanwhile, the peer has not stalled, and the last call shows that.
+            let is_last = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            let silent = || Err(io::Error::new(ErrorKind::TimedOut, "no response"));
+            if is_last && matches!(self.timeout, Timeout::At(_)) {
+                return silent();
             }
             match call(&self.stream) {
+                Err(it) if it.kind() == ErrorKind::WouldBlock && is_last => return silent(),
                 Err(it) if matches!(it.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
                 outcome => return outcome,
             }
@@ -129,6 +143,10 @@ impl Link {
         self.socket.get_mut().timeout = timeout;
     }
 
+    pub(super) fn set_stop(&mut self, stop: Arc<StopSignal>) {
+        self.socket.get_mut().stop = stop;
+    }
+
     pub(super) fn handshake(&mut self) -> io::Result<()> {
         self.flush()?;
         while self.tls.is_handshaking() {
@@ -171,7 +189,7 @@ impl Link {
         self.read_exact(&mut bytes).map(|()| bytes)
     }
 
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         for part in bytes.chunks(WRITE_BYTES) {
             self.tls.writer().write_all(part)?;
             self.queued += part.len();
@@ -182,7 +200,7 @@ impl Link {
         Ok(())
     }
 
-    fn flush(&mut self) -> io::Result<()> {
+    pub(super) fn flush(&mut self) -> io::Result<()> {
         while self.tls.wants_write() {
             self.tls.write_tls(self.socket.get_mut())?;
         }

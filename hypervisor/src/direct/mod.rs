@@ -13,6 +13,9 @@
 //! Either side can send `Failed` with a reason, which ends the transfer. Nothing is stored. The reference that `Save`
 //! returns carries a token instead of naming a file. Only the VMM that has received `End` with the same token can load
 //! the VM.
+//!
+//! For fault tolerance, `Sync` messages take the place of the last two lines. Each is followed by its batches of pages, and
+//! answered with `Done` ([`crate::standby`]).
 
 mod link;
 mod receiver;
@@ -24,9 +27,12 @@ use std::net::SocketAddr;
 
 use bellwether_broker::tcp::Ports;
 use bellwether_memory::BatchError;
-pub use receiver::{Incoming, Received};
+pub use receiver::{Incoming, Received, Token};
 pub use sender::Outgoing;
 pub use tls::Ticket;
+
+/// The most memory in one sync. Primary and standby each keep a sync in a buffer.
+pub const SYNC_BYTES_MAX: u64 = 256 << 20;
 
 /// Where a source sends its memory.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! The destination's end: a thread that accepts the source and fills guest memory.
 
-use std::io;
+use std::io::{self, Read};
 use std::net::{TcpListener, TcpStream};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -15,17 +16,33 @@ use bellwether_types::VmId;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::{ServerConfig, ServerConnection};
 
-use super::link::{Frame, Link, Message, POLL_INTERVAL, Timeout};
+use super::link::{Frame, Link, Message, POLL_INTERVAL, SyncHead, Timeout};
 use super::sender::PAUSED_STALL_MAX;
-use super::{DirectError, Ticket};
+use super::{DirectError, SYNC_BYTES_MAX, Ticket};
 
 /// The time limit for a connection's TLS handshake. Other connections wait meanwhile.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of a VM whose memory has all arrived.
 pub struct Received {
-    pub token: [u8; 32],
+    pub token: Token,
     pub sections: Vec<Section>,
+}
+
+/// What must name a received state before it may be loaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Token {
+    /// The hash in the reference to a sealed state.
+    Sealed([u8; 32]),
+    /// The claim's record of the standby.
+    Standby(NonZeroU64),
+}
+
+impl Received {
+    fn new(token: Token, sections: Vec<(String, u32, Vec<u8>)>) -> Self {
+        let section = |(kind, version, bytes)| Section { kind, version, bytes };
+        Self { token, sections: sections.into_iter().map(section).collect() }
+    }
 }
 
 /// A VM that is being received. Dropping this ends the thread.
@@ -86,6 +103,12 @@ impl Incoming {
         Err(DirectError::Receive(
             "the source has stopped sending; check the migration network".into(),
         ))
+    }
+
+    /// Stops receiving, and returns the last whole state. Nothing is acknowledged after this returns.
+    pub fn hang_up(&self) -> Option<Received> {
+        self.stop.set();
+        self.result.recv().ok()?.ok()
     }
 
     /// Stops receiving, and frees the received memory.
@@ -163,14 +186,48 @@ impl Session {
                 Frame::Message(Message::Mark) => link.send(&Message::Done)?,
                 Frame::Message(Message::End { token, sections }) => {
                     self.batches.finish();
-                    let section = |(kind, version, bytes)| Section { kind, version, bytes };
-                    return Ok(Received {
-                        token,
-                        sections: sections.into_iter().map(section).collect(),
-                    });
+                    return Ok(Received::new(Token::Sealed(token), sections));
                 }
+                Frame::Message(Message::Sync(first)) => return self.follow(link, first),
                 Frame::Message(_) => return refused("the source has sent an unexpected message"),
             }
         }
     }
+
+    /// Applies syncs until the link ends. Each is applied only when it is whole, so the memory always matches the result.
+    fn follow(&mut self, link: &mut Link, mut sync: SyncHead) -> Result<Received, BatchError> {
+        let mut staged = Vec::new();
+        stage(link, &sync, &mut staged)?;
+        let error = loop {
+            // A reply that fails here may still have arrived.
+            let replied = link.send(&Message::Done);
+            let mut batches = &staged[..];
+            while !batches.is_empty() {
+                self.batches.receive(&mut batches)?;
+            }
+            let next = replied.and_then(|()| match link.next()? {
+                Frame::Message(Message::Sync(next)) => {
+                    stage(link, &next, &mut staged).map(|()| next)
+                }
+                _ => Err(io::Error::other("the primary has sent an unexpected message")),
+            });
+            match next {
+                Ok(next) => sync = next,
+                Err(error) => break error,
+            }
+        };
+        tracing::info!(%error, "the syncs from the primary have ended");
+        self.batches.finish();
+        Ok(Received::new(Token::Standby(sync.token), sync.sections))
+    }
+}
+
+/// Reads the batches of a sync.
+fn stage(link: &mut Link, sync: &SyncHead, into: &mut Vec<u8>) -> io::Result<()> {
+    // The head of a batch is far smaller than a sixteenth of one page.
+    if sync.batch_bytes > SYNC_BYTES_MAX + SYNC_BYTES_MAX / 16 {
+        return Err(io::Error::other("the primary has sent too large a sync"));
+    }
+    into.resize(sync.batch_bytes as usize, 0);
+    link.read_exact(into)
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use bellwether_statefile::Section;
 use bellwether_types::VmId;
 use rustls::ClientConnection;
 
-use super::link::{Frame, Link, Message, Timeout};
+use super::link::{Frame, Link, Message, SyncHead, Timeout};
 use super::{DirectError, Target};
 
 /// How long the destination may stall before the transfer fails. The first limit applies while the guest runs, and the
@@ -71,8 +72,40 @@ impl Outgoing {
     /// Sends the final message with the device state. The destination does not acknowledge it. If the message is lost,
     /// loading the VM there fails.
     pub fn end(&mut self, token: [u8; 32], sections: Vec<Section>) -> Result<(), DirectError> {
-        let sections = sections.into_iter().map(|it| (it.kind, it.version, it.bytes)).collect();
+        let sections = to_wire(sections);
         self.batches.sink.send(&Message::End { token, sections }).map_err(self.failed())
+    }
+
+    /// Replaces the signal that ends any wait.
+    pub fn abort_on(&mut self, abort: Arc<StopSignal>) {
+        self.batches.sink.set_stop(abort);
+    }
+
+    /// Begins a sync, whose batches of `batch_bytes` the caller must send next. `timeout` limits each stall.
+    pub fn begin_sync(
+        &mut self,
+        token: NonZeroU64,
+        sections: Vec<Section>,
+        batch_bytes: usize,
+        timeout: Duration,
+    ) -> Result<(), DirectError> {
+        let head = SyncHead { token, sections: to_wire(sections), batch_bytes: batch_bytes as u64 };
+        self.batches.sink.set_timeout(Timeout::Stall(timeout));
+        self.batches.sink.send(&Message::Sync(head)).map_err(self.failed())
+    }
+
+    pub fn send_pages(&mut self, batches: &[u8]) -> Result<(), DirectError> {
+        self.batches.sink.write(batches).map_err(self.failed())
+    }
+
+    /// Waits for the reply to what was sent last.
+    pub fn await_done(&mut self) -> Result<(), DirectError> {
+        let link = &mut self.batches.sink;
+        let reply = link.flush().and_then(|()| match link.next()? {
+            Frame::Message(Message::Done) => Ok(()),
+            _ => Err(io::Error::other("an unexpected reply")),
+        });
+        reply.map_err(self.failed())
     }
 
     /// Tells the destination why the transfer has failed, if that is possible without a long wait.
@@ -82,12 +115,8 @@ impl Outgoing {
     }
 
     fn ask(&mut self, message: &Message) -> Result<(), DirectError> {
-        let link = &mut self.batches.sink;
-        let reply = link.send(message).and_then(|()| match link.next()? {
-            Frame::Message(Message::Done) => Ok(()),
-            _ => Err(io::Error::other("an unexpected reply")),
-        });
-        reply.map_err(self.failed())
+        self.batches.sink.send(message).map_err(self.failed())?;
+        self.await_done()
     }
 
     fn with_address(&self, error: PreCopyError) -> PreCopyError {
@@ -99,4 +128,8 @@ impl Outgoing {
         let address = self.address;
         move |source| DirectError::Send { address, source }
     }
+}
+
+fn to_wire(sections: Vec<Section>) -> Vec<(String, u32, Vec<u8>)> {
+    sections.into_iter().map(|it| (it.kind, it.version, it.bytes)).collect()
 }

@@ -97,7 +97,12 @@ impl Driver {
         if !self.coming_back.as_ref().is_some_and(|it| it.is_from(from)) {
             // Confirm that we still hold the claim. We may have lost it before we locked a disk, and another runner may
             // have started and stopped in between.
-            self.locks.as_ref().ok_or(VmmError::NotLocked)?.renew()?;
+            let locks = self.locks.as_ref().ok_or(VmmError::NotLocked)?;
+            locks.renew()?;
+            // A standby of an earlier runner must not resume on reverted disks.
+            if matches!(locks.standby(), Ok(Some(_))) {
+                locks.name_standby(None)?;
+            }
             self.coming_back = None;
             let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
             let machine = self.machine()?;

@@ -9,7 +9,7 @@ use bellwether_statefile::{Form, Identity};
 use bellwether_types::StateFileRef;
 
 use super::{Driver, VmmError};
-use crate::direct::{DirectError, Incoming, Received, Ticket};
+use crate::direct::{DirectError, Incoming, Received, Ticket, Token};
 use crate::lifecycle::Verb;
 use crate::machine::Machine;
 use crate::precopy::UnsealedPreCopy;
@@ -35,8 +35,9 @@ impl Driver {
         let not_received = || DirectError::NotReceived(state.path.display().to_string());
         let incoming = self.incoming.as_ref().ok_or_else(not_received)?;
         let received = incoming.finish(|| self.cancel.load(Ordering::SeqCst));
-        let received =
-            received.and_then(|it| (it.token == state.hash).then_some(it).ok_or_else(not_received));
+        let received = received.and_then(|it| {
+            (it.token == Token::Sealed(state.hash)).then_some(it).ok_or_else(not_received)
+        });
         self.is_spoiled = received.is_err();
         Ok(received?)
     }

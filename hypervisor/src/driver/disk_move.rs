@@ -68,6 +68,10 @@ struct Moving {
 }
 
 impl Moves {
+    pub fn is_active(&self) -> bool {
+        self.current.is_some()
+    }
+
     /// Whether a copy has been reported as ready, and the cluster has not yet sent `switch` or `abort`.
     pub fn is_undecided(&self) -> bool {
         self.current.as_ref().is_some_and(|it| it.mirror.stage() == Stage::Promised)

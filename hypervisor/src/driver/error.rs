@@ -20,6 +20,7 @@ use crate::locks::LockError;
 use crate::machine::MachineError;
 use crate::precopy::JobError;
 use crate::snapshot::{DiskChange, LoadError, SaveError};
+use crate::standby::StandbyError;
 
 /// The stable categories of errors. The API maps each to one gRPC status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +116,8 @@ pub enum VmmError {
     PreCopy(#[from] JobError),
     #[error(transparent)]
     Direct(#[from] DirectError),
+    #[error(transparent)]
+    Standby(#[from] StandbyError),
     #[error("{what}: {source}")]
     Host { what: &'static str, source: io::Error },
 }
@@ -137,7 +140,9 @@ impl VmmError {
             | Self::NotLocked
             | Self::HalfBack => Kind::Precondition,
             Self::NoLeasePage | Self::NoEpoch | Self::OtherDisks(_) => Kind::Invalid,
-            Self::EpochNotHigher { .. } | Self::Superseded => Kind::Aborted,
+            Self::EpochNotHigher { .. } | Self::Superseded | Self::Standby(StandbyError::Stale) => {
+                Kind::Aborted
+            }
             Self::MemoryLost(_) => Kind::DataLoss,
             Self::Machine(error) => machine_kind(error),
             // Report this as data loss, because no other host could resume the VM either.
@@ -145,7 +150,9 @@ impl VmmError {
                 Kind::DataLoss
             }
             Self::DiskFile(DiskFileError::Examine(error)) => io_kind(&error.source),
-            Self::DiskFile(_) | Self::DiskMove(_) | Self::Direct(_) => Kind::Precondition,
+            Self::DiskFile(_) | Self::DiskMove(_) | Self::Direct(_) | Self::Standby(_) => {
+                Kind::Precondition
+            }
             Self::Lock(error) => lock_kind(error),
             Self::Lease(LeaseError::Io { source, .. }) => io_kind(source),
             Self::Lease(_) => Kind::DataLoss,

@@ -18,6 +18,7 @@ mod precopy;
 mod run;
 mod sample;
 mod save;
+mod standby;
 mod stop;
 
 pub use checkpoint::{CheckpointOptions, Taken};
@@ -55,6 +56,7 @@ use crate::periodic::Periodic;
 use crate::point::Budget;
 use crate::precopy::{Job, SpentResources, UnsealedPreCopy};
 use crate::snapshot::DiskFilesV1;
+use crate::standby::{Protection, StandbyError};
 use crate::status_cache::{Sealed, StatusCache};
 
 /// How long an exiting VMM waits for the guest's last console output to reach the storage.
@@ -95,6 +97,7 @@ pub struct Driver {
     /// What a pre-copy leaves behind after a save or checkpoint. Dropping it is slow, so that is deferred until the
     /// guest runs again and the reply has been sent.
     spent: Option<SpentResources>,
+    protection: Option<Protection>,
     /// The last dirty rate sample, which may still be running.
     sample: Option<Sample>,
     /// The last checkpoint, which may still be in progress.
@@ -167,6 +170,7 @@ impl Driver {
             unsent: None,
             job: None,
             spent: None,
+            protection: None,
             sample: None,
             taking: None,
             coming_back: None,
@@ -282,6 +286,9 @@ impl Driver {
         if self.moves.is_undecided() && needs_disks.contains(&verb) {
             return Err(disk_move::MoveError::Undecided.into());
         }
+        if self.protection.is_some() && (needs_disks.contains(&verb) || verb == Verb::Protect) {
+            return Err(StandbyError::Protected.into());
+        }
         Ok(lifecycle::next(self.phase, verb)?)
     }
 
@@ -396,6 +403,12 @@ impl Driver {
             GuestEnd::Watchdog => VmmReason::GuestWatchdog.code().to_owned(),
             GuestEnd::Internal(what) => VmmReason::InternalError.with(what),
         };
+        // The guest's last output leaves only without a standby. After a failure of KVM, the standby is worth more.
+        if !matches!(end, GuestEnd::Internal(_))
+            && let Err(error) = self.unprotect()
+        {
+            tracing::warn!(%error, "cannot take the standby out of the claim");
+        }
         self.stop(&reason)
     }
 }

@@ -17,6 +17,8 @@ impl Driver {
     pub(super) fn stop(&mut self, reason: &str) -> String {
         let begun = clock::boottime_ns();
         self.abort_pre_copy();
+        // The barrier stays closed and the claim keeps the token, so a standby can still take over.
+        self.protection = None;
         self.end_copies("the VM has stopped");
         self.coming_back = None;
         self.leave_word();

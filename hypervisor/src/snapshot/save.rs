@@ -214,6 +214,14 @@ impl Machine {
 
     /// The state of everything but memory: devices, then vCPUs, then the interrupt controllers and timer.
     pub(super) fn sections(&self) -> Result<Vec<Section>, SaveError> {
+        let disk_files = encode(None, &DiskFilesV1::of(self)?)?;
+        let mut sections = self.live_sections()?;
+        sections.insert(2, disk_files);
+        Ok(sections)
+    }
+
+    /// Like `sections`, for a guest that keeps writing its disks. It does not access the storage.
+    pub fn live_sections(&self) -> Result<Vec<Section>, SaveError> {
         let devices = DevicesV1 {
             plugged: self.plugs.devices(),
             ports: self.plugs.ports.save(),
@@ -227,7 +235,6 @@ impl Machine {
         let mut sections = vec![
             encode(None, &machine)?,
             encode(None, &devices)?,
-            encode(None, &DiskFilesV1::of(self)?)?,
             encode(None, &self.serial.save())?,
             encode(None, &self.acpi_pm.save())?,
             encode(None, &self.config_ports.save())?,

@@ -13,18 +13,18 @@ use super::*;
 
 /// A TCP relay between the source and the destination. When it is stalled, both connections stay open but no data
 /// passes.
-struct Relay {
-    target: MigrationTarget,
+pub(super) struct Relay {
+    pub target: MigrationTarget,
     stall: oneshot::Sender<()>,
     task: tokio::task::JoinHandle<[tokio::net::TcpStream; 2]>,
 }
 
 impl Relay {
-    async fn to(destination: MigrationTarget) -> Self {
+    pub async fn to(destination: MigrationTarget) -> Self {
         Self::with_bandwidth(destination, u64::MAX).await
     }
 
-    async fn with_bandwidth(destination: MigrationTarget, bytes_per_s: u64) -> Self {
+    pub async fn with_bandwidth(destination: MigrationTarget, bytes_per_s: u64) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (stall, stalled) = oneshot::channel();
@@ -49,7 +49,7 @@ impl Relay {
     }
 
     /// Stops forwarding data. Returns the two connections, which stay open until they are dropped.
-    async fn stall(self) -> [tokio::net::TcpStream; 2] {
+    pub async fn stall(self) -> [tokio::net::TcpStream; 2] {
         self.stall.send(()).expect("the link has closed");
         self.task.await.unwrap()
     }
@@ -76,7 +76,7 @@ async fn copy_at(
 }
 
 impl Busy {
-    async fn destination(&self) -> (Vmm, MigrationTarget) {
+    pub(super) async fn destination(&self) -> (Vmm, MigrationTarget) {
         let mut vmm = Vmm::created(self.path(), &self.config).await;
         let request = ReceiveRequest { ip: "127.0.0.1".into(), ..Default::default() };
         let reply = vmm.client.receive(request.clone()).await.unwrap().into_inner();
@@ -88,7 +88,12 @@ impl Busy {
     }
 
     /// Starts a pre-copy to this destination, and waits until it reaches this phase.
-    async fn send(&mut self, generation: u64, to: MigrationTarget, phase: &str) -> PreCopyProgress {
+    pub(super) async fn send(
+        &mut self,
+        generation: u64,
+        to: MigrationTarget,
+        phase: &str,
+    ) -> PreCopyProgress {
         let request = PreCopyRequest { destination: Some(to), ..self.request(generation) };
         wait_phase(&mut self.pre_copy(request).await.unwrap(), phase).await
     }

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -33,6 +34,7 @@ pub enum Change {
     HandOver(Handover),
     Begin,
     Renew,
+    NameStandby(Option<NonZeroU64>),
 }
 
 /// The holder's cached state of its claim.
@@ -80,7 +82,9 @@ impl HeldClaim {
         match take {
             Take::For(purpose) => {
                 claim.check(&ours)?;
-                next.handover = next.handover.filter(|_| purpose == Purpose::Hold);
+                if purpose == Purpose::Run {
+                    (next.handover, next.standby) = (None, None);
+                }
             }
             Take::Again if claim.slot.claimed && claim.slot.record == ours => claim.carried = None,
             Take::Again => return Err(ClaimError::lost(path, claim.slot.record, ours)),
@@ -122,6 +126,10 @@ impl HeldClaim {
         self.state
     }
 
+    pub fn standby(&self) -> Option<NonZeroU64> {
+        self.slot.standby
+    }
+
     /// With fencing by ownership, the uid under which the claim file was opened.
     pub fn owner(&self) -> Option<u32> {
         self.owner
@@ -146,13 +154,14 @@ impl HeldClaim {
                 self.carried = None;
                 // Between taking the claim and this call, the VMM has locked its disks. With fencing by ownership,
                 // another runner may have taken over in that time. Both branches below fail in that case.
-                if self.slot.handover.is_some() {
-                    self.put(Slot { handover: None, ..self.next(ours) }, terms)
+                if self.slot.handover.is_some() || self.slot.standby.is_some() {
+                    self.put(Slot { handover: None, standby: None, ..self.next(ours) }, terms)
                 } else {
                     self.require_same_owner()
                 }
             }
-            Change::Renew => self.renew(terms),
+            Change::Renew => self.renew(self.slot.standby, terms),
+            Change::NameStandby(token) => self.renew(token, terms),
         }
     }
 
@@ -178,11 +187,11 @@ impl HeldClaim {
         Ok(())
     }
 
-    fn renew(&mut self, terms: Terms) -> Result<(), ClaimError> {
+    fn renew(&mut self, standby: Option<NonZeroU64>, terms: Terms) -> Result<(), ClaimError> {
         self.require_same_owner()?;
         let (found, _) = read_current(&self.path, &self.file)?;
         self.require_ours(found)?;
-        self.put(self.next(self.slot.record), terms)?;
+        self.put(Slot { standby, ..self.next(self.slot.record) }, terms)?;
         if still_named(&self.path, &self.file).map_err(io_error("stat", &self.path))? {
             return Ok(());
         }

@@ -63,6 +63,7 @@ use super::virtio::{
     read_image,
 };
 use crate::GuestMemory;
+use crate::barrier::{Outlet, Window};
 use inbox::Inbox;
 use limits::Limits;
 use submit::IoBackend;
@@ -110,6 +111,7 @@ enum Source {
 #[derive(Default)]
 struct Active {
     queues: Vec<Option<Queue>>,
+    windows: [Window; QUEUES_MAX],
     /// The next queue in the round-robin order.
     turn: usize,
     /// Requests that were taken from a queue and must be restarted.
@@ -124,7 +126,7 @@ impl Active {
     /// Returns `None` if the driver uses no queue.
     fn new(queues: Vec<Option<Queue>>, has_flush: bool, is_broken: bool) -> Option<Self> {
         let is_used = queues.iter().any(Option::is_some);
-        is_used.then(|| Self { queues, turn: 0, again: VecDeque::new(), has_flush, is_broken })
+        is_used.then(|| Self { queues, has_flush, is_broken, ..Self::default() })
     }
 
     /// Returns the queue states as if the requests in `again` had never been taken from their queues. To that end,
@@ -258,6 +260,7 @@ impl Block {
             is_resetting: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
         });
+        shared.faults.gate().barrier.register(&shared);
         let worker = Arc::clone(&shared);
         let name = format!("disk{}", shared.disk.index());
         thread::Builder::new().name(name).spawn(move || worker::run(&worker, way))?;
@@ -350,6 +353,18 @@ impl SavedDevice for Block {
         }
         *self.shared.active() = Active::new(queues, state.has_flush, state.is_broken);
         Ok(())
+    }
+}
+
+impl Outlet for Shared {
+    fn cut(&self, is_first: bool) {
+        if let Some(Active { windows, queues, .. }) = self.active().as_mut() {
+            Window::cut_all(windows, queues, &self.memory, is_first);
+        }
+    }
+
+    fn release(&self, _: bool) {
+        let _rung = self.doorbell.write(1);
     }
 }
 

@@ -28,6 +28,7 @@ use super::request::{Parsed, Request, parse};
 use super::submit::{DirectIo, Done, IoBackend, Submission, is_refused_transfer, stop_direct_io};
 use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
+use crate::barrier::Barrier;
 use crate::clock;
 use crate::devices::virtio::suppression::{Suppressed, has_available, wants_interrupt};
 use crate::gate::Hold;
@@ -86,11 +87,14 @@ impl Active {
     fn next_chain<'a>(
         &mut self,
         memory: &'a GuestMemory,
+        skipped: [bool; QUEUES_MAX],
     ) -> Result<Option<(usize, DescriptorChain<&'a GuestMemory>)>, virtio_queue::Error> {
         for _ in 0..self.queues.len() {
             let queue = self.turn;
             self.turn = (queue + 1) % self.queues.len();
-            let Some(ring) = &mut self.queues[queue] else { continue };
+            let Some(ring) = self.queues[queue].as_mut().filter(|_| !skipped[queue]) else {
+                continue;
+            };
             if let Some(chain) = ring.iter(memory)?.next() {
                 return Ok(Some((queue, chain)));
             }
@@ -117,6 +121,8 @@ struct Worker<'a> {
     is_syncing: bool,
     /// Set if a request has failed with a storage error during the current call of `serve`.
     is_refused: bool,
+    /// The queues whose next request the barrier has held back during the current call of `take`.
+    held_back: [bool; QUEUES_MAX],
     /// For each queue, how many completed requests the driver has not been notified of.
     answered: [usize; QUEUES_MAX],
     /// The gate hold to ignore while failed requests are being retried.
@@ -140,6 +146,7 @@ impl<'a> Worker<'a> {
             unsynced: Vec::new(),
             is_syncing: false,
             is_refused: false,
+            held_back: [false; QUEUES_MAX],
             answered: [0; QUEUES_MAX],
             despite: None,
             suppressed: Suppressed::default(),
@@ -243,12 +250,16 @@ impl<'a> Worker<'a> {
             stop_direct_io(self.shared.disk.file());
             self.direct_io = DirectIo::Off;
         }
+        self.held_back = [false; QUEUES_MAX];
         while self.has_room() {
             if self.is_refused || !self.may_submit() {
                 return Some(Pass::Closed);
             }
             if active.is_broken || self.shared.is_resetting.load(Ordering::SeqCst) {
                 return Some(Pass::Idle);
+            }
+            if self.shared.faults.gate().is_freezing() {
+                return Some(Pass::Throttled(Duration::ZERO));
             }
             let rest = self.shared.limits().wait(clock::boottime_ns());
             if !rest.is_zero() {
@@ -258,7 +269,9 @@ impl<'a> Worker<'a> {
             if next.is_none() && self.despite.is_some() {
                 return Some(Pass::FaultCleared);
             }
-            let (origin, request) = next.or_else(|| self.pop(active))?;
+            let Some((origin, request)) = next.or_else(|| self.pop(active)) else {
+                return self.held_back.contains(&true).then_some(Pass::Idle);
+            };
             if let Some(delay) = self.delay_of(&request) {
                 active.again.push_front((origin, request));
                 return Some(Pass::Throttled(delay));
@@ -292,6 +305,10 @@ impl<'a> Worker<'a> {
         self.under_way < most && self.executor.buffers.has_room()
     }
 
+    fn barrier(&self) -> &Barrier {
+        &self.shared.faults.gate().barrier
+    }
+
     fn may_submit(&self) -> bool {
         self.shared.faults.gate().may_submit(self.despite)
     }
@@ -302,7 +319,7 @@ impl<'a> Worker<'a> {
             return inbox.pop();
         }
         let memory = &self.shared.memory;
-        let next = active.next_chain(memory).unwrap_or_else(|error| {
+        let next = active.next_chain(memory, self.held_back).unwrap_or_else(|error| {
             self.break_queue(active, &error.to_string());
             None
         });
@@ -312,7 +329,17 @@ impl<'a> Worker<'a> {
         }
         let Parsed { head, request } = parse(chain, memory, self.shared.disk.sectors());
         match request {
-            Ok((request, status)) => Some((Origin::Queue { queue, head, status }, request)),
+            Ok((request, _))
+                if request.kind.is_change() && !active.windows[queue].admits(self.barrier()) =>
+            {
+                active.queues[queue].as_mut()?.go_to_previous_position();
+                self.held_back[queue] = true;
+                self.pop(active)
+            }
+            Ok((request, status)) => {
+                active.windows[queue].advance();
+                Some((Origin::Queue { queue, head, status }, request))
+            }
             Err(error) => {
                 self.break_queue(active, &error.to_string());
                 None
@@ -323,7 +350,9 @@ impl<'a> Worker<'a> {
     fn begin(&mut self, active: &mut Active, origin: Origin, request: Request) {
         self.under_way += 1;
         self.shared.limits().pay(clock::boottime_ns(), &request);
-        let job = self.executor.begin(origin, request, active.has_flush);
+        // A standby's guest knows which writes have completed, so none may exist only in this host's cache.
+        let may_cache = self.direct_io == DirectIo::On || self.barrier().is_open();
+        let job = self.executor.begin(origin, request, active.has_flush && may_cache);
         self.advance(active, job);
     }
 
@@ -391,7 +420,9 @@ impl<'a> Worker<'a> {
 
     /// Advances a request, or applies the disk's error policy if its last step has failed.
     fn advance_or_fail(&mut self, active: &mut Active, job: Job, outcome: Result<(), Fault>) {
-        match (outcome, self.shared.on_error) {
+        // The error may mean that this runner is being shut out, and the standby's guest must not inherit that.
+        let is_protected = !self.barrier().is_open();
+        match (outcome, if is_protected { DiskErrorPolicy::Stop } else { self.shared.on_error }) {
             (Ok(()), _) => self.advance(active, job),
             (Err(fault), DiskErrorPolicy::Report) => {
                 self.executor.warn(&fault.why);

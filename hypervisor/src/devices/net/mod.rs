@@ -366,7 +366,7 @@ impl Cable {
             if self.has_reached_limit(TRANSMIT) {
                 return Ok(count);
             }
-            let Some(chain) = queues.pop(TRANSMIT)? else { return Ok(count) };
+            let Some(chain) = queues.pop_output(TRANSMIT)? else { return Ok(count) };
             let body = Body::of(&chain.readable, queues.memory);
             if let Some(body) = body.filter(|body| body.len <= PACKET_BYTES_MAX) {
                 chain.gather(queues.memory, &mut self.packet[..HEAD_BYTES])?;

@@ -188,7 +188,7 @@ fn receive(
         if end.room() < PIECE_BYTES_MAX {
             return Ok(count);
         }
-        let Some(chain) = queues.pop(queue)? else { return Ok(count) };
+        let Some(chain) = queues.pop_output(queue)? else { return Ok(count) };
         let len = chain.gather(queues.memory, buffer)?;
         end.receive(&buffer[..len]);
         queues.push(queue, chain.head, 0)?;

@@ -23,9 +23,10 @@ use virtio_queue::{Queue, QueueOwnedT, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
-use super::suppression::{Suppressed, negotiate, wants_interrupt};
+use super::suppression::{Suppressed, has_available, negotiate, wants_interrupt};
 use super::{Chain, ChainError, Link, Piece, QueueV1};
 use crate::GuestMemory;
+use crate::barrier::{Barrier, Outlet, Window};
 use crate::devices::warnings::Warnings;
 use crate::gate::Gate;
 use crate::kvm::kick::borrow_event;
@@ -68,6 +69,8 @@ pub trait Backend: Send {
 /// The device's queues, which the thread borrows while it is inside the vCPU gate.
 pub struct Queues<'a> {
     queues: &'a mut [Option<Queue>],
+    windows: &'a mut [Window; QUEUES_MAX],
+    barrier: &'a Barrier,
     /// The number of newly used buffers in each queue.
     used: [usize; QUEUES_MAX],
     /// Whether to suppress the driver's notifications for a queue that is being served.
@@ -82,6 +85,18 @@ impl Queues<'_> {
     /// Takes the next available chain. The caller must return it with `push` or `unpop`.
     pub fn pop(&mut self, queue: usize) -> Result<Option<Chain>, Broken> {
         self.pop_for(queue, usize::MAX)
+    }
+
+    /// Like `pop`, for a chain whose contents leave the VM. It returns `None` while the barrier holds the chain back.
+    pub fn pop_output(&mut self, queue: usize) -> Result<Option<Chain>, Broken> {
+        if !self.barrier.is_open() {
+            let Some(Some(ring)) = self.queues.get(queue) else { return Ok(None) };
+            if !has_available(ring, self.memory) || !self.windows[queue].admits(self.barrier) {
+                return Ok(None);
+            }
+            self.windows[queue].advance();
+        }
+        self.pop(queue)
     }
 
     /// Like `pop`, but stops reading the chain once its writable descriptors add up to at least `writable_bytes` bytes.
@@ -184,7 +199,14 @@ enum Pass {
 struct Active {
     features: u64,
     queues: Vec<Option<Queue>>,
+    windows: [Window; QUEUES_MAX],
     is_broken: bool,
+}
+
+impl Active {
+    fn new(features: u64, queues: Vec<Option<Queue>>, is_broken: bool) -> Self {
+        Self { features, queues, windows: <_>::default(), is_broken }
+    }
 }
 
 /// The state that a device and its thread share.
@@ -203,6 +225,18 @@ pub struct Engine {
     /// Tells the thread to exit, because the device was dropped.
     is_over: AtomicBool,
     warnings: Warnings,
+}
+
+impl Outlet for Engine {
+    fn cut(&self, is_first: bool) {
+        if let Some(Active { windows, queues, .. }) = self.active().as_mut() {
+            Window::cut_all(windows, queues, &self.memory, is_first);
+        }
+    }
+
+    fn release(&self, _: bool) {
+        let _rung = self.doorbells.first().map(|doorbell| doorbell.write(1));
+    }
 }
 
 impl Engine {
@@ -241,6 +275,7 @@ impl Engine {
             is_over: AtomicBool::new(false),
             warnings: Warnings::default(),
         });
+        engine.gate.barrier.register(&engine);
         let runner = Arc::clone(&engine);
         thread::Builder::new().name(name.to_owned()).spawn(move || runner.run(backend))?;
         Ok(engine)
@@ -256,7 +291,7 @@ impl Engine {
 
     pub fn activate(&self, features: u64, mut queues: Vec<Option<Queue>>) {
         negotiate(&mut queues, features);
-        *self.active() = Some(Active { features, queues, is_broken: false });
+        *self.active() = Some(Active::new(features, queues, false));
         // Wake the thread, so that it also starts to poll the backend's file descriptor (`Backend::host`).
         self.ring();
     }
@@ -309,7 +344,7 @@ impl Engine {
         };
         let (features, is_broken) = (state.features, state.is_broken);
         queues.iter_mut().for_each(|queues| negotiate(queues, features));
-        *self.active() = queues.map(|queues| Active { features, queues, is_broken });
+        *self.active() = queues.map(|queues| Active::new(features, queues, is_broken));
         Ok(())
     }
 
@@ -380,6 +415,8 @@ impl Engine {
             suppresses: B::SUPPRESSES,
             suppressed: Suppressed::default(),
             queues: &mut active.queues,
+            windows: &mut active.windows,
+            barrier: &self.gate.barrier,
             memory: &self.memory,
             features: active.features,
         };
@@ -415,7 +452,7 @@ impl Engine {
         let mut has_more = backend.serve(queues)?;
         while self.notify(queues) || has_more {
             let is_awaited = self.waiters.load(Ordering::SeqCst) > 0 || !self.gate.is_open();
-            if is_awaited || self.link.needs_reset() {
+            if is_awaited || self.gate.is_freezing() || self.link.needs_reset() {
                 return Ok(true);
             }
             has_more = backend.serve(queues)?;

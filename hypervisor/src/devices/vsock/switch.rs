@@ -193,7 +193,7 @@ impl Switch {
             if self.is_deaf() {
                 return Ok(false);
             }
-            let Some(chain) = queues.pop(TRANSMIT)? else { return Ok(false) };
+            let Some(chain) = queues.pop_output(TRANSMIT)? else { return Ok(false) };
             let len = chain.gather(queues.memory, &mut self.packet)?;
             queues.push(TRANSMIT, chain.head, 0)?;
             self.take(len);

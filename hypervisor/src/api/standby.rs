@@ -1,0 +1,63 @@
+//! The service for fault tolerance.
+
+use std::time::Duration;
+
+use bellwether_proto::v1::vmm_standby_server::VmmStandby;
+use bellwether_proto::v1::{
+    LoadStandbyRequest, ProtectRequest, StandbyStatus, UnprotectRequest, VmmStatus,
+};
+use tonic::{Request, Response, Status};
+
+use super::service::Service;
+use crate::driver::Driver;
+use crate::standby::{Options, Report};
+use crate::status_cache::View;
+
+const TIMEOUT_MS_DEFAULT: u32 = 300;
+
+#[tonic::async_trait]
+impl VmmStandby for Service {
+    async fn protect(
+        &self,
+        request: Request<ProtectRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        let ProtectRequest { generation, timeout_ms, slow_down } = request.into_inner();
+        let timeout_ms = if timeout_ms == 0 { TIMEOUT_MS_DEFAULT } else { timeout_ms };
+        let timeout = Duration::from_millis(timeout_ms.into());
+        let options = Options { timeout, may_slow_down: slow_down };
+        self.change(move |driver| driver.protect(generation, options)).await
+    }
+
+    async fn unprotect(&self, _: Request<UnprotectRequest>) -> Result<Response<VmmStatus>, Status> {
+        self.change(Driver::unprotect).await
+    }
+
+    async fn load_standby(
+        &self,
+        _: Request<LoadStandbyRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        self.change(Driver::load_standby).await
+    }
+}
+
+pub(super) fn to_status(view: &View) -> Option<StandbyStatus> {
+    let Report { generation, is_named, end_reason, syncs, bytes, paused, took, .. } =
+        &view.protection;
+    let is_held = !view.machine.as_ref()?.gate.barrier.is_open();
+    let state = match (end_reason.is_empty(), is_held) {
+        (true, false) => return None,
+        (true, true) if *is_named => "ready",
+        (true, true) => "starting",
+        (false, true) => "ending",
+        (false, false) => "ended",
+    };
+    Some(StandbyStatus {
+        state: state.into(),
+        reason: end_reason.clone(),
+        generation: *generation,
+        syncs: *syncs,
+        sent_bytes: *bytes,
+        paused_us: paused.as_micros() as u64,
+        sync_us: took.as_micros() as u64,
+    })
+}

@@ -1,0 +1,138 @@
+//! The driver's part in fault tolerance: the token in the claim, and a standby's takeover.
+
+use std::num::NonZeroU64;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::channel;
+
+use super::disk_files::check_named;
+use super::{Command, Driver, VmmError};
+use crate::direct::Token;
+use crate::lifecycle::Verb;
+use crate::nonce::fresh_nonce;
+use crate::snapshot::LoadOptions;
+use crate::standby::{Options, Protection, Report, StandbyError};
+
+impl Driver {
+    /// Makes the destination of a pre-copy the VM's standby, and returns when it is ready. Idempotent.
+    pub(crate) fn protect(&mut self, generation: u64, options: Options) -> Result<(), VmmError> {
+        let report = self.status_cache.view().protection.clone();
+        let epoch = self.save_identity(generation)?.epoch.0;
+        let is_same = (report.epoch, report.generation) == (epoch, generation);
+        if is_same && (report.is_named || !report.end_reason.is_empty()) {
+            return self.require_syncs();
+        }
+        self.next(Verb::Protect)?;
+        self.start_syncs(generation, options)?;
+        let named = self.name_standby();
+        if named.is_err() {
+            let _retried_by_the_thread = self.unprotect();
+        }
+        named
+    }
+
+    fn start_syncs(&mut self, generation: u64, options: Options) -> Result<(), VmmError> {
+        let machine = self.owned()?;
+        if machine.pc.is_some() {
+            return Err(StandbyError::Machine.into());
+        }
+        if self.moves.is_active() {
+            return Err(StandbyError::Moving.into());
+        }
+        // This fails without a claim, and under a jailer that cannot write the token.
+        self.locks.as_ref().ok_or(VmmError::Unlocked)?.standby()?;
+        let identity = self.save_identity(generation)?;
+        let job = self.job.as_ref().filter(|it| it.identity == identity);
+        let job = job.filter(|it| it.options.destination.is_some());
+        let directory = job.ok_or(StandbyError::NotSeeded)?.options.directory.clone();
+        let seeded = self.take_warm(&directory, identity)?.ok_or(StandbyError::NotSeeded)?;
+        self.job = None;
+        self.status_cache.update(|view| {
+            view.protection = Report { epoch: identity.epoch.0, generation, ..Report::default() }
+        });
+
+        let (token, commands) = (NonZeroU64::MIN | fresh_nonce(), self.commands.clone());
+        let give_up = move || {
+            let (done, wait) = channel::<()>();
+            let _driver_gone = commands.send(Command::Call(Box::new(move |driver| {
+                driver.give_up_standby(token);
+                drop(done);
+            })));
+            let _closed = wait.recv();
+        };
+        let host = (machine, Arc::clone(&self.status_cache));
+        let started = Protection::start(host, (seeded, token), options, give_up);
+        let failed = |source| VmmError::Host { what: "start the syncs", source };
+        self.protection = Some(started.map_err(failed)?);
+        Ok(())
+    }
+
+    fn name_standby(&mut self) -> Result<(), VmmError> {
+        let machine = Arc::clone(self.machine()?);
+        let protection = self.protection.as_mut().ok_or(StandbyError::Stopped)?;
+        if !protection.await_first_sync(|| self.cancel.load(Ordering::SeqCst)) {
+            return self.require_syncs().and(Err(StandbyError::Stopped.into()));
+        }
+        // Writes from before the first sync may have completed in this host's cache.
+        machine.sync_disks()?;
+        let locks = self.locks.as_ref().ok_or(VmmError::Unlocked)?;
+        protection.may_be_named = true;
+        locks.name_standby(Some(protection.token))?;
+        self.status_cache.update(|view| view.protection.is_named = true);
+        tracing::info!("the standby is ready");
+        self.require_syncs()
+    }
+
+    fn require_syncs(&self) -> Result<(), VmmError> {
+        let reason = self.status_cache.view().protection.end_reason.clone();
+        if reason.is_empty() { Ok(()) } else { Err(StandbyError::Ended(reason).into()) }
+    }
+
+    /// Ends the protection. If the claim cannot be written, output stays held, and this is tried again by itself.
+    pub(crate) fn unprotect(&mut self) -> Result<(), VmmError> {
+        let Some(protection) = &self.protection else { return Ok(()) };
+        protection.stop_syncs();
+        if protection.may_be_named {
+            let locks = self.locks.as_ref().ok_or(VmmError::Unlocked)?;
+            // A write can succeed although it lands after a successor has read the claim. The next one then fails.
+            locks.name_standby(None)?;
+            locks.name_standby(None)?;
+        }
+        self.protection = None;
+        self.machine()?.gate.barrier.open();
+        self.status_cache.update(|view| view.protection.is_named = false);
+        tracing::info!("the VM has no standby any more");
+        Ok(())
+    }
+
+    fn give_up_standby(&mut self, token: NonZeroU64) {
+        if self.protection.as_ref().is_some_and(|it| it.token == token)
+            && let Err(error) = self.unprotect()
+        {
+            tracing::debug!(%error, "cannot take the standby out of the claim");
+        }
+    }
+
+    /// On a standby that holds the locks: stops receiving syncs, and loads the last one if the claim still names it.
+    pub(crate) fn load_standby(&mut self) -> Result<(), VmmError> {
+        let phase = self.next(Verb::Load)?;
+        let named = self.locks.as_ref().ok_or(VmmError::NotLocked)?.standby()?;
+        let received = self.incoming.as_ref().ok_or(StandbyError::Stale)?.hang_up();
+        let is_named = |token| named.is_some_and(|it| token == Token::Standby(it));
+        let received = received.filter(|it| is_named(it.token)).ok_or(StandbyError::Stale)?;
+        // This VMM may have opened its disks long before the protection began.
+        let (machine, name) = (Arc::clone(self.machine()?), Path::new("the standby's state"));
+        let options = LoadOptions { fit: true, host_tsc: false, accept_disks: true };
+        self.is_spoiled = true;
+        let devices = machine.plugs.devices();
+        let loaded = machine.load_received(received.sections, name, options)?;
+        if let Some(locks) = self.locks.as_mut().filter(|_| machine.plugs.devices() != devices) {
+            locks.follow(&machine)?;
+        }
+        check_named(&machine)?;
+        (self.is_spoiled, self.loaded) = (false, Some(loaded.platform));
+        self.enter(phase);
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! The primary's side of fault tolerance: a thread that keeps a standby in sync (ADR 0059).
+//!
+//! ```text
+//! pre-copy --> starting --------------> ready --------------> ending ----------------> ended
+//!              first sync; the driver   syncs                 no syncs; the driver     output is
+//!              then names the token     repeat                clears the token twice   not held
+//! ```
+//!
+//! Output waits at the [`crate::barrier`] from the first sync until the end. Only the driver writes the claim and opens the
+//! barrier. `direct/receiver.rs` is the standby's side.
+
+mod sync;
+
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+use std::{io, thread};
+
+use bellwether_memory::{PreCopyError, StopSignal};
+use bellwether_schedule::{be_ordinary, be_prompt};
+
+use self::sync::Syncer;
+use crate::direct::DirectError;
+use crate::machine::Machine;
+use crate::precopy::UnsealedPreCopy;
+use crate::snapshot::SaveError;
+use crate::status_cache::StatusCache;
+
+/// How often a wait checks for a stop, and how often the driver is asked again to clear the token.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// How long the standby may be silent before it is given up.
+    pub timeout: Duration,
+    /// Whether a guest that outruns the link waits for it.
+    pub may_slow_down: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StandbyError {
+    #[error("fault tolerance needs the machine type virt-1")]
+    Machine,
+    #[error(
+        "there is no pre-copy of this generation to a standby; call `PreCopy` with a destination first"
+    )]
+    NotSeeded,
+    #[error("a disk is being moved; protect the VM when the move has ended")]
+    Moving,
+    #[error("this is not possible while the VM has a standby; end its protection first")]
+    Protected,
+    #[error("the standby was given up: {0}")]
+    Ended(String),
+    #[error(
+        "the guest has changed {mib} MiB of memory since the last sync, and the limit is {limit_mib} MiB; use a \
+         faster link, or let the guest be slowed down"
+    )]
+    Outrun { mib: u64, limit_mib: u64 },
+    #[error("the standby is out of date, because the claim does not name it; boot the VM instead")]
+    Stale,
+    #[error("protection was ended on request")]
+    Stopped,
+    #[error(transparent)]
+    Save(#[from] SaveError),
+    #[error(transparent)]
+    Copy(#[from] PreCopyError),
+    #[error(transparent)]
+    Link(#[from] DirectError),
+}
+
+/// What the API reports of the latest protection.
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    pub epoch: u64,
+    pub generation: u64,
+    /// Whether the claim is known to name the standby.
+    pub is_named: bool,
+    /// Why the syncs have ended; empty while they continue.
+    pub end_reason: String,
+    pub syncs: u64,
+    pub bytes: u64,
+    /// The total time for which syncs have stopped the vCPUs.
+    pub paused: Duration,
+    /// The total time from the start of each sync to its acknowledgement.
+    pub took: Duration,
+}
+
+/// A running protection. Dropping it ends its thread, but leaves the barrier closed.
+pub struct Protection {
+    /// Identifies this standby in the claim. No other standby ever has the same token.
+    pub token: NonZeroU64,
+    /// Whether a write of the token was begun. One that failed may still have reached the storage.
+    pub may_be_named: bool,
+    machine: Arc<Machine>,
+    stop: Arc<StopSignal>,
+    is_over: Arc<StopSignal>,
+    /// Gets a message after the first sync, and is closed after the last.
+    syncs: Receiver<()>,
+}
+
+impl Protection {
+    /// Continues a pre-copy with syncs. If they end, `give_up` is called repeatedly until this is dropped.
+    pub fn start(
+        (machine, status_cache): (Arc<Machine>, Arc<StatusCache>),
+        (seeded, token): (UnsealedPreCopy, NonZeroU64),
+        options: Options,
+        give_up: impl Fn() + Send + 'static,
+    ) -> io::Result<Self> {
+        let (stop, is_over) = (Arc::<StopSignal>::default(), Arc::<StopSignal>::default());
+        let (synced, syncs) = channel();
+        let (own_stop, own_is_over) = (Arc::clone(&stop), Arc::clone(&is_over));
+        let own_machine = Arc::clone(&machine);
+        let work = move || {
+            be_prompt();
+            let mut syncer =
+                Syncer::new(own_machine, seeded, token, options, Arc::clone(&own_stop));
+            let mut outcome = syncer.sync(&status_cache);
+            let _driver_gone = outcome.is_ok() && synced.send(()).is_ok();
+            let error = loop {
+                match outcome {
+                    Ok(()) => outcome = syncer.wait_and_sync(&status_cache),
+                    Err(_) if own_stop.is_set() => break StandbyError::Stopped,
+                    Err(error) => break error,
+                }
+            };
+            tracing::warn!(%error, "the syncs with the standby have ended");
+            status_cache.update(|view| view.protection.end_reason = error.to_string());
+            be_ordinary();
+            // The next pre-copy needs the dirty log.
+            drop(syncer);
+            drop(synced);
+            while !own_is_over.is_set() {
+                give_up();
+                own_is_over.wait(RETRY_INTERVAL);
+            }
+        };
+        thread::Builder::new().name("sync".into()).spawn(work)?;
+        Ok(Self { token, may_be_named: false, machine, stop, is_over, syncs })
+    }
+
+    /// Returns whether the standby has acknowledged the first sync.
+    pub fn await_first_sync(&self, is_cancelled: impl Fn() -> bool) -> bool {
+        loop {
+            match self.syncs.recv_timeout(RETRY_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) if !is_cancelled() => {}
+                outcome => return outcome.is_ok(),
+            }
+        }
+    }
+
+    /// Ends the syncs, and waits until the thread no longer uses the barrier.
+    pub fn stop_syncs(&self) {
+        self.stop.set();
+        self.machine.gate.barrier.ask_for_sync();
+        while self.syncs.recv().is_ok() {}
+        self.machine.gate.barrier.begin_wait();
+    }
+}
+
+impl Drop for Protection {
+    fn drop(&mut self) {
+        self.stop.set();
+        self.is_over.set();
+    }
+}
