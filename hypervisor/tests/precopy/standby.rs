@@ -31,8 +31,12 @@ fn last(console: &Console, kind: &str) -> u64 {
 }
 
 impl Busy {
-    async fn claimed(dirty_mib_s: u64) -> Self {
+    /// A guest with a claim. It is small, because an emulated host encrypts slowly.
+    async fn claimed(mem_mib: u64, dirty_mib_s: u64) -> Self {
         Self::with(dirty_mib_s, |config, directory| {
+            config.spec().cmdline = format!(
+                "tick_ms=10 journal_ms=20 mem_mib={mem_mib} fill=2 verify_mib_s=8 dirty_mib_s={dirty_mib_s}"
+            );
             config.request.claim_path = directory.join("claim").display().to_string();
         })
         .await
@@ -77,7 +81,7 @@ impl Busy {
 
 #[tokio::test]
 async fn a_standby_continues_after_each_kill_and_takes_nothing_back() {
-    let mut busy = Busy::claimed(20).await;
+    let mut busy = Busy::claimed(4, 2).await;
     for epoch in 2..7 {
         let (standby, target) = busy.destination().await;
         busy.protect(1, target, NEVER_MS).await;
@@ -96,9 +100,9 @@ async fn a_standby_continues_after_each_kill_and_takes_nothing_back() {
 
 #[tokio::test]
 async fn no_output_leaves_while_the_link_stalls_and_half_a_sync_is_not_applied() {
-    let mut busy = Busy::claimed(20).await;
+    let mut busy = Busy::claimed(4, 2).await;
     let (standby, target) = busy.destination().await;
-    let relay = Relay::with_bandwidth(target, 40 * MIB).await;
+    let relay = Relay::with_bandwidth(target, 8 * MIB).await;
     busy.protect(1, relay.target.clone(), NEVER_MS).await;
     let mut seen = busy.vmm.console().await;
     seen.number("journal").await;
@@ -117,7 +121,7 @@ async fn no_output_leaves_while_the_link_stalls_and_half_a_sync_is_not_applied()
 
 #[tokio::test]
 async fn a_standby_does_not_resume_on_a_replaced_disk() {
-    let mut busy = Busy::claimed(8).await;
+    let mut busy = Busy::claimed(4, 1).await;
     let (mut standby, target) = busy.destination().await;
     busy.protect(1, target, NEVER_MS).await;
     busy.vmm.kill();
@@ -128,7 +132,7 @@ async fn a_standby_does_not_resume_on_a_replaced_disk() {
 
 #[tokio::test]
 async fn the_guest_outlives_its_standby_and_a_stale_one_is_refused() {
-    let mut busy = Busy::claimed(8).await;
+    let mut busy = Busy::claimed(4, 1).await;
     let (mut stale, target) = busy.destination().await;
     let relay = Relay::to(target).await;
     busy.protect(1, relay.target.clone(), 3000).await;
@@ -157,7 +161,7 @@ async fn the_guest_outlives_its_standby_and_a_stale_one_is_refused() {
 
 #[tokio::test]
 async fn a_stop_leaves_the_standby_valid_and_a_shutdown_of_the_guest_does_not() {
-    let mut busy = Busy::claimed(8).await;
+    let mut busy = Busy::claimed(4, 1).await;
     let (mut standby, target) = busy.destination().await;
     busy.protect(1, target, NEVER_MS).await;
     let early = client(&standby).await.load_standby(LoadStandbyRequest {}).await;
@@ -180,7 +184,7 @@ async fn a_stop_leaves_the_standby_valid_and_a_shutdown_of_the_guest_does_not() 
 
 #[tokio::test]
 async fn a_save_needs_the_end_of_the_protection() {
-    let mut busy = Busy::claimed(8).await;
+    let mut busy = Busy::claimed(4, 1).await;
     let unseeded = client(&busy.vmm).await.protect(ProtectRequest::default()).await;
     assert_refused(unseeded, Code::FailedPrecondition, &["no pre-copy"]);
     let (_standby, target) = busy.destination().await;
@@ -199,7 +203,8 @@ async fn a_save_needs_the_end_of_the_protection() {
 
 #[tokio::test]
 async fn a_guest_that_outruns_its_link_is_slowed_and_stays_protected() {
-    let mut busy = Busy::claimed(0).await;
+    // Its memory is far more than the sockets' buffers hold.
+    let mut busy = Busy::claimed(48, 0).await;
     let (standby, target) = busy.destination().await;
     let relay = Relay::with_bandwidth(target, 20 * MIB).await;
     busy.protect(1, relay.target.clone(), NEVER_MS).await;
