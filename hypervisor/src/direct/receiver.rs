@@ -29,7 +29,7 @@ pub struct Received {
     pub sections: Vec<Section>,
 }
 
-/// What must name a received state before it may be loaded.
+/// The identifier that must match before a received state may be loaded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Token {
     /// The hash in the reference to a sealed state.

@@ -69,7 +69,7 @@ pub enum StandbyError {
     Link(#[from] DirectError),
 }
 
-/// What the API reports of the latest protection.
+/// The status of the latest protection, for the API.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub epoch: u64,
