@@ -85,14 +85,19 @@ pub fn ensure_servers() -> Result<()> {
 /// Installs a program from PyPI into target/tools. Returns the directory that has it.
 pub fn ensure_python_tool(program: &str, requirement: &str) -> Result<PathBuf> {
     let (bin, python) = (root().join("target/tools/bin"), root().join("target/tools/python"));
-    fs::create_dir_all(&bin).context("create target/tools/bin")?;
-    if !bin.join(program).exists() {
-        setup::ensure(&[("/usr/share/doc/python3-venv/copyright", &["python3-venv"])])?;
-        run(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(&python))?;
-        output(Command::new(python.join("bin/pip")).args(["install", requirement]))?;
-        symlink(python.join("bin").join(program), bin.join(program))
-            .with_context(|| format!("link {program}"))?;
+    let (link, installed) = (bin.join(program), python.join("bin").join(program));
+    // A virtual environment holds absolute paths, so a target directory that has moved needs a new one.
+    if installed.exists() && fs::read_link(&link).is_ok_and(|path| path == installed) {
+        return Ok(bin);
     }
+    fs::create_dir_all(&bin).context("create target/tools/bin")?;
+    setup::ensure(&[("/usr/share/doc/python3-venv/copyright", &["python3-venv"])])?;
+    if output(Command::new(python.join("bin/pip")).arg("--version")).is_err() {
+        run(Command::new("/usr/bin/python3").args(["-m", "venv", "--clear"]).arg(&python))?;
+    }
+    output(Command::new(python.join("bin/pip")).args(["install", requirement]))?;
+    fs::remove_file(&link).ok();
+    symlink(installed, link).with_context(|| format!("link {program}"))?;
     Ok(bin)
 }
 
