@@ -51,6 +51,7 @@ pub type Screens = v1::screens_client::ScreensClient<Connection>;
 pub type Sessions = v1::sessions_client::SessionsClient<Connection>;
 pub type Shutdowns = v1::shutdowns_client::ShutdownsClient<Connection>;
 pub type Sites = v1::sites_client::SitesClient<Connection>;
+pub type Standbys = v1::standbys_client::StandbysClient<Connection>;
 pub type Storages = v1::storages_client::StoragesClient<Connection>;
 pub type Tasks = v1::tasks_client::TasksClient<Connection>;
 pub type Transfers = v1::transfers_client::TransfersClient<Connection>;
@@ -83,7 +84,7 @@ macro_rules! services {
 
 services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Shutdowns, Sites);
 services!(ChannelTimes::default() => Directories, Monitoring, Notifications, Pools, Sessions, Users);
-services!(ChannelTimes::default() => Availability, Tasks);
+services!(ChannelTimes::default() => Availability, Standbys, Tasks);
 services!(ChannelTimes::bulk() => Ceph, ConfigurationBackups, Diagnostics);
 services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);

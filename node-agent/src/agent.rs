@@ -20,6 +20,7 @@ use bellwether_proto::v1::host_guests_server::HostGuestsServer;
 use bellwether_proto::v1::host_managed_ceph_server::HostManagedCephServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
 use bellwether_proto::v1::host_screens_server::HostScreensServer;
+use bellwether_proto::v1::host_standbys_server::HostStandbysServer;
 use bellwether_proto::v1::host_usage_server::HostUsageServer;
 use bellwether_proto::v1::member_diagnostics_server::MemberDiagnosticsServer;
 use bellwether_types::{BootId, NodeId, capability};
@@ -172,6 +173,7 @@ fn services(
         .add_service(guarded(MemberDiagnosticsServer::new(diagnostics)))
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostScreensServer::new(AgentService::new(Arc::clone(registry)))))
+        .add_service(guarded(HostStandbysServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostFilesServer::new(host_files)))
         .add_service(guarded(
             HostBackupsServer::new(backups)
@@ -200,6 +202,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::PC_HARDWARE,
         capability::REVISED_HARDWARE,
         capability::MANAGED_CEPH,
+        capability::FAULT_TOLERANCE,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));

@@ -7,6 +7,7 @@ mod pre_copy;
 mod readiness;
 mod screen;
 mod selftest;
+mod standby;
 mod storage_probe;
 
 use std::path::{Path, PathBuf};
@@ -183,7 +184,8 @@ impl Agent for AgentService {
         request: Request<v1::TakeOverRequest>,
     ) -> Answered<v1::TakeOverReply> {
         let request = request.into_inner();
-        let details = Details::TakeOver { wait: wait_of(request.wait_ms) };
+        let details =
+            Details::TakeOver { wait: wait_of(request.wait_ms), shut_out: request.shut_out };
         let reply = match self.order(request.order, AgentCommand::TakeOver, details).await? {
             Reply::Answer(Answer::TakenOver { handover, predecessor }) => v1::TakeOverReply {
                 held: true,
@@ -216,8 +218,11 @@ impl Agent for AgentService {
 
     async fn activate(&self, request: Request<v1::ActivateRequest>) -> Answered<v1::ActivateReply> {
         let request = request.into_inner();
-        let details =
-            Details::Activate { lock_wait: wait_of(request.lock_wait_ms), paused: request.paused };
+        let details = Details::Activate {
+            lock_wait: wait_of(request.lock_wait_ms),
+            paused: request.paused,
+            from_standby: request.from_standby,
+        };
         let what = AgentCommand::Activate { hash: wire::state_hash(&request.state_hash)? };
         match self.order(request.order, what, details).await? {
             Reply::Answer(Answer::Activated(timings)) => {

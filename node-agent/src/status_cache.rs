@@ -59,8 +59,7 @@ impl StatusCache {
             None => observations.remove(&vm),
         };
         // Progress of a restore can wait for the next renewal; a change of state cannot.
-        let key = |it: &Observation| (it.epoch, it.state, it.reason.clone());
-        if old.as_ref().map(key) == observation.as_ref().map(key) {
+        if old.as_ref().map(Observation::key) == observation.as_ref().map(Observation::key) {
             return;
         }
         let mut boots = self.boots.lock().unwrap_or_else(PoisonError::into_inner);

@@ -9,6 +9,7 @@ use bellwether_agent_core::VmmReport;
 use bellwether_agent_steps::{Failure, VmmError};
 use bellwether_proto::v1;
 use bellwether_proto::v1::vmm_client::VmmClient;
+use bellwether_proto::v1::vmm_standby_client::VmmStandbyClient;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -122,6 +123,10 @@ impl Vmm {
         let report = wire::vmm_report(&status)
             .map_err(|error| CallError::Lost { what: "status", detail: error.to_string() })?;
         Ok((status, report))
+    }
+
+    pub fn standby_client(&self) -> VmmStandbyClient<Channel> {
+        VmmStandbyClient::new(channel(&self.socket))
     }
 
     pub fn client(&self) -> VmmClient<Channel> {

@@ -112,6 +112,7 @@ pub fn vmm_report(status: &v1::VmmStatus) -> Result<VmmReport, ConvertError> {
         handover: status.handover.clone().map(Handover::try_from).transpose()?,
         predecessor: status.predecessor.map(PausePromise::from),
         fencing: FencingMethod::from_word(&status.fencing),
+        standby: status.standby.as_ref().map(Into::into),
     })
 }
 
@@ -173,6 +174,7 @@ pub fn observation(vm: VmId, observation: &Observation) -> v1::VmObservation {
         guest_agent: observation.guest_agent,
         balloon: observation.balloon.map(v1::BalloonStatus::from),
         fencing: observation.fencing.map_or("", FencingMethod::as_str).to_owned(),
+        standby: observation.standby.as_ref().map(Into::into),
     }
 }
 

@@ -246,7 +246,7 @@ async fn a_takeover_needs_the_claim() {
         nonce: 1,
     };
     let claim = Claim::acquire(&claim_path(&lab.storage(), vm_id), holder).unwrap();
-    let request = v1::TakeOverRequest { order: order(&vm, 4), wait_ms: 0 };
+    let request = v1::TakeOverRequest { order: order(&vm, 4), ..Default::default() };
     let reply = lab.client.take_over(request.clone()).await.unwrap().into_inner();
     assert!(!reply.held && reply.holder.contains("held by"), "{reply:?}");
     assert!(!reply.holder_lives, "it writes nothing");

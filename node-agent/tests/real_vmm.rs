@@ -175,7 +175,7 @@ async fn a_real_vmm_outlives_its_agent() {
     assert_eq!(real.lab.until_state(&vm, "failed").await.vms[&vm].reason, "killed");
     real.lab.release(&vm, 1).await.expect("release");
     real.prepare(2).await.expect("prepare");
-    let takeover = v1::TakeOverRequest { order: order(&vm, 2), wait_ms: 0 };
+    let takeover = v1::TakeOverRequest { order: order(&vm, 2), ..Default::default() };
     assert!(real.lab.client.take_over(takeover).await.expect("take over").into_inner().held);
     real.lab.activate(&vm, 2).await.expect("activate");
     real.console_says(2, "tick").await;

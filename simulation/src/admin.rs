@@ -265,6 +265,9 @@ fn call(world: &Shared, request: &Request) -> Option<ApiCall> {
         Request::Show { vm } => Some(ApiCall::Show { vm: world.find_vm(vm)? }),
         Request::Pause { vm } => paused(vm, true),
         Request::Resume { vm } => paused(vm, false),
+        Request::Protect { vm, is_on } => {
+            Some(ApiCall::Change(crate::standby::set(world.find_vm(vm)?, *is_on)))
+        }
         Request::Cancel { vm } => {
             let id = world.find_vm(vm)?;
             let task = world.committed(|state| {

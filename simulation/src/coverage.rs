@@ -80,6 +80,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
         ],
     ),
     (crate::direct::GROUP, crate::direct::CASES),
+    (crate::standby::GROUP, crate::standby::CASES),
     ("proof", &["released", "rebooted", "storage", "handed-over", "operator", "watchdog", "power"]),
     (
         "disk-move",

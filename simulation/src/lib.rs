@@ -69,6 +69,7 @@ pub mod script;
 pub mod search;
 mod shutdown;
 pub mod sites;
+mod standby;
 mod storage;
 mod sync;
 pub mod timeline;

@@ -72,6 +72,7 @@ pub fn name(event: &StepEvent) -> &'static str {
         StepEvent::HeldUnresumed { .. } => "held-unresumed",
         StepEvent::Busy { .. } => "busy",
         StepEvent::PreCopied { .. } => "pre-copied",
+        StepEvent::Protected => "protected",
         StepEvent::Sealed { .. } => "sealed",
         StepEvent::SealedFor { .. } => "sealed and claimed",
         StepEvent::Adopted => "adopted",

@@ -26,7 +26,9 @@ pub fn needs_latest(cluster: &Cluster, events: &[Timed]) -> bool {
         Event::Request(Request::Create { vm }) => vm.rules.affinity.is_some(),
         Event::Request(Request::SetVm { rules, .. }) => rules.affinity.is_some(),
         // A cluster that fences by ownership or eviction runs the latest release anyway.
-        Event::Request(Request::Ha { .. }) => cluster.ownership_nodes == 0,
+        Event::Request(Request::Ha { .. } | Request::Protect { .. }) => {
+            cluster.ownership_nodes == 0
+        }
         Event::Fault(Fault::GuestReboot { .. }) => true,
         _ => false,
     };

@@ -57,6 +57,7 @@ impl Scenario {
         crate::shutdown::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         crate::placement::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         crate::direct::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
+        crate::standby::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         events.sort_by_key(|timed| timed.at_ms);
         let (opening, settle_ms_max) = (Opening::AtOnce, Some(240_000));
         Self { seed, cluster, events, opening, heal_at_ms, settle_ms_max }

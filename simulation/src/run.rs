@@ -343,6 +343,7 @@ pub(crate) fn why_not_converged(world: &Shared) -> Option<String> {
         .or_else(|| crate::shutdown::why_not_converged(state))
         .or_else(|| crate::rotation::why_not_converged(world, state))
         .or_else(|| crate::work::why_not_converged(world, state))
+        .or_else(|| crate::standby::why_not_converged(state))
         .or_else(|| leftovers(world, &oracle))
 }
 
@@ -385,8 +386,9 @@ fn unrest_of(world: &Shared, oracle: &crate::oracle::Oracle, vm: &Vm) -> Option<
             (!lives.is_empty()).then(|| format!("{name} waits for another VM, VMMs: {lives:?}"))
         }
         (Desired::Running, Place::Runner(runner)) => {
-            let wanted = (runner.node, runner.epoch, true);
-            (lives != [wanted]).then(|| format!("{name} should run as {wanted:?}, VMMs: {lives:?}"))
+            let mut wanted = vec![(runner.node, runner.epoch, true)];
+            wanted.extend(vm.standby.iter().map(|it| (it.vmm.node, it.vmm.epoch, false)));
+            (lives != wanted).then(|| format!("{name} should run as {wanted:?}, VMMs: {lives:?}"))
         }
         (Desired::Stopped, Place::Stopped) => {
             (!lives.is_empty()).then(|| format!("{name} is stopped, VMMs: {lives:?}"))

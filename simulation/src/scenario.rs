@@ -279,6 +279,7 @@ pub enum Request {
     Show { vm: String },
     Pause { vm: String },
     Resume { vm: String },
+    Protect { vm: String, is_on: bool },
     // Cancels the VM's latest task.
     Cancel { vm: String },
     Drain { node: u64 },

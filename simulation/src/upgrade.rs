@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bellwether_core::version::{self, Support};
 use bellwether_types::capability::{
-    IDENTITY, MOVED_CHECKPOINT, NETWORKS, PAUSED_START, STATE_DISK_FILES,
+    FAULT_TOLERANCE, IDENTITY, MOVED_CHECKPOINT, NETWORKS, PAUSED_START, STANDBY, STATE_DISK_FILES,
 };
 
 use crate::kernel::{HostId, MS};
@@ -56,7 +56,7 @@ impl World {
 
     pub fn capabilities_of(&self, host: u64) -> BTreeSet<String> {
         let is_new = self.installed_on(host) > version::FIRST;
-        [STATE_DISK_FILES, PAUSED_START, NETWORKS, MOVED_CHECKPOINT]
+        [STATE_DISK_FILES, PAUSED_START, NETWORKS, MOVED_CHECKPOINT, STANDBY, FAULT_TOLERANCE]
             .into_iter()
             .chain(self.identities.borrow().is_some().then_some(IDENTITY))
             .chain(crate::pc::capabilities(&self.cluster, host).iter().copied())

@@ -58,6 +58,7 @@ impl Request {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "few are under way at a time")]
 pub enum Response {
     Api(ApiReply),
     Order(CommandReply),
@@ -181,6 +182,8 @@ pub enum Details {
     },
     TakeOver {
         wait_ms: u64,
+        /// For a standby: how it may shut its primary out, and the VM's disk.
+        shut_out: Option<(Terms, String)>,
     },
     LoadState {
         file: StateFileRef,
@@ -188,7 +191,9 @@ pub enum Details {
     Activate {
         wait_ms: u64,
         paused: bool,
+        from_standby: bool,
     },
+    Protect,
     Seal,
     ClaimBack {
         file: StateFileRef,
@@ -213,7 +218,7 @@ impl Details {
     /// How long the command may wait for the locks.
     pub const fn wait_ms(&self) -> u64 {
         match self {
-            Self::TakeOver { wait_ms } | Self::Activate { wait_ms, .. } => *wait_ms,
+            Self::TakeOver { wait_ms, .. } | Self::Activate { wait_ms, .. } => *wait_ms,
             _ => 0,
         }
     }
@@ -266,6 +271,11 @@ pub enum VmmCall {
         wait_ms: u64,
         consume: bool,
         paused: bool,
+        from_standby: bool,
+    },
+    /// Makes the destination of a pre-copy the standby.
+    Protect {
+        generation: u64,
     },
     Pause,
     Resume,

@@ -220,6 +220,19 @@ step('a stopped VM gets another machine type, room to grow and a monitor', async
   await bell('vm', 'delete', 'old', '--delete-disks', '--yes');
 });
 
+step('fault tolerance is turned on for a stopped VM', async () => {
+  await bell('vm', 'create', 'steady', '--kernel', '/srv/guest.elf', '--memory', '64M');
+  await visit(admin, '/vms/steady');
+  await button(admin, 'Fault tolerance…').click();
+  await field(admin, 'Standby').selectOption('drop');
+  assert.deepEqual(await inaccessible(admin), []);
+  await submit(admin, 'Save');
+  await admin.locator('main').getByText('the VM is not running').waitFor();
+  assert.equal((await rest<{ fault_tolerance: string }>(admin, 'GET', '/vms/steady')).fault_tolerance, 'drop');
+  await visit(admin, '/vms');
+  await bell('vm', 'delete', 'steady', '--yes');
+});
+
 step('views update live, and an edit does not overwrite a change that its user has not seen', async () => {
   await visit(admin, `/vms/${VM}`);
   await button(admin, 'Edit').click();

@@ -219,6 +219,15 @@ pub enum Torture {
     Backup(TortureBackup),
     Dr(TortureDr),
     Migrate(TortureMigrate),
+    /// Kill or stop the primary, the standby, their hosts and the leader of a fault-tolerant VM at random instants
+    Standby {
+        /// Number of faults
+        #[arg(long, value_name = "N", default_value = "300")]
+        rounds: String,
+        /// Seed for their timing [default: derived from the current time]
+        #[arg(long, value_name = "N")]
+        seed: Option<String>,
+    },
 }
 
 #[derive(clap::Subcommand)]
@@ -248,6 +257,11 @@ pub fn torture(args: &TortureMigrate) -> Result<()> {
     let options = [("minutes", &args.minutes), ("seed", &args.seed), ("clusters", &args.clusters)];
     let profile = if args.debug { Profile::Dev } else { Profile::Lab };
     launch("bellwether-torture-migrate", profile, &forwarded(&[], &options))
+}
+
+pub fn torture_standby(rounds: &str, seed: Option<&str>) -> Result<()> {
+    let options = [("standby", &Some(rounds.to_owned())), ("seed", &seed.map(str::to_owned))];
+    launch("bellwether-torture-migrate", Profile::Lab, &forwarded(&[], &options))
 }
 
 /// This test mostly waits, so the debug build that the tests have already made is fast enough.

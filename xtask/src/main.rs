@@ -99,6 +99,9 @@ fn run() -> Result<()> {
         Cli::Bench(which) => cluster::bench(which),
         Cli::Plot(args) => plot::run(args),
         Cli::Torture(cluster::Torture::Migrate(args)) => cluster::torture(args),
+        Cli::Torture(cluster::Torture::Standby { rounds, seed }) => {
+            cluster::torture_standby(rounds, seed.as_deref())
+        }
         Cli::Torture(cluster::Torture::Backup(args)) => cluster::torture_backup(args),
         Cli::Torture(cluster::Torture::Dr(args)) => cluster::torture_dr(args),
         Cli::Soak(args) => cluster::soak(args),

@@ -106,6 +106,7 @@ impl Cluster {
                 memory_total_bytes: 0,
                 guest_agent: false,
                 balloon: None,
+                standby: None,
             })
         });
         let report = NodeReport {

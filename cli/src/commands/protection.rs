@@ -36,8 +36,12 @@ pub async fn run(session: &Session<'_>, vms: Vec<String>) -> Result<(), Failure>
 }
 
 fn statuses(vm: &v1::VmProtection) -> impl Iterator<Item = (&'static str, &v1::ProtectionStatus)> {
-    let all =
-        [("failover", &vm.failover), ("backup", &vm.backup), ("replication", &vm.replication)];
+    let all = [
+        ("failover", &vm.failover),
+        ("backup", &vm.backup),
+        ("replication", &vm.replication),
+        ("standby", &vm.standby),
+    ];
     all.into_iter().filter_map(|(name, status)| Some((name, status.as_ref()?)))
 }
 
@@ -51,9 +55,13 @@ fn table(vms: &[v1::VmProtection]) -> Table {
         ("not_ready", _) => "NOT READY".to_owned(),
         (state, _) => state.to_owned(),
     };
-    let mut table = Table::new(&["VM", "FAILOVER", "BACKUP", "REPLICATION"]);
+    let mut header = vec!["VM", "FAILOVER", "BACKUP", "REPLICATION"];
+    let has_standbys = vms.iter().flat_map(|vm| &vm.standby).any(|it| it.state != "off");
+    header.extend(has_standbys.then_some("STANDBY"));
+    let mut table = Table::new(&header);
     for vm in vms {
-        table.row([vm.vm.clone()].into_iter().chain(statuses(vm).map(|it| cell(it.1))).collect());
+        let cells = [vm.vm.clone()].into_iter().chain(statuses(vm).map(|it| cell(it.1)));
+        table.row(cells.take(header.len()).collect());
     }
     table
 }

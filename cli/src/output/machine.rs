@@ -102,6 +102,11 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node], tasks: &[v1::Task]) -> String {
         let until = super::availability::until(suspension, now_ms());
         sheet.add("Failover", format!("SUSPENDED {until}"));
     }
+    if let Some(standby) = &vm.standby {
+        sheet
+            .add("Standby", super::standby::state(standby))
+            .add("When outrun", vm.fault_tolerance.clone());
+    }
     hardware(&mut sheet, vm, &spec);
     devices(&mut sheet, vm, &spec);
     for change in &vm.next_changes {

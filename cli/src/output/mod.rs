@@ -21,6 +21,7 @@ pub mod recovery;
 pub mod replication;
 mod shutdown;
 pub mod site;
+pub mod standby;
 mod table;
 mod time;
 mod versions;

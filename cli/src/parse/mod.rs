@@ -133,6 +133,13 @@ pub fn heartbeat_s(text: &str) -> Result<u32, String> {
     whole_seconds(text)
 }
 
+pub fn fault_tolerance(text: &str) -> Result<String, String> {
+    match text {
+        "off" | "slow-down" | "drop" => Ok(text.to_owned()),
+        _ => Err(format!("fault_tolerance is `{}`; use off, slow-down or drop", excerpt(text))),
+    }
+}
+
 pub fn whole_seconds(text: &str) -> Result<u32, String> {
     if matches!(text, "0" | "0s") {
         return Ok(0);

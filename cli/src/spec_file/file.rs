@@ -67,6 +67,7 @@ pub struct SpecFile {
     _added_memory_mib: u64,
     #[serde(rename = "keeps_firmware")]
     _keeps_firmware: bool,
+    pub fault_tolerance: Option<String>,
     pub monitor: MonitorEntry,
     pub hardware: Option<HardwareEntry>,
     pub storage: Option<String>,

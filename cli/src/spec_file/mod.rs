@@ -254,6 +254,7 @@ fn edit(args: &CreateArgs, file: &SpecFile) -> Result<Option<v1::EditVmRequest>,
         description: given.description.or(file.description.clone()),
         heartbeat_restart_s: given.heartbeat_restart_s.or(heartbeat_s),
         monitor: args.profile.application.over(file.monitor.message()?),
+        fault_tolerance: word(file.fault_tolerance.as_deref(), parse::fault_tolerance)?,
         cpu_weight: given.cpu_weight.or(cpu_weight),
         cpu_limit_percent: given.cpu_limit_percent.or(cpu_limit),
         ..v1::EditVmRequest::default()

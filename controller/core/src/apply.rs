@@ -4,6 +4,7 @@ use bellwether_types::{TaskId, VmId};
 
 use crate::command::{Change, Command, Outcome, Rejection};
 use crate::members::apply::NewMember;
+use crate::standby::apply::Basis;
 use crate::state::{ENDED_TASKS_MAX, EVENTS_MAX, Event, Index, Level, State, Vm};
 use crate::storage::catalog::VolumeState;
 
@@ -35,8 +36,10 @@ impl State {
         let share = touched.and_then(|id| self.pool_share(id));
         let name = touched.and_then(|id| self.vms.get(&id)).map(|vm| vm.spec.name.clone());
         let containment = touched.map(|id| self.containment(id)).unwrap_or_default();
+        let basis = touched.and_then(|id| Basis::of(self.vms.get(&id)?));
         let outcome = change(self).unwrap_or_else(Outcome::Rejected);
         if let Some(id) = touched {
+            self.settle_standby(at, id, basis);
             self.settle_disk_move(at, id);
             self.undo_restore(id);
             self.make_waiting_changes(at, id);
@@ -217,6 +220,10 @@ impl State {
         let undoable = |vm: &&Vm| vm.untouched.is_some() && vm.coming_back().is_none();
         if let Some(vm) = self.vms.values().find(undoable) {
             return Err(format!("VM {} could undo a restore that is not under way", vm.spec.name));
+        }
+        let is_off = |vm: &&Vm| vm.place == crate::state::Place::Stopped || sealed(vm);
+        if let Some(vm) = self.vms.values().filter(is_off).find(|vm| vm.standby.is_some()) {
+            return Err(format!("VM {} has a standby, but no primary", vm.spec.name));
         }
         self.check_catalog()?;
         self.check_backups().map_err(|broken| broken.text)?;

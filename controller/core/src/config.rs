@@ -75,4 +75,9 @@ impl Timing {
     pub fn switch_off_after_ms(&self) -> u64 {
         self.suspect_after_ms.max(self.lease_ms.saturating_add(self.power_grace_ms))
     }
+
+    /// How long a primary holds its guest's output for a silent standby, before it continues without one.
+    pub fn standby_timeout_ms(&self) -> u32 {
+        u32::try_from(self.lease_ms / 6).unwrap_or(u32::MAX).clamp(500, 5_000)
+    }
 }

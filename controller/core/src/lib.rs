@@ -32,6 +32,7 @@ pub mod readiness;
 pub mod reconcile;
 pub mod recovery;
 pub mod saga;
+pub mod standby;
 pub mod state;
 pub mod storage;
 pub mod tasks;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{Balloon, BootId, Epoch, NodeId, VmId, VmState, VmmReason};
+use bellwether_types::{Balloon, BootId, Epoch, NodeId, StandbyReport, VmId, VmState, VmmReason};
 
 use crate::fencing::eviction::Evictions;
 use crate::fencing::power::{FenceDeviceStatus, Holders};
@@ -27,16 +27,19 @@ pub struct VmReport {
     /// Whether a guest agent is listening.
     pub guest_agent: bool,
     pub balloon: Option<Balloon>,
+    pub standby: Option<StandbyReport>,
 }
 
 impl VmReport {
-    /// Whether this report equals an earlier one. The balloon statistics are ignored, because they change all the time.
+    /// Whether this report equals an earlier one. Statistics are ignored, because they change all the time.
     fn repeats(&self, known: &Self) -> bool {
         let Self { vm, epoch, state, reason, .. } = self;
         (vm, epoch, state, reason) == (&known.vm, &known.epoch, &known.state, &known.reason)
             && self.memory_loaded_bytes == known.memory_loaded_bytes
             && self.memory_total_bytes == known.memory_total_bytes
             && self.guest_agent == known.guest_agent
+            && self.standby.as_ref().map(StandbyReport::key)
+                == known.standby.as_ref().map(StandbyReport::key)
     }
 }
 

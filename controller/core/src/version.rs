@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
 //! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
-//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors; managed Ceph |
+//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors; managed Ceph; fault tolerance |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -70,6 +70,8 @@ pub const GUESTS: u32 = 3;
 pub const REVISIONS: u32 = 3;
 /// From this version on, the cluster can run Ceph on its own disks.
 pub const MANAGED_CEPH: u32 = 3;
+/// From this version on, VMs can have standbys.
+pub const FAULT_TOLERANCE: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -98,10 +100,22 @@ impl Change {
         }
     }
 
+    fn needs_fault_tolerance(&self) -> bool {
+        match self {
+            Self::Provision { profile, .. } => profile.fault_tolerance.is_on(),
+            Self::Profile { change: ProfileChange::Edit(edit), .. } => {
+                edit.fault_tolerance.is_some()
+            }
+            Self::Profile { change, .. } => matches!(change, ProfileChange::NoteNoStandby { .. }),
+            _ => false,
+        }
+    }
+
     /// The lowest cluster version at which this change may be proposed.
     pub fn min_version(&self) -> u32 {
         match self {
             _ if self.needs_revisions() => REVISIONS,
+            _ if self.needs_fault_tolerance() => FAULT_TOLERANCE,
             Self::NoteCapabilities { .. } | Self::Topology(_) => 2,
             Self::Catalog(CatalogChange::RenameDisk { .. }) => BY_ID,
             Self::Backup(change) if change.is_by_id() => BY_ID,

@@ -7,7 +7,7 @@ use bellwether_types::VmId;
 
 use crate::{Convert, DecodeError, pb};
 
-enumeration!(Protection { Failover, Backup, Replication });
+enumeration!(Protection { Failover, Backup, Replication, Standby });
 message!(Finding => ReadinessFinding { vm, node, problem });
 pair!((VmId, Protection) => AnnouncedProtection { vm, protection });
 pair!((VmId, String) => LostProtection { vm, why });

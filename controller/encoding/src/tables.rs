@@ -11,6 +11,7 @@ use bellwether_core::fencing::storage_access::{AccessUpdate, StorageAccess};
 use bellwether_core::fencing::watchdog::{NodeWatchdog, Promise};
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::placement::topology::{DomainKind, Labels, Topology, TopologyChange};
+use bellwether_core::standby::{FaultTolerance, Standby, Unprotected};
 use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token, Wait};
 use bellwether_core::storage::catalog::{
     Catalog, CatalogChange, CopiedAt, Storage, Volume, VolumeKind, VolumeState,
@@ -111,6 +112,7 @@ enumeration!(TaskKind {
     Checkpoint,
     DeleteCheckpoint,
     MoveDisk,
+    Protect,
 });
 
 // backup.proto
@@ -190,14 +192,16 @@ message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
     cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed, seed_before_revert, monitor, application,
+    fault_tolerance,
 });
+enumeration!(FaultTolerance { Off, SlowDown, Drop });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });
 message!(Quarantine => Quarantine { allow });
 message!(DiskCheckpoint => DiskCheckpoint { name, at, by, copies, secure_firmware });
 message!(Edit => Edit {
     set_tags, remove_tags, description, set_values, remove_values, heartbeat_restart_s, cpu_weight, cpu_limit_percent,
-    monitor,
+    monitor, fault_tolerance,
 });
 message!(Monitor => Monitor { command, interval_s, failures, start_period_s, restart, delays_dependents });
 message!(Verdict => Verdict { epoch, is_healthy });
@@ -213,6 +217,7 @@ oneof!(ProfileChange => ProfileChange in profile_change {
     EndRevert { name },
     DeleteCheckpoint { name },
     NoteThaw { overdue },
+    NoteNoStandby { lost, why },
 });
 
 // state.proto; `State` itself is in state.rs
@@ -242,8 +247,10 @@ message!(Checkpoint => Checkpoint { name, task, by, taken, is_coming_back });
 message!(Vm => Vm {
     id, spec, desired, paused, epoch, place, task, last_proof, pending, failures, retry_at, changed_at,
     rules, restarts, halted, placed, arbiter, dirtying, changes, shown, to_show, checkpoints, untouched,
-    to_place, needs, profile, wait, quick_reboots,
+    to_place, needs, profile, wait, quick_reboots, standby, unprotected,
 });
+message!(Standby => Standby { vmm, primary, task, since, failures });
+message!(Unprotected => Unprotected { why, at, failures, has_failed });
 message!(Attempt => Attempt { node, epoch });
 enumeration!(Then { Retry, Fail, Done });
 oneof!(Step => Step in step {
@@ -268,6 +275,7 @@ oneof!(Step => Step in step {
     SettleDisk { switch },
     Resume { attempt, from, file, term },
     Cancel(error),
+    Protect(attempt),
 });
 message!(LogLine => LogLine { at, text, is_proof });
 message!(Task => Task {
@@ -388,4 +396,5 @@ oneof!(StepEvent => StepEvent in step_event {
     ShutOut,
     DiskCopied { bytes },
     DiskSettled,
+    Protected,
 });

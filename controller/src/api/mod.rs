@@ -24,6 +24,7 @@ use bellwether_proto::v1::screens_server::ScreensServer;
 use bellwether_proto::v1::shutdowns_server::ShutdownsServer;
 use bellwether_proto::v1::site_link_server::SiteLinkServer;
 use bellwether_proto::v1::sites_server::SitesServer;
+use bellwether_proto::v1::standbys_server::StandbysServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
 use bellwether_proto::v1::tasks_server::TasksServer;
 use bellwether_proto::v1::transfers_server::TransfersServer;
@@ -61,6 +62,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         )
         .add_service(ShutdownsServer::new(api.clone()))
         .add_service(SitesServer::new(api.clone()))
+        .add_service(StandbysServer::new(api.clone()))
         .add_service(TasksServer::new(api.clone()))
         .add_service(TransfersServer::new(api.clone()))
         .add_service(StoragesServer::new(api));

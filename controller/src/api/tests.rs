@@ -80,7 +80,7 @@ fn declared_values_match_the_rust_enums() {
 fn declared_task_kinds_and_operations_match_the_code() {
     let of_vms = names!(TaskKind:
         Start Stop Shutdown Migrate Save Restore Failover Settle Delete Discard SavePacked
-        Plug Checkpoint DeleteCheckpoint MoveDisk
+        Plug Checkpoint DeleteCheckpoint MoveDisk Protect
     );
     let of_cluster = names!(ClusterTaskKind: Maintain ClusterShutdown ClusterStart Work RotateCa);
     let operations = names!(Operation:

@@ -67,7 +67,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     #[rustfmt::skip]
     let Definition {
         mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-        cpu_limit_percent, nics, forwards, quarantine, generation_seed, monitor,
+        cpu_limit_percent, nics, forwards, quarantine, generation_seed, monitor, fault_tolerance,
         // A VM that is created from a backup or replica does not inherit the pool.
         pool: _,
     } = Definition::of(state, vm);
@@ -104,6 +104,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         cdrom,
         second_cdrom,
         monitor: monitor.as_ref().map(crate::vms::monitor::message),
+        fault_tolerance: if fault_tolerance.is_on() { fault_tolerance.as_str() } else { "" }.into(),
         is_complete: true,
         quarantined: false,
         quarantine_allow: Vec::new(),

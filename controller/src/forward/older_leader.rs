@@ -60,6 +60,8 @@ const REVISIONS: Feature = Feature {
     version: version::REVISIONS,
     instead: "leave it out",
 };
+const FAULT_TOLERANCE: Feature =
+    Feature { what: "fault tolerance", version: version::FAULT_TOLERANCE, instead: "leave it off" };
 const RESUMPTION: Feature = Feature {
     what: "continuing an upload",
     version: version::TASKS,
@@ -82,12 +84,10 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Admin/SetVm" => {
             |it| v1::SetVmRequest::decode(it).ok()?.hardware?.needs_revisions().then_some(REVISIONS)
         }
-        "/bellwether.v1.Machines/EditVm" => {
-            |it| v1::EditVmRequest::decode(it).ok()?.monitor.map(|_| REVISIONS)
-        }
+        "/bellwether.v1.Machines/EditVm" => |it| of_edit(&Message::decode(it).ok()?),
         "/bellwether.v1.Machines/ProvisionVm" => |it| {
             let v1::ProvisionRequest { vm, edit, .. } = Message::decode(it).ok()?;
-            of_new_vm(&vm?).or_else(|| edit?.monitor.map(|_| REVISIONS))
+            of_new_vm(&vm?).or_else(|| of_edit(&edit?))
         },
         _ => return Ok(()),
     };
@@ -96,6 +96,11 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
     *request.body_mut() = body;
     // A message that cannot be decoded passes this check, because the leader will refuse it anyway.
     feature_of(&first).map_or(Ok(()), |it| it.check(cluster_version))
+}
+
+fn of_edit(edit: &v1::EditVmRequest) -> Option<Feature> {
+    let is_fault_tolerant = !matches!(edit.fault_tolerance(), "" | "off");
+    edit.monitor.as_ref().map(|_| REVISIONS).or(is_fault_tolerant.then_some(FAULT_TOLERANCE))
 }
 
 fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Feature> {

@@ -341,6 +341,7 @@ fn report(seen: v1::VmObservation) -> Result<VmReport, Status> {
         memory_total_bytes: seen.memory_total_bytes,
         guest_agent: seen.guest_agent,
         balloon: seen.balloon.map(Balloon::from),
+        standby: seen.standby.as_ref().map(Into::into),
     })
 }
 

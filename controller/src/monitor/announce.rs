@@ -1,4 +1,4 @@
-//! Raises an event when one of a VM's protections (failover, backup or replication) stops being ready, and when it is
+//! Raises an event when one of a VM's protections stops being ready, and when it is
 //! ready again.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::vms::readiness;
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The sleep after each scan of the VMs lasts at least the scan's duration multiplied by this factor.
 const SLEEP_FACTOR: u32 = 50;
-/// How long a VM's failover, backup or replication must remain `NotReady` before an event reports that. The delay is
+/// How long a VM's protection must remain `NotReady` before an event reports that. The delay is
 /// longer than the interruption that a migration or a controller restart causes.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 

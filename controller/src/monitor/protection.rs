@@ -1,4 +1,4 @@
-//! The one place that decides whether each protection of a VM (failover, backup, replication) would work.
+//! The one place that decides whether each protection of a VM (failover, backup, replication, standby) would work.
 //! `ListProtection`, the overview, the metrics, the validation and the events all take it from [`Protections`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::readiness::{Host, Protection, Status};
+use bellwether_core::standby::Condition;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::{NodeId, VmId};
@@ -27,7 +28,7 @@ const NAMED_MAX: usize = 1_000;
 /// How long a request waits for the readiness tests that it has asked for.
 const TESTS_MAX: Duration = Duration::from_secs(15);
 
-/// Evaluates the failover, backup and replication status of any number of VMs. It uses the results that are already
+/// Evaluates the protections of any number of VMs. It uses the results that are already
 /// known, and waits for no test.
 pub struct Protections<'a> {
     controller: &'a Arc<Controller>,
@@ -66,6 +67,7 @@ impl<'a> Protections<'a> {
             Protection::Failover => self.failover(state, vm),
             Protection::Backup => self.backup(state, vm),
             Protection::Replication => self.replication(state, vm.id),
+            Protection::Standby => self.standby(state, vm),
         }
     }
 
@@ -84,6 +86,25 @@ impl<'a> Protections<'a> {
                 Status::Unknown("its test has not finished; a node or a storage is slow".into())
             }
             status => status,
+        }
+    }
+
+    fn standby(&self, state: &State, vm: &Vm) -> Status {
+        let condition = state.standby_condition(&self.controller.observed(), vm);
+        match condition {
+            Condition::Off => Status::Off("it is not fault-tolerant".into()),
+            Condition::Waiting => Status::Off("it is not running".into()),
+            Condition::Starting(why) | Condition::Failed(why) => Status::NotReady(why),
+            // A takeover is a failover, so it needs a quorum and a fence proof too.
+            Condition::Ready(node, report) => match self.failover(state, vm) {
+                Status::NotReady(why) | Status::Off(why) => Status::NotReady(why),
+                Status::Ready(_) | Status::Unknown(_) => Status::Ready(format!(
+                    "on {}, adds {:.1} ms, sends {:.1} MiB/s",
+                    state.node_name(node),
+                    report.latency_us as f64 / 1e3,
+                    report.bytes_per_s as f64 / f64::from(1 << 20),
+                )),
+            },
         }
     }
 
@@ -114,7 +135,7 @@ impl<'a> Protections<'a> {
     }
 
     fn describe(&self, scope: &Scope, state: &State, vm: &Vm) -> v1::VmProtection {
-        let [failover, backup, replication] = Protection::ALL.map(|protection| {
+        let [failover, backup, replication, standby] = Protection::ALL.map(|protection| {
             let status = self.status(state, vm, protection);
             // Details need cluster-wide permissions, because a reason can name other VMs, nodes, paths and
             // repositories.
@@ -124,7 +145,7 @@ impl<'a> Protections<'a> {
             Some(v1::ProtectionStatus { state: status.as_str().into(), detail: detail.into() })
         });
         let (vm, vm_id) = (vm.spec.name.clone(), vm.id.to_string());
-        v1::VmProtection { vm, vm_id, failover, backup, replication }
+        v1::VmProtection { vm, vm_id, failover, backup, replication, standby }
     }
 }
 
@@ -133,13 +154,20 @@ fn describe_replica((id, vm, replication): (VmId, String, Status)) -> v1::VmProt
     let [failover, backup, replication] = [elsewhere(), elsewhere(), replication].map(|it| {
         Some(v1::ProtectionStatus { state: it.as_str().into(), detail: it.detail().into() })
     });
-    v1::VmProtection { vm, vm_id: id.to_string(), failover, backup, replication }
+    v1::VmProtection {
+        vm,
+        vm_id: id.to_string(),
+        standby: failover.clone(),
+        failover,
+        backup,
+        replication,
+    }
 }
 
 /// The cluster-wide permission that a caller needs to see why a protection would not work.
 pub const fn permission(protection: Protection) -> Permission {
     match protection {
-        Protection::Failover => Permission::ClusterView,
+        Protection::Failover | Protection::Standby => Permission::ClusterView,
         Protection::Backup => Permission::BackupView,
         Protection::Replication => Permission::DrView,
     }

@@ -291,7 +291,8 @@ impl AdminApi {
                 Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
                 Place::Stopped | Place::Sealed { .. } => None,
             };
-            runner.into_iter().chain(attempt.map(|attempt| attempt.node))
+            let standby = vm.standby.as_ref().map(|it| it.vmm.node);
+            runner.into_iter().chain(attempt.map(|attempt| attempt.node)).chain(standby)
         };
         let nodes: BTreeSet<NodeId> =
             state.vms.values().filter(|vm| is_affected(vm)).flat_map(nodes_of).collect();

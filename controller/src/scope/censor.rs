@@ -41,12 +41,14 @@ impl Scope {
             }
             vm.reason = self.censor(state, &vm.reason, "");
             vm.pending = self.censor(state, &vm.pending, "");
+            vm.standby.iter_mut().for_each(|it| it.reason = self.censor(state, &it.reason, ""));
             for line in vm.checkpoints.iter_mut().flat_map(|it| &mut it.restore_changes) {
                 *line = self.without_paths(state, line);
             }
         }
         if !self.sees_nodes() {
             vm.node.clear();
+            vm.standby.iter_mut().for_each(|it| it.node.clear());
         }
         vm
     }

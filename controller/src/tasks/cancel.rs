@@ -42,7 +42,7 @@ fn of_vm_task(task: &Task) -> Permission {
         TaskKind::Migrate => Permission::VmMigrate,
         TaskKind::Checkpoint | TaskKind::DeleteCheckpoint => Permission::VmCheckpoint,
         TaskKind::Delete => Permission::VmDelete,
-        TaskKind::Plug => Permission::VmEdit,
+        TaskKind::Plug | TaskKind::Protect => Permission::VmEdit,
         TaskKind::MoveDisk => Permission::StorageManage,
         _ => Permission::VmPower,
     }

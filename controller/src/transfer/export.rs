@@ -173,11 +173,11 @@ fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
         // Settings of this cluster, which an OVA has no place for.
         rules: _, arbiter: _, tags: _, description: _, values: _, heartbeat_restart_s: _, cpu_weight: _,
         cpu_limit_percent: _, quarantine_allow: _, pool: _, next_spec: _, next_changes: _, next_arbiter: _,
-        cdrom_image: _, second_cdrom_image: _, monitor: _,
+        cdrom_image: _, second_cdrom_image: _, monitor: _, fault_tolerance: _,
         // Status fields, not settings.
         id: _, desired: _, state: _, reason: _, epoch: _, node: _, task: _, fence_proof: _, pending: _, guest_agent: _,
         checkpoints: _, balloon: _, addresses: _, guest: _, managed_disks: _, last_backup_ms: _,
-        last_backup_repository: _, restoring_backup: _, failover_suspension: _, violations: _,
+        last_backup_repository: _, restoring_backup: _, failover_suspension: _, violations: _, standby: _,
     } = vm;
     let mut warnings = Vec::new();
     let mut warn = |what: &str| warnings.push(format!("An OVA cannot hold {what}"));

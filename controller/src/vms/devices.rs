@@ -62,7 +62,8 @@ impl AdminApi {
             )));
         }
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;
-        match (&vm.place, vm.task) {
+        let task = self.controller.state().blocking_task(&vm);
+        match (&vm.place, task) {
             // Refuse while a task is running. A migration's destination may already have opened the disk, and after a
             // resize it would have a different size than the guest sees.
             (Place::Runner(_), Some(task)) => {
@@ -87,7 +88,8 @@ impl AdminApi {
             )));
         }
         self.check_disk_unshared(&vm, Path::new(&path)).await?;
-        let accepted = match (&vm.place, vm.task) {
+        let task = self.controller.state().blocking_task(&vm);
+        let accepted = match (&vm.place, task) {
             // A saved VM can accept a replaced disk file even while a task is waiting to restore the VM. That task's
             // next attempt uses the accepted file.
             (Place::Sealed { file, .. }, _) => {

@@ -57,7 +57,7 @@ impl AdminApi {
 
     /// Samples the guest's dirty rate for this plan only. Sampling slows the guest, so it is only for callers who may
     /// migrate it.
-    async fn sample(&self, vm: &Vm) -> Option<DirtyRate> {
+    pub(super) async fn sample(&self, vm: &Vm) -> Option<DirtyRate> {
         let asked = tokio::time::timeout(SAMPLE_MAX, agents::sample(&self.controller, vm)).await;
         let rate = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
         rate.inspect_err(

@@ -24,4 +24,5 @@ pub mod readiness;
 pub mod rules;
 pub mod settings;
 pub mod sharing;
+pub mod standby;
 pub mod start;

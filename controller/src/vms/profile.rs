@@ -8,7 +8,7 @@ use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
 use tonic::Status;
 
-use super::{guests, monitor};
+use super::{guests, monitor, standby};
 use crate::base::view;
 use crate::scope::handler::AdminApi;
 
@@ -34,6 +34,7 @@ fn edit(request: v1::EditVmRequest) -> Edit {
         cpu_weight,
         cpu_limit_percent,
         monitor: None,
+        fault_tolerance: None,
     }
 }
 
@@ -50,7 +51,10 @@ impl AdminApi {
                 "changing an application monitor",
             )?;
         }
-        let edit = Edit { monitor, ..edit(request) };
+        let setting = request.fault_tolerance.take();
+        let fault_tolerance =
+            setting.map(|it| standby::checked_setting(vm, &it)).transpose()?.flatten();
+        let edit = Edit { monitor, fault_tolerance, ..edit(request) };
         self.scope.check_cpu(&vm.profile, &edit).map(|()| edit)
     }
 
@@ -70,6 +74,7 @@ impl AdminApi {
     pub fn describe(&self, state: &State, vm: &Vm) -> v1::Vm {
         let profile = &vm.profile;
         let report = view::report(&self.controller.observed(), vm).cloned();
+        let condition = state.standby_condition(&self.controller.observed(), vm);
         let guest = self.controller.inventory.lock().guest_of(vm).cloned();
         let networks = nic_networks(vm);
         let assigned = networks.iter().map(|nic| nic.address.clone());
@@ -100,6 +105,8 @@ impl AdminApi {
             monitor: profile.monitor.as_ref().map(monitor::message),
             cpu_weight: profile.cpu_weight,
             cpu_limit_percent: profile.cpu_limit_percent,
+            fault_tolerance: profile.fault_tolerance.as_str().into(),
+            standby: standby::describe(state, condition),
             violations: self.violations(state, vm),
             ..view::vm(state, vm, report.as_ref())
         };

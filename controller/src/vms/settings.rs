@@ -53,6 +53,7 @@ impl AdminApi {
         let edit = v1::EditVmRequest {
             set_tags: shown.tags,
             monitor: shown.monitor,
+            fault_tolerance: vm.profile.fault_tolerance.is_on().then_some(shown.fault_tolerance),
             description: Some(shown.description),
             set_values: shown.values,
             heartbeat_restart_s: Some(shown.heartbeat_restart_s),

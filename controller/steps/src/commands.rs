@@ -66,6 +66,9 @@ impl<'a, L: Leader> Commands<'a, L> {
                 self.agents.move_disk(&runner, (&disk, verb), progress).await
             }
             Action::Plug { runner, ask } => self.agents.plug(&runner, ask).await,
+            Action::Protect(runner) => {
+                self.agents.protect(&runner).await.map(|()| StepEvent::Protected)
+            }
             Action::Wait { .. }
             | Action::Advance(_)
             | Action::PreCopy { .. }
@@ -93,7 +96,11 @@ impl<'a, L: Leader> Commands<'a, L> {
 
     async fn take_over(&self, attempt: Attempt) -> Result<StepEvent> {
         let vm = self.task.vm;
-        Ok(match self.agents.take_over(attempt).await? {
+        let is_standby = self.agents.vm()?.is_standby(attempt);
+        let terms = Some(self.terms()?).filter(|terms| is_standby && terms.may_shut_out);
+        // An old runner that is proven gone has no guest to pause.
+        let is_proven = is_standby && self.task.proof.is_some();
+        Ok(match self.agents.take_over(attempt, terms).await? {
             // No guest has run since the handover file was sealed, so there is no need to wait for the old guest to
             // pause.
             Locks::Held { handover: Some(file), .. } => {
@@ -101,7 +108,7 @@ impl<'a, L: Leader> Commands<'a, L> {
             }
             Locks::Held { handover: None, predecessor } => {
                 if let (Some(promise), Place::Revoked(old)) =
-                    (predecessor, &self.agents.vm()?.place)
+                    (predecessor.filter(|_| !is_proven), &self.agents.vm()?.place)
                 {
                     self.leader.note(|observed| observed.holders.forget(vm));
                     self.await_pause(old, promise).await;
@@ -188,7 +195,7 @@ impl<'a, L: Leader> Commands<'a, L> {
     /// stray.
     async fn abandon(&self, attempt: Attempt) -> StepEvent {
         let end_pre_copy = async {
-            if self.task.kind == TaskKind::Migrate {
+            if matches!(self.task.kind, TaskKind::Migrate | TaskKind::Protect) {
                 self.end_pre_copy().await;
             }
         };

@@ -73,7 +73,8 @@ pub trait Agents {
 
     /// Returns whether the agent shut an earlier runner out.
     async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool>;
-    async fn take_over(&self, attempt: Attempt) -> Result<Locks>;
+    /// `terms` are for a standby, which was prepared while its primary still ran.
+    async fn take_over(&self, attempt: Attempt, terms: Option<Terms>) -> Result<Locks>;
     /// Runs the pre-copy and reports its progress, until the guest may be paused for the seal.
     async fn pre_copy(
         &self,
@@ -103,6 +104,7 @@ pub trait Agents {
         progress: &Progress,
     ) -> Result<StepEvent>;
 
+    async fn protect(&self, primary: &Runner) -> Result<()>;
     async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent>;
     async fn checkpoint(&self, runner: &Runner, progress: &Progress) -> Result<StepEvent>;
     /// Reverts the disks to a checkpoint. The simulator keeps this default implementation, because its checkpoints have

@@ -21,6 +21,7 @@ const INTERNAL: &[&str] = &[
     "HostRecovery",
     "HostReplicas",
     "HostScreens",
+    "HostStandbys",
     "HostUsage",
     "HostFaults",
     "MemberDiagnostics",

@@ -35,6 +35,9 @@ pub const MACHINE_PC_1: &str = "machine:pc-1";
 /// The VMM has revision 2 of the machine types.
 pub const MACHINE_REVISION_2: &str = "machine-revision:2";
 
+/// The VMM can keep a standby in sync, and can be one.
+pub const STANDBY: &str = "standby";
+
 /// The capabilities of the VMM of this release.
 pub const OF_VMM: &[&str] = &[
     STATE_DISK_FILES,
@@ -46,12 +49,15 @@ pub const OF_VMM: &[&str] = &[
     MOVED_CHECKPOINT,
     ARCH_CAPABILITIES,
     MACHINE_REVISION_2,
+    STANDBY,
 ];
 
 /// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
 pub const PC_HARDWARE: &str = "pc-hardware";
 /// The agent passes the settings of revision 2 on to its VMM.
 pub const REVISED_HARDWARE: &str = "revised-hardware";
+/// The agent serves `HostStandbys`, and passes on what a standby needs to take over.
+pub const FAULT_TOLERANCE: &str = "fault-tolerance";
 /// The agent can run and mount managed Ceph.
 pub const MANAGED_CEPH: &str = "managed-ceph";
 /// The node runs only a Ceph monitor, and no VMs.

@@ -22,6 +22,7 @@ pub mod rate;
 pub mod rules;
 pub mod size;
 pub mod spec;
+pub mod standby;
 pub mod states;
 pub mod text;
 pub mod vm;
@@ -41,6 +42,7 @@ pub use rules::{
     VmRules,
 };
 pub use spec::{BIOS_PATHS, DISKS_MAX, NICS_MAX, RestartPolicy, SpecError, VmOptions, VmSpec};
+pub use standby::{StandbyReport, SyncState};
 pub use states::{Arbiter, Balloon, FenceProof, Handover, NodePhase, StateFileRef, VmState};
 pub use vmm_reason::VmmReason;
 pub use watchdog::{WatchdogBound, WatchdogTiming, WatchdogTimingError};

@@ -30,7 +30,6 @@ use crate::clock;
 use crate::driver::{CallError, Driver, Handle, MoveProgress, StartOptions, VmmError};
 use crate::machine::{Machine, with_names};
 use crate::snapshot::LoadOptions;
-use crate::standby::StandbyError;
 
 /// The longest wait for the claim and disk locks that a caller may request. A larger value is assumed to be a mistake,
 /// such as a wrong time unit.
@@ -160,13 +159,18 @@ impl Vmm for Service {
     }
 
     async fn start(&self, request: Request<StartRequest>) -> Result<Response<StartReply>, Status> {
-        let StartRequest { epoch, lock_wait_ms, consume_state_file: consume, paused } =
+        let StartRequest { epoch, lock_wait_ms, consume_state_file: consume, paused, from_standby } =
             request.into_inner();
         let wait = wait(lock_wait_ms);
         let activated = self
             .handle
             .call_with_reply(move |driver, reply| {
-                driver.start_and_reply(epoch, wait, StartOptions { consume, paused }, reply)
+                driver.start_and_reply(
+                    epoch,
+                    wait,
+                    StartOptions { consume, paused, from_standby },
+                    reply,
+                )
             })
             .await?;
         let timings = Some(convert::to_activated(activated));
@@ -240,7 +244,7 @@ impl Vmm for Service {
         let machine = self.machine()?;
         let size = machine.growth.size();
         if !machine.gate.barrier.is_open() && (vcpus > size.vcpus || memory_mib > size.memory_mib) {
-            return Err(VmmError::from(StandbyError::Protected).into());
+            self.handle.call(Driver::unprotect).await?;
         }
         let grown = machine.growth.grow(vcpus, memory_mib);
         grown.map_err(|error| Status::failed_precondition(error.to_string()))?;

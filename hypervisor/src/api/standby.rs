@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use bellwether_proto::v1::vmm_standby_server::VmmStandby;
-use bellwether_proto::v1::{
-    LoadStandbyRequest, ProtectRequest, StandbyStatus, UnprotectRequest, VmmStatus,
-};
+use bellwether_proto::v1::{ProtectRequest, StandbyStatus, VmmStatus};
+use bellwether_types::SyncState;
 use tonic::{Request, Response, Status};
 
 use super::service::Service;
-use crate::driver::Driver;
 use crate::standby::{Options, Report};
 use crate::status_cache::View;
 
@@ -27,37 +25,28 @@ impl VmmStandby for Service {
         let options = Options { timeout, may_slow_down: slow_down };
         self.change(move |driver| driver.protect(generation, options)).await
     }
-
-    async fn unprotect(&self, _: Request<UnprotectRequest>) -> Result<Response<VmmStatus>, Status> {
-        self.change(Driver::unprotect).await
-    }
-
-    async fn load_standby(
-        &self,
-        _: Request<LoadStandbyRequest>,
-    ) -> Result<Response<VmmStatus>, Status> {
-        self.change(Driver::load_standby).await
-    }
 }
 
 pub(super) fn to_status(view: &View) -> Option<StandbyStatus> {
-    let Report { generation, is_named, end_reason, syncs, bytes, paused, took, .. } =
+    let Report { generation, is_named, end_reason, syncs, bytes, paused, took, recent, .. } =
         &view.protection;
     let is_held = !view.machine.as_ref()?.gate.barrier.is_open();
     let state = match (end_reason.is_empty(), is_held) {
         (true, false) => return None,
-        (true, true) if *is_named => "ready",
-        (true, true) => "starting",
-        (false, true) => "ending",
-        (false, false) => "ended",
+        (true, true) if *is_named => SyncState::Ready,
+        (true, true) => SyncState::Starting,
+        (false, true) => SyncState::Ending,
+        (false, false) => SyncState::Ended,
     };
     Some(StandbyStatus {
-        state: state.into(),
+        state: state.as_str().into(),
         reason: end_reason.clone(),
         generation: *generation,
         syncs: *syncs,
         sent_bytes: *bytes,
         paused_us: paused.as_micros() as u64,
         sync_us: took.as_micros() as u64,
+        latency_us: recent.latency.as_micros() as u64,
+        bytes_per_s: recent.bytes_per_s,
     })
 }

@@ -87,7 +87,12 @@ async fn start(args: &RestoreArgs, handle: &Handle, saved: Epoch) -> Result<()> 
     let consume = args.consume;
     handle
         .call_with_reply(move |driver, reply| {
-            driver.start_and_reply(epoch, wait, StartOptions { consume, paused: false }, reply)
+            driver.start_and_reply(
+                epoch,
+                wait,
+                StartOptions { consume, ..Default::default() },
+                reply,
+            )
         })
         .await?;
     Ok(())

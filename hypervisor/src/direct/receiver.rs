@@ -3,9 +3,9 @@
 use std::io::{self, Read};
 use std::net::{TcpListener, TcpStream};
 use std::num::NonZeroU64;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use rustls::{ServerConfig, ServerConnection};
 use super::link::{Frame, Link, Message, POLL_INTERVAL, SyncHead, Timeout};
 use super::sender::PAUSED_STALL_MAX;
 use super::{DirectError, SYNC_BYTES_MAX, Ticket};
+use crate::machine::Machine;
 
 /// The time limit for a connection's TLS handshake. Other connections wait meanwhile.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -56,8 +57,9 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Listens for the source of this VM. `ram` must be empty.
-    pub fn listen(ports: Ports, vm_id: VmId, ram: &Arc<GuestRam>) -> Result<Self, DirectError> {
+    /// Listens for the source of this VM. The machine's memory must be empty.
+    pub fn listen(ports: Ports, vm_id: VmId, machine: &Arc<Machine>) -> Result<Self, DirectError> {
+        let ram = &machine.ram;
         let failed = |source| DirectError::Listen { ports, source };
         let (ticket, config) = Ticket::issue().map_err(failed)?;
         let listener = tcp::listen(ports).map_err(failed)?;
@@ -65,6 +67,7 @@ impl Incoming {
         let (stop, bytes) = (Arc::<StopSignal>::default(), Arc::<AtomicU64>::default());
         let mut session = Session {
             vm_id,
+            machine: Arc::downgrade(machine),
             regions: regions(ram),
             batches: BatchReceiver::new(Arc::clone(ram))?,
             bytes: Arc::clone(&bytes),
@@ -163,6 +166,7 @@ fn accept(
 
 struct Session {
     vm_id: VmId,
+    machine: Weak<Machine>,
     regions: Vec<(u64, u64)>,
     batches: BatchReceiver,
     bytes: Arc<AtomicU64>,
@@ -198,6 +202,11 @@ impl Session {
     fn follow(&mut self, link: &mut Link, mut sync: SyncHead) -> Result<Received, BatchError> {
         let mut staged = Vec::new();
         stage(link, &sync, &mut staged)?;
+        // The first acknowledgement tells the primary that this standby could take over.
+        let first = Received::new(Token::Standby(sync.token), sync.sections.clone());
+        let machine = self.machine.upgrade().ok_or_else(|| io::Error::other("it is stopping"))?;
+        machine.check_received(first.sections).map_err(|it| io::Error::other(it.to_string()))?;
+        drop(machine);
         let error = loop {
             // A reply that fails here may still have arrived.
             let replied = link.send(&Message::Done);

@@ -44,6 +44,7 @@ impl Driver {
     /// copy. A call for another checkpoint, identified by its `generation`, aborts an incomplete one.
     pub(super) fn checkpoint(&mut self, options: &CheckpointOptions) -> Result<Taken, VmmError> {
         self.next(Verb::Checkpoint)?;
+        self.unprotect()?;
         if self.taking.as_ref().is_none_or(|it| it.generation != options.generation) {
             self.taking = None;
             self.taking = Some(self.take(options)?);

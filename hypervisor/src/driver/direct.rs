@@ -25,7 +25,7 @@ impl Driver {
         }
         self.discard_ahead()?;
         let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
-        let incoming = self.incoming.insert(Incoming::listen(ports, vm_id, &self.machine()?.ram)?);
+        let incoming = self.incoming.insert(Incoming::listen(ports, vm_id, self.machine()?)?);
         tracing::info!(ip = %ports.ip, port = incoming.port, "listening for a migration");
         Ok((incoming.port, incoming.ticket.clone()))
     }

@@ -146,6 +146,7 @@ impl Driver {
     /// Switches a running guest to the file that a disk's path names now. The guest does not notice.
     pub(crate) fn reopen_disk(&mut self, path: &Path) -> Result<(), VmmError> {
         self.next(Verb::Plug)?;
+        self.unprotect()?;
         let machine = self.owned()?;
         let found = machine.plugs.disk_at(path).map_err(MachineError::from)?;
         let (old, spec) = found;

@@ -124,6 +124,7 @@ impl Driver {
 
     fn begin_move(&mut self, (from, to): (&Path, &Path), bytes_per_s: u64) -> Result<(), VmmError> {
         self.next(Verb::Plug)?;
+        self.unprotect()?;
         self.interrupt_move("another move has begun");
         let machine = self.owned()?;
         let (source, spec) = machine.plugs.disk_at(from).map_err(MachineError::from)?;

@@ -56,7 +56,7 @@ use crate::periodic::Periodic;
 use crate::point::Budget;
 use crate::precopy::{Job, SpentResources, UnsealedPreCopy};
 use crate::snapshot::DiskFilesV1;
-use crate::standby::{Protection, StandbyError};
+use crate::standby::Protection;
 use crate::status_cache::{Sealed, StatusCache};
 
 /// How long an exiting VMM waits for the guest's last console output to reach the storage.
@@ -221,7 +221,9 @@ impl Driver {
         options: StartOptions,
         reply: Reply<Activated>,
     ) {
-        reply.send(self.start(epoch, wait, options));
+        let loads = options.from_standby && self.phase == Phase::Created;
+        let loaded = if loads { self.load_standby() } else { Ok(()) };
+        reply.send(loaded.and_then(|()| self.start(epoch, wait, options)));
         self.start_periodic_jobs(epoch);
         self.close_source();
         self.forget_spent();
@@ -285,9 +287,6 @@ impl Driver {
         let needs_disks = [Verb::Save, Verb::PreCopy, Verb::Checkpoint, Verb::Plug, Verb::Resize];
         if self.moves.is_undecided() && needs_disks.contains(&verb) {
             return Err(disk_move::MoveError::Undecided.into());
-        }
-        if self.protection.is_some() && (needs_disks.contains(&verb) || verb == Verb::Protect) {
-            return Err(StandbyError::Protected.into());
         }
         Ok(lifecycle::next(self.phase, verb)?)
     }

@@ -49,6 +49,7 @@ impl Driver {
         let mut plugged = Plugged::default();
         match wanted {
             Some(wanted) => {
+                self.unprotect()?;
                 self.end_copies("the VM's devices were changed");
                 let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
                 let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;
@@ -67,6 +68,7 @@ impl Driver {
     /// Grows a disk and notifies the guest. The VMM must hold the locks.
     pub(crate) fn resize(&mut self, path: &Path, bytes: u64) -> Result<(), VmmError> {
         self.next(Verb::Resize)?;
+        self.unprotect()?;
         self.interrupt_move("a disk was resized");
         let machine = self.owned()?;
         if self.locks.is_none() || machine.gate.is_held(Hold::Lease) {

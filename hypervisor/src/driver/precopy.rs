@@ -24,6 +24,7 @@ impl Driver {
     /// Starts a pre-copy. If one is already running for the same request, returns that one.
     pub(crate) fn pre_copy(&mut self, options: Options) -> Result<Arc<Watched>, VmmError> {
         self.next(Verb::PreCopy)?;
+        self.unprotect_for(options.generation)?;
         let is_it = |job: &&Job| job.options.serves(&options) && !job.is_over();
         if let Some(job) = self.job.as_ref().filter(is_it) {
             return Ok(Arc::clone(&job.watched));

@@ -33,6 +33,8 @@ pub struct StartOptions {
     pub consume: bool,
     /// Leave the guest paused, without running an instruction.
     pub paused: bool,
+    /// Continue the guest from this standby's last sync.
+    pub from_standby: bool,
 }
 
 impl Driver {
@@ -96,6 +98,9 @@ impl Driver {
 
     pub(crate) fn lock(&mut self, epoch: u64, wait: Duration) -> Result<(), VmmError> {
         self.next(Verb::Lock)?;
+        if self.incoming.is_some() && self.locks.is_none() {
+            self.reopen_disks()?;
+        }
         self.ensure_locks(epoch, Purpose::Hold, wait)
     }
 
@@ -237,7 +242,7 @@ impl Driver {
         &mut self,
         epoch: u64,
         wait: Duration,
-        StartOptions { consume, paused }: StartOptions,
+        StartOptions { consume, paused, .. }: StartOptions,
     ) -> Result<Activated, VmmError> {
         let phase = self.next(Verb::Start)?;
         self.check_epoch(epoch)?;

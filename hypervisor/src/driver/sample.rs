@@ -69,6 +69,8 @@ impl Driver {
             "its memory is still being restored"
         } else if self.job.as_ref().is_some_and(|job| !job.is_over()) {
             "a pre-copy is in progress"
+        } else if self.protection.is_some() {
+            "it has a standby"
         } else if self.sample.as_ref().is_some_and(|sample| !sample.over.is_set()) {
             "another sample is in progress"
         } else {

@@ -36,6 +36,7 @@ impl Driver {
         }
         let machine = self.savable()?;
         check_named(&machine)?;
+        self.unprotect()?;
         self.end_copies("the VM is being migrated or saved");
         let identity = self.save_identity(generation)?;
         // Sync the disks before the last rounds, so that less is left to sync while the guest is paused.

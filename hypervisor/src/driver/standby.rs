@@ -8,8 +8,10 @@ use std::sync::mpsc::channel;
 
 use super::disk_files::check_named;
 use super::{Command, Driver, VmmError};
+use crate::devices::block::Backend;
 use crate::direct::Token;
 use crate::lifecycle::Verb;
+use crate::machine::MachineError;
 use crate::nonce::fresh_nonce;
 use crate::snapshot::LoadOptions;
 use crate::standby::{Options, Protection, Report, StandbyError};
@@ -106,6 +108,15 @@ impl Driver {
         Ok(())
     }
 
+    /// Ends the protection for a new pre-copy. A delayed repeat of the pre-copy that seeded the standby must not.
+    pub(super) fn unprotect_for(&mut self, generation: u64) -> Result<(), VmmError> {
+        let seeded_by = self.status_cache.view().protection.generation;
+        if self.protection.is_some() && generation <= seeded_by {
+            return Err(StandbyError::Protected.into());
+        }
+        self.unprotect()
+    }
+
     fn give_up_standby(&mut self, token: NonZeroU64) {
         if self.protection.as_ref().is_some_and(|it| it.token == token)
             && let Err(error) = self.unprotect()
@@ -114,22 +125,34 @@ impl Driver {
         }
     }
 
+    /// On a standby, before it takes the locks: opens its writable disks again. A primary that was shut out has been
+    /// given new file owners, and the storage refuses every descriptor from before that.
+    pub(super) fn reopen_disks(&mut self) -> Result<(), VmmError> {
+        let machine = Arc::clone(self.machine()?);
+        check_named(&machine)?;
+        for old in machine.writable_disks() {
+            let known = old.device.disk();
+            let (_, spec) = machine.plugs.disk_at(known.path()).map_err(MachineError::from)?;
+            let new = machine.plugs.open(&spec);
+            let new = new.and_then(|it| it.with_large_sectors(known.has_large_sectors()));
+            let backend = Backend::new(new.map_err(MachineError::from)?, spec.options.cache);
+            let replaced = machine.plugs.replace_disk(&old, backend, spec);
+            replaced.inspect_err(|_| self.is_spoiled = true)?;
+        }
+        Ok(())
+    }
+
     /// On a standby that holds the locks: stops receiving syncs, and loads the last one if the claim still names it.
-    pub(crate) fn load_standby(&mut self) -> Result<(), VmmError> {
+    pub(super) fn load_standby(&mut self) -> Result<(), VmmError> {
         let phase = self.next(Verb::Load)?;
         let named = self.locks.as_ref().ok_or(VmmError::NotLocked)?.standby()?;
         let received = self.incoming.as_ref().ok_or(StandbyError::Stale)?.hang_up();
         let is_named = |token| named.is_some_and(|it| token == Token::Standby(it));
         let received = received.filter(|it| is_named(it.token)).ok_or(StandbyError::Stale)?;
-        // This VMM may have opened its disks long before the protection began.
         let (machine, name) = (Arc::clone(self.machine()?), Path::new("the standby's state"));
-        let options = LoadOptions { fit: true, host_tsc: false, accept_disks: true };
+        let options = LoadOptions { fit: false, host_tsc: false, accept_disks: true };
         self.is_spoiled = true;
-        let devices = machine.plugs.devices();
         let loaded = machine.load_received(received.sections, name, options)?;
-        if let Some(locks) = self.locks.as_mut().filter(|_| machine.plugs.devices() != devices) {
-            locks.follow(&machine)?;
-        }
         check_named(&machine)?;
         (self.is_spoiled, self.loaded) = (false, Some(loaded.platform));
         self.enter(phase);

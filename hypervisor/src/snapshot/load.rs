@@ -175,6 +175,18 @@ impl Machine {
         })
     }
 
+    /// Checks that this machine and its host could load a standby's state, without changing the machine.
+    pub fn check_received(&self, sections: Vec<Section>) -> Result<(), LoadError> {
+        let path = "the primary's state";
+        let mut sections = Sections::new(Path::new(path), sections);
+        self.check_hardware(&mut sections, path)?;
+        let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
+        let _: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
+        let revision: Option<super::revision::RevisionV1> = take_if_present(&mut sections, None)?;
+        self.check_revision(revision.as_ref(), path)?;
+        self.check_cpu_features(&self.decode(sections, devices, path)?, path)
+    }
+
     /// Decodes and checks all sections, and sets the state of the devices.
     fn load_devices(
         &self,

@@ -48,7 +48,7 @@ pub enum StandbyError {
     NotSeeded,
     #[error("a disk is being moved; protect the VM when the move has ended")]
     Moving,
-    #[error("this is not possible while the VM has a standby; end its protection first")]
+    #[error("this pre-copy has already made a standby, or is older than the one that has")]
     Protected,
     #[error("the standby was given up: {0}")]
     Ended(String),
@@ -59,7 +59,7 @@ pub enum StandbyError {
     Outrun { mib: u64, limit_mib: u64 },
     #[error("the standby is out of date, because the claim does not name it; boot the VM instead")]
     Stale,
-    #[error("protection was ended on request")]
+    #[error("an operation on the VM has ended the syncs")]
     Stopped,
     #[error(transparent)]
     Save(#[from] SaveError),
@@ -84,6 +84,14 @@ pub struct Report {
     pub paused: Duration,
     /// The total time from the start of each sync to its acknowledgement.
     pub took: Duration,
+    pub recent: Rates,
+}
+
+/// Averages over the latest syncs.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Rates {
+    pub latency: Duration,
+    pub bytes_per_s: u64,
 }
 
 /// A running protection. Dropping it ends its thread, but leaves the barrier closed.

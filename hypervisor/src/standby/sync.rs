@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bellwether_memory::{BatchSender, BatchSink, Copier, PreCopyError, StopSignal, collect_dirty};
 use bellwether_statefile::{PAGE_SIZE, Section};
 
-use super::{Options, StandbyError};
+use super::{Options, Rates, StandbyError};
 use crate::direct::SYNC_BYTES_MAX;
 use crate::gate::Hold;
 use crate::machine::Machine;
@@ -25,6 +25,35 @@ const SEND_BYTES: usize = 256 << 10;
 const KEPT_BYTES: usize = 16 << 20;
 /// The standby's timeout grows with the data that can still be in socket buffers or being applied, at this rate.
 const BYTES_PER_MS: u32 = 32 << 10;
+
+/// The period over which the latency and the link's rate are averaged.
+const WINDOW: Duration = Duration::from_secs(2);
+
+/// The syncs since the current averaging period began.
+struct Window {
+    begun: Instant,
+    syncs: u32,
+    bytes: u64,
+    took: Duration,
+}
+
+impl Window {
+    fn new() -> Self {
+        Self { begun: Instant::now(), syncs: 0, bytes: 0, took: Duration::ZERO }
+    }
+
+    /// Counts a sync, and returns the averages if that ends the period.
+    fn add(&mut self, bytes: u64, took: Duration) -> Option<Rates> {
+        (self.syncs, self.bytes, self.took) =
+            (self.syncs + 1, self.bytes + bytes, self.took + took);
+        let elapsed = Some(self.begun.elapsed()).filter(|it| *it >= WINDOW)?;
+        let Self { syncs, bytes, took, .. } = std::mem::replace(self, Self::new());
+        Some(Rates {
+            latency: took / syncs,
+            bytes_per_s: bytes * 1000 / elapsed.as_millis() as u64,
+        })
+    }
+}
 
 /// The batches of pages of one sync.
 #[derive(Default)]
@@ -46,6 +75,7 @@ pub(super) struct Syncer {
     stop: Arc<StopSignal>,
     pages: BatchSender<Staged>,
     resumed_at: Instant,
+    window: Window,
 }
 
 impl Syncer {
@@ -60,7 +90,16 @@ impl Syncer {
             link.abort_on(Arc::clone(&stop));
         }
         let pages = BatchSender::new(Staged::default());
-        Self { machine, seeded, token, options, stop, pages, resumed_at: Instant::now() }
+        Self {
+            machine,
+            seeded,
+            token,
+            options,
+            stop,
+            pages,
+            resumed_at: Instant::now(),
+            window: Window::new(),
+        }
     }
 
     pub fn wait_and_sync(&mut self, status_cache: &StatusCache) -> Result<(), StandbyError> {
@@ -91,11 +130,13 @@ impl Syncer {
         let slowed = self.send(sections, previous_bytes)?;
         machine.gate.barrier.acknowledge();
 
+        let (bytes, took) = (self.pages.sink.0.len() as u64, begun.elapsed());
         let report = &mut status_cache.view().protection;
         report.syncs += 1;
-        report.bytes += self.pages.sink.0.len() as u64;
+        report.bytes += bytes;
         report.paused += paused + slowed;
-        report.took += begun.elapsed();
+        report.took += took;
+        report.recent = self.window.add(bytes, took).unwrap_or(report.recent);
         Ok(())
     }
 

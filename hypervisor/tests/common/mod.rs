@@ -163,7 +163,7 @@ impl Vmm {
         consume: bool,
     ) -> Result<StartReply, Status> {
         let request =
-            StartRequest { epoch, lock_wait_ms, consume_state_file: consume, paused: false };
+            StartRequest { epoch, lock_wait_ms, consume_state_file: consume, ..Default::default() };
         Ok(self.client.start(request).await?.into_inner())
     }
 

@@ -3,8 +3,7 @@
 use bellwether_claim::Claim;
 use bellwether_proto::v1::vmm_standby_client::VmmStandbyClient;
 use bellwether_proto::v1::{
-    LoadStandbyRequest, LockRequest, MigrationTarget, ProtectRequest, StandbyStatus,
-    UnprotectRequest, VmmStatus,
+    LockRequest, MigrationTarget, ProtectRequest, StandbyStatus, StartRequest,
 };
 use bellwether_test_support::wait::wait_for;
 use tonic::transport::Channel;
@@ -20,9 +19,14 @@ async fn client(vmm: &Vmm) -> VmmStandbyClient<Channel> {
     VmmStandbyClient::new(bellwether_vmm::api::connect(&vmm.socket()).await.unwrap())
 }
 
-async fn load(standby: &mut Vmm, epoch: u64) -> Result<VmmStatus, Status> {
+async fn resume(standby: &mut Vmm, epoch: u64) -> Result<(), Status> {
+    let request = StartRequest { epoch, from_standby: true, ..Default::default() };
+    standby.client.start(request).await.map(drop)
+}
+
+async fn take_over(standby: &mut Vmm, epoch: u64) -> Result<(), Status> {
     standby.client.lock(LockRequest { epoch, wait_ms: 10_000 }).await?;
-    Ok(client(standby).await.load_standby(LoadStandbyRequest {}).await?.into_inner())
+    resume(standby, epoch).await
 }
 
 /// The number in the last line of this kind.
@@ -66,9 +70,9 @@ impl Busy {
     /// Lets the standby take over, and asserts that its guest continues after everything that `seen` has shown.
     async fn assert_takes_over(&mut self, mut standby: Vmm, epoch: u64, mut seen: Console) {
         seen.read_to_end().await;
-        load(&mut standby, epoch).await.unwrap();
+        standby.client.lock(LockRequest { epoch, wait_ms: 10_000 }).await.unwrap();
         assert!(self.is_named(), "a takeover that is abandoned can be repeated");
-        standby.start(epoch).await.unwrap();
+        resume(&mut standby, epoch).await.unwrap();
         assert!(!self.is_named());
         self.vmm = standby;
         let mut console = self.vmm.console().await;
@@ -126,8 +130,8 @@ async fn a_standby_does_not_resume_on_a_replaced_disk() {
     busy.protect(1, target, NEVER_MS).await;
     busy.vmm.kill();
     std::fs::rename(disk(busy.path(), "new.raw", 8 * MIB), busy.path().join("disk.raw")).unwrap();
-    assert_refused(load(&mut standby, 2).await, Code::FailedPrecondition, &["disk.raw"]);
-    assert_refused(standby.start(2).await, Code::FailedPrecondition, &["stop this VMM"]);
+    assert_refused(take_over(&mut standby, 2).await, Code::FailedPrecondition, &["disk.raw"]);
+    assert_refused(resume(&mut standby, 2).await, Code::FailedPrecondition, &["not locked"]);
 }
 
 #[tokio::test]
@@ -153,7 +157,7 @@ async fn the_guest_outlives_its_standby_and_a_stale_one_is_refused() {
     let (_current, target) = busy.destination().await;
     busy.protect(3, target, NEVER_MS).await;
     busy.vmm.kill();
-    assert_refused(load(&mut stale, 2).await, Code::Aborted, &["out of date"]);
+    assert_refused(take_over(&mut stale, 2).await, Code::Aborted, &["out of date"]);
     stale.start(2).await.unwrap();
     stale.console().await.wait_for("boot ").await;
     assert!(!busy.is_named());
@@ -164,7 +168,7 @@ async fn a_stop_leaves_the_standby_valid_and_a_shutdown_of_the_guest_does_not() 
     let mut busy = Busy::claimed(4, 1).await;
     let (mut standby, target) = busy.destination().await;
     busy.protect(1, target, NEVER_MS).await;
-    let early = client(&standby).await.load_standby(LoadStandbyRequest {}).await;
+    let early = resume(&mut standby, 2).await;
     assert_refused(early, Code::FailedPrecondition, &["not locked"]);
     let lock = standby.client.lock(LockRequest { epoch: 2, wait_ms: 0 }).await;
     assert_refused(lock, Code::FailedPrecondition, &[]);
@@ -179,24 +183,24 @@ async fn a_stop_leaves_the_standby_valid_and_a_shutdown_of_the_guest_does_not() 
     console.send("poweroff").await;
     console.wait_for("exit poweroff").await;
     busy.vmm.wait_exit().await;
-    assert_refused(load(&mut standby, 3).await, Code::Aborted, &["out of date"]);
+    assert_refused(take_over(&mut standby, 3).await, Code::Aborted, &["out of date"]);
 }
 
 #[tokio::test]
-async fn a_save_needs_the_end_of_the_protection() {
+async fn a_later_pre_copy_ends_the_protection() {
     let mut busy = Busy::claimed(4, 1).await;
     let unseeded = client(&busy.vmm).await.protect(ProtectRequest::default()).await;
     assert_refused(unseeded, Code::FailedPrecondition, &["no pre-copy"]);
     let (_standby, target) = busy.destination().await;
     busy.protect(1, target, NEVER_MS).await;
-    assert_refused(busy.save(2).await, Code::FailedPrecondition, &["has a standby"]);
+    let repeated = busy.request(1);
+    assert_refused(busy.pre_copy(repeated).await, Code::FailedPrecondition, &["made a standby"]);
     busy.vmm.client.abort_pre_copy(AbortPreCopyRequest {}).await.unwrap();
     let syncs = busy.wait_standby(|_| true).await.syncs;
     busy.wait_standby(|it| it.state == "ready" && it.syncs > syncs + 2).await;
-    client(&busy.vmm).await.unprotect(UnprotectRequest {}).await.unwrap();
-    assert!(!busy.is_named());
     let request = busy.request(2);
     wait_phase(&mut busy.pre_copy(request).await.unwrap(), "ready").await;
+    assert!(!busy.is_named());
     let file = busy.save(2).await.unwrap().file.unwrap();
     busy.assert_moves(&file, 2).await;
 }
@@ -217,4 +221,18 @@ async fn a_guest_that_outruns_its_link_is_slowed_and_stays_protected() {
     seen.number("journal").await;
     busy.vmm.kill();
     busy.assert_takes_over(standby, 2, seen).await;
+}
+
+#[tokio::test]
+async fn a_standby_that_could_not_load_the_guest_never_becomes_ready() {
+    let mut busy = Busy::claimed(4, 1).await;
+    let disks = std::mem::take(&mut busy.config.spec().disks);
+    let (_standby, target) = busy.destination().await;
+    busy.config.spec().disks = disks;
+    busy.send(1, target, "ready").await;
+    let request = ProtectRequest { generation: 1, timeout_ms: NEVER_MS, slow_down: true };
+    let refused = client(&busy.vmm).await.protect(request).await;
+    assert_refused(refused, Code::FailedPrecondition, &["1 disks"]);
+    assert!(!busy.is_named());
+    busy.vmm.console().await.number("journal").await;
 }

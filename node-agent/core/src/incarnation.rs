@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, Handover, PausePromise};
+use bellwether_types::{
+    Arbiter, Balloon, Epoch, FencingMethod, Handover, PausePromise, StandbyReport,
+};
 
 use crate::command::{ActivateTimings, SealedState};
 
@@ -101,6 +103,7 @@ pub struct VmmReport {
     pub predecessor: Option<PausePromise>,
     /// How the VMM can be fenced; `None` until it holds a claim.
     pub fencing: Option<FencingMethod>,
+    pub standby: Option<StandbyReport>,
 }
 
 /// One VMM process of one VM.

@@ -1,6 +1,6 @@
 //! Maps an incarnation's phase to the VM state that the agent reports to the controllers.
 
-use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState, VmmReason};
+use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, StandbyReport, VmState, VmmReason};
 
 use crate::incarnation::{Incarnation, Phase, VmmReport, VmmState};
 
@@ -24,9 +24,15 @@ pub struct Observation {
     pub guest_agent: bool,
     pub balloon: Option<Balloon>,
     pub fencing: Option<FencingMethod>,
+    pub standby: Option<StandbyReport>,
 }
 
 impl Observation {
+    /// The part of the observation whose change must be reported at once.
+    pub fn key(&self) -> impl PartialEq + use<> {
+        (self.epoch, self.state, self.reason.clone(), self.standby.as_ref().map(StandbyReport::key))
+    }
+
     /// Whether the guest might keep running after the node's lease expires: the VM is under the lease arbiter, and has
     /// not been observed paused or stopped.
     pub fn outruns_a_lease(&self) -> bool {
@@ -63,6 +69,7 @@ pub fn observe(incarnation: &Incarnation, report: Option<&VmmReport>) -> Observa
         guest_agent: report.is_some_and(|report| report.guest_agent),
         balloon: report.and_then(|report| report.balloon),
         fencing: report.and_then(|report| report.fencing),
+        standby: report.and_then(|report| report.standby.clone()),
     }
 }
 
@@ -146,6 +153,7 @@ mod tests {
             handover: None,
             predecessor: None,
             fencing: None,
+            standby: None,
         }
     }
 

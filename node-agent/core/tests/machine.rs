@@ -98,6 +98,7 @@ impl World {
             handover: None,
             predecessor: None,
             fencing: None,
+            standby: None,
         })
     }
 

@@ -22,6 +22,7 @@ pub enum Details {
     Prepare(Box<Prepare>),
     TakeOver {
         wait: Duration,
+        shut_out: Option<v1::ShutOutTerms>,
     },
     LoadState {
         file: StateFileRef,
@@ -29,7 +30,9 @@ pub enum Details {
     Activate {
         lock_wait: Duration,
         paused: bool,
+        from_standby: bool,
     },
+    Protect(v1::ProtectRequest),
     PreCopy {
         storage: PathBuf,
         checkpoint: bool,
@@ -124,7 +127,7 @@ impl bellwether_agent_steps::Command for Command {
 
     fn lock_wait(&self) -> Duration {
         match self.details {
-            Details::TakeOver { wait } | Details::Activate { lock_wait: wait, .. } => wait,
+            Details::TakeOver { wait, .. } | Details::Activate { lock_wait: wait, .. } => wait,
             _ => Duration::ZERO,
         }
     }

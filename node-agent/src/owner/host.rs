@@ -262,8 +262,10 @@ impl Host for VmHost {
             .map_err(|failure| VmmError::Unreachable(failure.status.message))?;
         let (epoch, lock_wait_ms) = (command.stamped.epoch.0, millis(command.lock_wait()));
         let paused = matches!(command.details, Details::Activate { paused: true, .. });
-        let call =
-            client.start(v1::StartRequest { epoch, lock_wait_ms, consume_state_file, paused });
+        let from_standby = matches!(command.details, Details::Activate { from_standby: true, .. });
+        let request =
+            v1::StartRequest { epoch, lock_wait_ms, consume_state_file, paused, from_standby };
+        let call = client.start(request);
         let reply = self.call(&command.stamped, at_most, call).await?;
         Ok(wire::activate_timings(reply.timings.unwrap_or_default()))
     }
@@ -354,6 +356,11 @@ impl Host for VmHost {
                 grants::withdraw_unused(self, request, &reply)?;
                 self.record(|home| hardware::note_moved(home, request));
                 Done::Other(Reply::Mirrored(reply))
+            }
+            Details::Protect(request) => {
+                let mut client = vmm.standby_client();
+                self.call(order, self.node.allow(CHANGE_MAX), client.protect(*request)).await?;
+                Done::Answer(Answer::Done)
             }
             Details::Receive(ports) => Done::Other(receive::listen(self, order, *ports).await?),
             Details::PreCopy { peer, .. } => {

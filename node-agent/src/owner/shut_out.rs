@@ -14,8 +14,8 @@ use bellwether_lease::promise::{Holder, QuietWatch};
 use bellwether_types::Epoch;
 use tokio::sync::{Mutex, Semaphore};
 
+use super::VmHost;
 use super::files::{on_storage, within};
-use super::{Prepare, VmHost};
 use crate::clock;
 use crate::storage::StorageError;
 use crate::vmm::CallError;
@@ -38,26 +38,26 @@ struct Files {
 }
 
 /// Shuts out the holder of the VM's claim if that holder has stopped writing. Returns true if the holder was shut out.
-/// This must happen before the new VMM opens its disks.
+/// This must happen before the new VMM opens its disks, or before a standby opens them again.
 pub(super) async fn if_quiet(
     host: &VmHost,
     order: &Stamped,
-    prepare: &Prepare,
+    (storage, pause_ms): (&Path, u32),
     storages: &[PathBuf],
     writable: Vec<PathBuf>,
 ) -> Result<bool, Failure> {
-    if !prepare.may_shut_out || storages.is_empty() {
+    if storages.is_empty() {
         return Ok(false);
     }
-    let claim = claim_path(&prepare.storage, host.vm);
+    let claim = claim_path(storage, host.vm);
     let files = Files {
-        root: prepare.storage.clone(),
+        root: storage.to_owned(),
         storages: storages.to_vec(),
         claim: claim.clone(),
         writable,
     };
-    let at_most = Duration::from_millis(prepare.pause_ms.into()) * 2 + WATCH_EXTRA;
-    let quiet = quiet_holder(&files, order.epoch, prepare.pause_ms);
+    let at_most = Duration::from_millis(pause_ms.into()) * 2 + WATCH_EXTRA;
+    let quiet = quiet_holder(&files, order.epoch, pause_ms);
     let watch = async { Ok(tonic::Response::new(quiet.await)) };
     let watched = match host.call(order, at_most, watch).await {
         Ok(watched) => watched.map_err(|failure| failure.status.message),

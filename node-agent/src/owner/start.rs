@@ -97,8 +97,9 @@ impl<'a> Start<'a> {
             disks.filter(|it| !it.read_only).map(|it| it.path.clone()).collect();
         writable.sort();
         writable.dedup();
-        let has_shut_out =
-            shut_out::if_quiet(host, order, self.prepare, &self.by_owner, writable).await?;
+        let terms = (self.prepare.storage.as_path(), self.prepare.pause_ms);
+        let has_shut_out = self.prepare.may_shut_out
+            && shut_out::if_quiet(host, order, terms, &self.by_owner, writable).await?;
         self.prepare.has_shut_out.store(has_shut_out, Ordering::Relaxed);
         Ok(())
     }

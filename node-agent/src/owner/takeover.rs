@@ -1,5 +1,6 @@
 //! Takeover: acquires the locks that prove that no other VMM of this VM can write.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_core::Answer;
@@ -10,7 +11,7 @@ use bellwether_types::{Handover, PausePromise};
 
 use super::files::on_storage;
 use super::host::millis;
-use super::{Command, Reply, VmHost};
+use super::{Command, Details, Reply, VmHost, shut_out};
 
 pub(super) async fn lock(
     host: &VmHost,
@@ -18,6 +19,12 @@ pub(super) async fn lock(
     at_most: Duration,
 ) -> Result<Done<Reply>, Failure> {
     let mut client = host.connection()?.client();
+    if let Details::TakeOver { shut_out: Some(terms), .. } = &command.details {
+        let by_owner = host.node.owner_fencing.by_owner(terms.pause_ms);
+        let disks = terms.disks.iter().map(PathBuf::from).collect();
+        let terms = (Path::new(&terms.storage), terms.pause_ms);
+        shut_out::if_quiet(host, &command.stamped, terms, &by_owner, disks).await?;
+    }
     let request =
         v1::LockRequest { epoch: command.stamped.epoch.0, wait_ms: millis(command.lock_wait()) };
     // Read the claim's write counter in a separate task, so that a successful takeover does not wait for the read.

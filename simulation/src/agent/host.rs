@@ -9,6 +9,7 @@ use bellwether_agent_core::{
     Stamped, VmmReport,
 };
 use bellwether_agent_steps::{Done, Failure, Host, Verb, VmmError, Witnessed};
+use bellwether_core::fencing::shut_out::Terms;
 use bellwether_types::{Arbiter, Epoch, StateFileRef, VmId};
 use futures::future::Either;
 
@@ -96,6 +97,19 @@ impl VmHost {
 
     async fn within<T>(&self, at_most: Nanos, what: impl Future<Output = T>) -> Option<T> {
         within(&self.agent.world.kernel, self.agent.host(), at_most, what).await
+    }
+
+    async fn shut_out(&self, epoch: Epoch, terms: Terms, disk: &str) {
+        let agent = &self.agent;
+        if agent.world.cluster.has_ownership(agent.node)
+            && terms.pause_ms != 0
+            && terms.may_shut_out
+        {
+            // Even if this times out, a change of the files' owner that was already sent still takes effect.
+            let _takeover_tells = self
+                .within(STORAGE_MAX, agent.shut_out((self.vm, disk), epoch, terms.pause_ms))
+                .await;
+        }
     }
 
     async fn remove_files(
@@ -269,11 +283,7 @@ impl Host for VmHost {
         }
         let pause_ms =
             if agent.world.cluster.has_ownership(agent.node) { terms.pause_ms } else { 0 };
-        if pause_ms != 0 && terms.may_shut_out {
-            // Even if this times out, a change of the files' owner that was already sent still takes effect.
-            let _takeover_tells =
-                self.within(STORAGE_MAX, agent.shut_out((vm, &disk), epoch, pause_ms)).await;
-        }
+        self.shut_out(epoch, terms, &disk).await;
         let record = Record {
             home: epoch,
             epoch,
@@ -391,6 +401,9 @@ impl Host for VmHost {
         order: &AgentCommand,
         at_most: Duration,
     ) -> Result<Done<CommandReply>, Failure> {
+        if let Details::TakeOver { shut_out: Some((terms, disk)), .. } = &order.details {
+            self.shut_out(order.stamped.epoch, *terms, disk).await;
+        }
         let call = VmmCall::Lock { epoch: order.stamped.epoch, wait_ms: order.details.wait_ms() };
         match self.call(call, nanos(at_most), Some(&order.stamped)).await {
             Ok(VmmReply::Status(report)) => Ok(Done::Answer(Answer::TakenOver {
@@ -427,7 +440,8 @@ impl Host for VmHost {
     ) -> Result<ActivateTimings, VmmError> {
         let (epoch, wait_ms) = (order.stamped.epoch, order.details.wait_ms());
         let paused = matches!(order.details, Details::Activate { paused: true, .. });
-        let call = VmmCall::Start { epoch, wait_ms, consume, paused };
+        let from_standby = matches!(order.details, Details::Activate { from_standby: true, .. });
+        let call = VmmCall::Start { epoch, wait_ms, consume, paused, from_standby };
         self.call(call, nanos(at_most), Some(&order.stamped)).await?;
         Ok(ActivateTimings::default())
     }
@@ -454,7 +468,7 @@ impl Host for VmHost {
         self.call(call, nanos(at_most), Some(order)).await.map(drop)
     }
 
-    /// Forwards a disk move or a pre-copy to the VMM. The simulated agent waits for a pre-copy to end, whereas the real
+    /// Forwards a command to the VMM. The simulated agent waits for a pre-copy to end, whereas the real
     /// agent's task for the VM hands its VMM connection to the caller and continues.
     ///
     /// A prefetch command is checked but not executed, because no invariant depends on it.
@@ -466,6 +480,9 @@ impl Host for VmHost {
             }
         }
         let generation = order.stamped.task;
+        if order.details == Details::Protect {
+            self.call(VmmCall::Protect { generation }, CHANGE_MAX, Some(&order.stamped)).await?;
+        }
         if let Details::PreCopy { may_give_up, to } = order.details
             && let VmmReply::Copied(copied) = self
                 .call(

@@ -338,7 +338,7 @@ impl Agent {
 
     pub fn post(&self, vm: VmId, observation: Option<Observation>) {
         let mut board = self.board.borrow_mut();
-        let key = |it: &Observation| (it.epoch, it.state, it.reason.clone());
+        let key = Observation::key;
         let new = observation.as_ref().map(key);
         let old = match observation {
             Some(observation) => board.insert(vm, observation),

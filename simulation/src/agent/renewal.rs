@@ -80,6 +80,7 @@ impl Renewal {
             memory_total_bytes: seen.memory_total_bytes,
             guest_agent: seen.guest_agent,
             balloon: seen.balloon,
+            standby: seen.standby.clone(),
         };
         board.iter().map(report).collect()
     }

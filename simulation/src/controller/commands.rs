@@ -13,7 +13,7 @@ use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
 use bellwether_core::tasks::task::{Measures, Retry};
 use bellwether_core::vm::hardware::Plugged;
 use bellwether_core::vm::state_file;
-use bellwether_core::{Attempt, StepEvent, Task, Vm};
+use bellwether_core::{Attempt, StepEvent, Task, TaskKind, Vm};
 use bellwether_types::{Epoch, FenceProof, Handover, NodeId, PreCopy, StateFileRef, TaskId, VmId};
 
 use super::lead::Leadership;
@@ -30,6 +30,7 @@ pub struct Commands {
     controller: This,
     term: u64,
     task: TaskId,
+    kind: TaskKind,
     via: Via,
     is_for_switchover: bool,
     vm_id: VmId,
@@ -54,8 +55,11 @@ impl Agents for Commands {
         Ok(false)
     }
 
-    async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
-        let details = Details::TakeOver { wait_ms: self.controller.world.timing.lock_wait_ms };
+    async fn take_over(&self, attempt: Attempt, terms: Option<Terms>) -> Result<Locks> {
+        let details = Details::TakeOver {
+            wait_ms: self.controller.world.timing.lock_wait_ms,
+            shut_out: terms.zip(Some(disk_of(self.vm()?))),
+        };
         Ok(match self.ask(attempt, What::TakeOver, details).await? {
             // The simulated takeover does not watch the claim for writes, so it always reports the holder as alive.
             CommandReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
@@ -77,7 +81,8 @@ impl Agents for Commands {
         if let Some(attempt) = load_at {
             self.ask(attempt, What::LoadAhead, Details::Plain).await?;
         }
-        let may_give_up = self.vm()?.rules.pre_copy == PreCopy::GiveUp;
+        let may_give_up =
+            self.vm()?.rules.pre_copy == PreCopy::GiveUp && self.kind != TaskKind::Protect;
         let to = load_at.filter(|_| self.via == Via::Network);
         let details = Details::PreCopy { may_give_up, to };
         let CommandReply::Copied(copied) = self.ask(of(source), What::PreCopy, details).await?
@@ -121,8 +126,9 @@ impl Agents for Commands {
 
     async fn activate(&self, attempt: Attempt, file: Option<&StateFileRef>) -> Result<StepEvent> {
         let wait_ms = lock_wait_ms(&self.controller.world.timing, file);
-        let paused = file.is_some() && self.vm()?.stays_paused();
-        let details = Details::Activate { wait_ms, paused };
+        let paused = self.vm()?.starts_paused(attempt, file.is_some());
+        let details =
+            Details::Activate { wait_ms, paused, from_standby: self.vm()?.is_standby(attempt) };
         let what = What::Activate { hash: file.map(|file| file.hash) };
         match self.send_command(attempt, what, details).await {
             Ok(_) => Ok(StepEvent::Activated { measures: Measures::new() }),
@@ -176,6 +182,10 @@ impl Agents for Commands {
         }
     }
 
+    async fn protect(&self, primary: &Runner) -> Result<()> {
+        self.ask(of(primary), What::Adjust, Details::Protect).await.map(drop)
+    }
+
     /// Simulates a hotplug. The agent checks the command but does nothing, because the simulated VMM has no devices.
     async fn plug(&self, runner: &Runner, _: bool) -> Result<StepEvent> {
         self.ask(of(runner), What::Adjust, Details::Plain).await?;
@@ -209,6 +219,7 @@ impl Commands {
             controller: Rc::clone(this),
             term: *term,
             task: task.id,
+            kind: task.kind,
             via: task.via,
             is_for_switchover: task.is_for_switchover(),
             vm_id: task.vm,

@@ -69,6 +69,7 @@ fn vm_tasks() -> Vec<(TaskKind, How)> {
         Checkpoint => How::Requests(&[take_checkpoint]),
         DeleteCheckpoint => How::Requests(&[take_checkpoint, delete_checkpoint]),
         MoveDisk => in_file!("disk-move"),
+        Protect => in_file!("protect"),
     })
 }
 

@@ -42,6 +42,8 @@ impl fmt::Display for Request {
             Self::Show { vm } => write!(f, "bell vm show {vm}"),
             Self::Pause { vm } => write!(f, "bell vm pause {vm}"),
             Self::Resume { vm } => write!(f, "bell vm resume {vm}"),
+            Self::Protect { vm, is_on: true } => write!(f, "bell vm protect {vm}"),
+            Self::Protect { vm, is_on: false } => write!(f, "bell vm unprotect {vm}"),
             Self::Cancel { vm } => write!(f, "bell task cancel {vm}"),
             Self::SetVm { vm, rules, size } => write!(f, "bell vm set {vm}{size}{rules}"),
             Self::Drain { node } => write!(f, "bell node drain n{node}"),

@@ -313,9 +313,10 @@ fn vm_request(verb: &str, words: &mut Words<'_>, known: &mut Known) -> Result<Re
         "show" => Ok(Request::Show { vm }),
         "pause" => Ok(Request::Pause { vm }),
         "resume" => Ok(Request::Resume { vm }),
+        "protect" | "unprotect" => Ok(Request::Protect { vm, is_on: verb == "protect" }),
         other => Err(format!(
             "`bell vm {other}` is not simulated; supported: create, set, start, stop, shutdown, \
-             migrate, save, restore, discard, disk move, delete, show, pause, resume"
+             migrate, save, restore, discard, disk move, delete, show, pause, resume, protect, unprotect"
         )),
     }
 }

@@ -29,7 +29,7 @@ impl Vmm {
         vmms.next().map(|(process, _)| *process).ok_or_else(unreachable)
     }
 
-    fn can_reach(&self, peer: ProcId) -> bool {
+    pub(super) fn can_reach(&self, peer: ProcId) -> bool {
         self.world.net.can_reach(self.host(), Address::Vmm(peer))
     }
 

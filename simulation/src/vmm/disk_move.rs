@@ -60,7 +60,10 @@ impl Vmm {
         let has_ended = self.state.borrow().disk.ended.contains(&to);
         match (verb, moving) {
             (MoveVerb::Copy { .. }, _) if has_ended => return Err(refused("the move has ended")),
-            (MoveVerb::Copy { .. }, None) => self.begin_move(to).await?,
+            (MoveVerb::Copy { .. }, None) => {
+                self.unprotect().await?;
+                self.begin_move(to).await?;
+            }
             (MoveVerb::Copy { .. }, Some(moving)) => return self.finish_copy(moving).await,
             (MoveVerb::Switch, _) if is_switched => {}
             (MoveVerb::Switch, _) if has_ended => return Err(refused("the move has ended")),

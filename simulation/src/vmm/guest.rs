@@ -92,7 +92,7 @@ pub(super) async fn guest(this: This) {
         }
         // Check the lease before each submission.
         let permitted = matches!(this.enforce(), LeaseValidity::Valid { .. });
-        if permitted && !this.state.borrow().broken && !this.holds_disk() {
+        if permitted && !this.state.borrow().broken && !this.holds_disk() && this.sync() {
             this.check_deadline();
             write(&this).await;
         }

@@ -121,18 +121,19 @@ impl Vmm {
         Ok((next, at))
     }
 
-    /// Durably clears the handover from the claim, before the guest's first instruction. The same write records this
-    /// runner's pause promise. A runner with a promise writes even if there is no handover: that write models the real
-    /// VMM's check of the claim's owner.
+    /// Durably clears the handover and the standby from the claim, before the guest's first instruction. The same
+    /// write records this runner's pause promise. A runner with a promise writes even if there is nothing to clear: that
+    /// write models the real VMM's check of the claim's owner.
     pub(super) async fn consume_handover(&self) -> Result<(), Status> {
-        let known = self.state.borrow().locks.as_ref().and_then(|locks| locks.slot.handover);
+        let slot = self.state.borrow().locks.as_ref().map(|locks| locks.slot);
+        let is_marked = slot.is_some_and(|it| it.handover.is_some() || it.standby.is_some());
         let promises = self.state.borrow().pause_ms != 0;
         self.state.borrow_mut().has_promised = promises;
-        if known.is_some() || promises { self.record_handover(None).await } else { Ok(()) }
+        if is_marked || promises { self.record_handover(None).await } else { Ok(()) }
     }
 
     pub(super) async fn record_handover(&self, handover: Option<Handover>) -> Result<(), Status> {
-        self.in_turn(self.rewrite(|slot| Slot { handover, ..slot })).await
+        self.in_turn(self.rewrite(|slot| Slot { handover, standby: None, ..slot })).await
     }
 
     /// Applies `change` to our claim record, and writes the result into the claim file's inactive slot.

@@ -11,6 +11,7 @@ mod guest;
 mod lapse;
 mod locks;
 mod promise;
+mod standby;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -99,6 +100,7 @@ struct State {
     sealed: Option<(StateFileRef, u64)>,
     /// For a pre-copy over the network: the number of the save that it prepares, and the VMM that received it.
     peer: Option<(u64, ProcId)>,
+    standby: standby::Syncs,
 }
 
 struct Vmm {
@@ -148,6 +150,7 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         consume: false,
         sealed: None,
         peer: None,
+        standby: standby::Syncs::default(),
     };
     let vmm = Rc::new(Vmm {
         world: Rc::clone(world),
@@ -280,13 +283,17 @@ impl Vmm {
                 Ok(VmmReply::Status(self.report()))
             }
             VmmCall::Load { file } => self.load(file).await,
-            VmmCall::Start { epoch, wait_ms, consume, paused } => {
+            VmmCall::Start { epoch, wait_ms, consume, paused, from_standby } => {
+                if from_standby && self.state.borrow().phase == Phase::Created {
+                    self.load_standby().await?;
+                }
                 self.start(epoch, wait_ms, consume, paused).await
             }
             VmmCall::Pause => self.pause(true).await,
             VmmCall::Resume => self.pause(false).await,
             VmmCall::Save { generation } => self.save(generation).await,
             VmmCall::MoveDisk { to, verb } => self.move_disk(to, verb).await,
+            VmmCall::Protect { generation } => self.protect(generation).await,
             VmmCall::HandOver => self.hand_over().await,
             VmmCall::Shutdown => self.shutdown(),
             VmmCall::PreCopy { .. } | VmmCall::Stop | VmmCall::Status => Ok(VmmReply::Done),
@@ -540,6 +547,7 @@ impl Vmm {
         generation: u64,
     ) -> Result<VmmReply, Status> {
         let (dirty, bandwidth) = (self.world.dirty_mib_s(self.vm), BANDWIDTH_MIB_S);
+        self.unprotect_for(generation).await?;
         let mut left = bandwidth;
         for round in 0..ROUNDS_MAX {
             self.next(Verb::PreCopy)?;
@@ -572,6 +580,7 @@ impl Vmm {
         let phase = self.next(Verb::Save)?;
         self.interrupt_move()?;
         self.take_back().await?;
+        self.unprotect().await?;
         if let Some((file, sealed)) = self.state.borrow().sealed.clone() {
             return if sealed == generation {
                 Ok(VmmReply::Saved { file })
@@ -709,6 +718,7 @@ impl Vmm {
             sealed,
             handover: state.locks.as_ref().and_then(|locks| locks.slot.handover),
             predecessor: state.locks.as_ref().and_then(|locks| locks.slot.promise),
+            standby: state.standby.report.clone(),
             fencing: (state.pause_ms != 0).then_some(FencingMethod::Ownership),
         }
     }

@@ -59,6 +59,7 @@ mod security;
 mod setup;
 mod shutdown;
 mod stalled_console;
+mod standby;
 mod state_files;
 mod storage_full;
 mod tasks;

@@ -25,7 +25,7 @@ const SOON: Duration = Duration::from_secs(30);
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
     HostManagedCeph HostFaults MemberDiagnostics \
-    HostRecovery HostScreens Peers Presence Raft SiteLink Vmm VmmUsage";
+    HostRecovery HostScreens HostStandbys Peers Presence Raft SiteLink Vmm VmmStandby VmmUsage";
 
 /// The callers that are allowed for each RPC. `pool` stands for an administrator of one pool. The table is deliberately
 /// not derived from the `.proto` files.
@@ -55,7 +55,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "operator admin",
         "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload GetUpload SetFirewall
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
-        RunRecoveryPlan PlanImport ValidateLive",
+        RunRecoveryPlan PlanImport PlanStandby ValidateLive",
     ),
     ("operator admin pool", "Vnc Screenshot SendKeys"),
     ("viewer operator admin", "PlanBalance"),

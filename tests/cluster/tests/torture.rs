@@ -12,3 +12,8 @@ fn migration_torture_passes_for_thirty_seconds() -> Result<()> {
     ensure!(rounds > 1, "only {rounds} rounds");
     Ok(())
 }
+
+#[tokio::test]
+async fn no_single_fault_reboots_a_guest_with_a_standby() -> Result<()> {
+    torture::standby::run(20_270_101, 10).await
+}

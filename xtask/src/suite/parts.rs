@@ -47,6 +47,7 @@ const PARTS: &[Part] = &[
     Part("soak", WithKvm, Xtask(&["soak --minutes 20"])),
     Part("torture-backup", WithKvm, Xtask(&["torture backup"])),
     Part("torture-migrate", WithKvm, Xtask(&["torture migrate"])),
+    Part("torture-standby", WithKvm, Xtask(&["torture standby"])),
     Part("torture-dr-source", WithKvm, Xtask(&[
         "torture dr --step dr.send", "torture dr --step dr.switchover", "torture dr --step dr.leaving",
     ])),

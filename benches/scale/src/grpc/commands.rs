@@ -61,6 +61,7 @@ impl Host {
             memory_total_bytes: 0,
             guest_agent: false,
             balloon: None,
+            standby: None,
             fencing: None,
         };
         self.node.status_cache.post(vm, Some(observation));

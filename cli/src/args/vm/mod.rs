@@ -8,6 +8,7 @@ mod monitor;
 mod profile;
 mod screen;
 mod select;
+mod standby;
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ pub use self::monitor::*;
 pub use self::profile::*;
 pub use self::screen::*;
 pub use self::select::*;
+pub use self::standby::*;
 use super::{ExportArgs, QuarantineArgs, SetArgs, VmFirewallArgs, VmImportArgs};
 use crate::parse;
 
@@ -38,7 +40,7 @@ pub enum VmCommand {
     /// cpu_weight, cpu_limit, cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
     /// (each with size, storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops,
     /// burst_ms, slot, bus, sector_bytes), nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot, model),
-    /// os, cdrom, cdrom2, disk_bus, machine_revision, max_vcpus, max_memory, clock_offset_minutes, monitor (command,
+    /// os, cdrom, cdrom2, disk_bus, machine_revision, max_vcpus, max_memory, clock_offset_minutes, fault_tolerance, monitor (command,
     /// interval, failures, start_period, restart, delays_dependents) and hardware (machine, firmware, secure_boot,
     /// display, boot_order, tpm, hyperv). Options on the command line override the file.
     #[command(after_help = "Examples:\n  \
@@ -166,6 +168,12 @@ pub enum VmCommand {
         #[arg(long)]
         dry_run: bool,
     },
+    Protect(ProtectArgs),
+    /// Turn a VM's fault tolerance off, and remove its standby
+    ///
+    /// The guest keeps running. If its host fails, the VM boots again on another node.
+    #[command(after_help = "Example:\n  bell vm unprotect db")]
+    Unprotect(VmName),
     /// Suspend a VM to the shared storage and free its resources on the node
     ///
     /// Writes the VM's memory and device state to a state file. `bell vm restore` resumes the VM from that file.

@@ -184,7 +184,7 @@ impl VmChange {
         let on = (cluster, what, &Subject::Vm(name.clone()));
         let VmChange { edit, changes, mut hardware, devices, pool } = self;
         let is_revised = hardware.needs_revisions()
-            || edit.monitor.is_some()
+            || vm::resolve::is_revised(&edit)
             || devices.add_disks.iter().any(|it| it.sector_bytes > 512);
         vm::resolve::require_revisions(cluster, is_revised).await?;
         if let Some(pool) = pool {

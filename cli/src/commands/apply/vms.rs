@@ -126,6 +126,8 @@ fn summary(draft: &Draft) -> Vec<String> {
     );
     let monitor = draft.edit.iter().flat_map(|edit| &edit.monitor);
     lines.extend(monitor.map(|it| format!("monitor: {}", it.command())));
+    let fault_tolerance = draft.edit.iter().flat_map(|edit| &edit.fault_tolerance);
+    lines.extend(fault_tolerance.map(|it| format!("fault_tolerance: {it}")));
     lines
 }
 
@@ -233,6 +235,7 @@ fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v
         vm.tags.keys().filter(|it| !wanted.set_tags.contains_key(*it)).cloned().collect();
     let heartbeat_s = wanted.heartbeat_restart_s.unwrap_or(0);
     let cpu_limit = wanted.cpu_limit_percent.unwrap_or(0);
+    let or_off = |word: &str| if word.is_empty() { "off" } else { word }.to_owned();
     v1::EditVmRequest {
         remove_tags,
         monitor: monitor(wanted.monitor, vm, found),
@@ -246,6 +249,11 @@ fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v
         ),
         heartbeat_restart_s: found.of("heartbeat_restart", vm.heartbeat_restart_s, heartbeat_s),
         cpu_weight: found.of("cpu_weight", vm.cpu_weight, wanted.cpu_weight.unwrap_or(0)),
+        fault_tolerance: found.of(
+            "fault_tolerance",
+            or_off(&vm.fault_tolerance),
+            or_off(&wanted.fault_tolerance.unwrap_or_default()),
+        ),
         cpu_limit_percent: found.of("cpu_limit", vm.cpu_limit_percent, cpu_limit),
         ..Default::default()
     }

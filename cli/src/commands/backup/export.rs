@@ -127,7 +127,7 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
     #[rustfmt::skip]
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, heartbeat_restart_s, networks, disks, cpu_weight, cpu_limit_percent,
-        monitor,
+        monitor, fault_tolerance,
         // A specification file cannot express these fields.
         values: _, quarantined: _, quarantine_allow: _, pending: _, other_pending: _, forwards: _, cdrom: _,
         second_cdrom: _,
@@ -170,6 +170,7 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
         ("heartbeat_restart", json!((*heartbeat_restart_s > 0).then_some(heartbeat))),
         ("cpu_weight", json!(cpu_weight)),
         ("monitor", json!(monitor.as_ref().map(monitor_entry))),
+        ("fault_tolerance", json!(fault_tolerance)),
         ("cpu_limit", json!((*cpu_limit_percent > 0).then_some(cpu_limit))),
     ] {
         file[key] = value;

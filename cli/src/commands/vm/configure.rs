@@ -94,8 +94,11 @@ pub async fn cdrom(session: &Session<'_>, command: CdromCommand) -> Result<(), F
     conclude(session, cluster, set_hardware(cluster, vm, hardware).await?).await
 }
 
-async fn edit_vm(cluster: &Cluster, request: v1::EditVmRequest) -> Result<v1::VmReply, Failure> {
-    resolve::require_revisions(cluster, request.monitor.is_some()).await?;
+pub(super) async fn edit_vm(
+    cluster: &Cluster,
+    request: v1::EditVmRequest,
+) -> Result<v1::VmReply, Failure> {
+    resolve::require_revisions(cluster, resolve::is_revised(&request)).await?;
     let call = async |mut client: Machines| client.edit_vm(request.clone()).await;
     cluster
         .change(&format!("change VM {}", request.vm), &Subject::Vm(request.vm.clone()), call)

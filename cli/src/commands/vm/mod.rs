@@ -9,6 +9,7 @@ mod list;
 mod power;
 pub(super) mod resolve;
 mod screen;
+mod standby;
 
 use bellwether_proto::v1;
 use serde_json::{Value, json};
@@ -61,6 +62,8 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         VmCommand::Migrate { vms, to, via, .. } => {
             power::run(session, &vms, Verb::Migrate { to, via }).await
         }
+        VmCommand::Protect(args) => standby::protect(session, args).await,
+        VmCommand::Unprotect(name) => standby::unprotect(session, &name.vm).await,
         VmCommand::Save { vms, compress } => {
             power::run(session, &vms, Verb::Save { compress }).await
         }

@@ -68,14 +68,19 @@ pub async fn create_request(
         arbiter: draft.arbiter.map(|arbiter| arbiter.to_string()).unwrap_or_default(),
         pool: draft.pool.clone().unwrap_or_default(),
     };
-    let has_monitor = draft.edit.as_ref().is_some_and(|it| it.monitor.is_some());
-    require_revisions(cluster, request.needs_revisions() || has_monitor).await.map(|()| request)
+    let are_used = request.needs_revisions() || draft.edit.as_ref().is_some_and(is_revised);
+    require_revisions(cluster, are_used).await.map(|()| request)
+}
+
+/// Whether an edit has a setting that release 0.2 lacks.
+pub fn is_revised(edit: &v1::EditVmRequest) -> bool {
+    edit.monitor.is_some() || !matches!(edit.fault_tolerance(), "" | "off")
 }
 
 /// Refuses settings that a leader of release 0.2 would silently ignore.
 pub async fn require_revisions(cluster: &Cluster, are_used: bool) -> Result<(), Failure> {
     if are_used && crate::commands::access::current_session(cluster).await?.cluster_version < 3 {
-        let message = "--os, Secure Boot, monitors and machine revisions need cluster version 3";
+        let message = "--os, Secure Boot, monitors, fault tolerance and machine revisions need cluster version 3";
         return Err(Failure::new(Exit::Conflict, message).remedy("upgrade all controllers"));
     }
     Ok(())

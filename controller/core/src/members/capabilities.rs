@@ -13,6 +13,7 @@ use bellwether_types::{BootId, NodeId};
 
 use crate::command::{Change, Outcome};
 use crate::state::{Node, Place, State, Vm};
+use crate::tasks::task::Attempt;
 
 impl Vm {
     /// A capability that the node lacks, but needs in order to resume this VM's memory or to finish its instant
@@ -39,6 +40,11 @@ impl Vm {
             Place::Sealed { .. } => true,
             Place::Stopped | Place::Revoked(_) => false,
         }
+    }
+
+    /// Whether an attempt must leave the guest paused. `resumes` says whether it has loaded sealed state.
+    pub fn starts_paused(&self, attempt: Attempt, resumes: bool) -> bool {
+        (resumes && self.stays_paused()) || (self.paused && self.is_standby(attempt))
     }
 
     /// Whether the VM was paused when its migration began. The VMM that loads its memory must then not run the guest.

@@ -41,10 +41,11 @@ pub enum Protection {
     Failover,
     Backup,
     Replication,
+    Standby,
 }
 
 impl Protection {
-    pub const ALL: [Self; 3] = [Self::Failover, Self::Backup, Self::Replication];
+    pub const ALL: [Self; 4] = [Self::Failover, Self::Backup, Self::Replication, Self::Standby];
 
     /// The action that this protection stands for, worded to complete "VM web is not ready to …".
     pub const fn action(self) -> &'static str {
@@ -52,6 +53,7 @@ impl Protection {
             Self::Failover => "fail over",
             Self::Backup => "be restored from a backup",
             Self::Replication => "start at the recovery site",
+            Self::Standby => "continue on a standby",
         }
     }
 }
@@ -123,7 +125,7 @@ pub enum ReadinessChange {
     NoteFindings {
         findings: Vec<Finding>,
     },
-    /// Raises events about one kind of protection: failover, backup or replication. `lost` has the VMs for which it
+    /// Raises events about one kind of protection. `lost` has the VMs for which it
     /// would now fail, with the reasons, and `regained` those for which it works again. The VMs in `ended` are
     /// forgotten without an event.
     Announce {

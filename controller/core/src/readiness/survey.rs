@@ -92,9 +92,12 @@ impl NodeLossPlan {
                 break;
             }
             for vm in free {
-                let to = choose(&planner, vm, host, &tried);
+                let standby = vm.standby.as_ref().map(|it| it.vmm.node);
+                let to = standby.map_or_else(|| choose(&planner, vm, host, &tried), Ok);
                 if let Ok(to) = to {
-                    planner.take(to, vm);
+                    if standby.is_none() {
+                        planner.take(to, vm);
+                    }
                     placed.insert(vm.id);
                 }
                 plan(vm, to);

@@ -13,9 +13,10 @@ use crate::config::Timing;
 use crate::fencing::storage_access;
 use crate::observe::{Observed, Seen};
 use crate::saga::transition::{is_due, is_from_another_clock};
+use crate::standby;
 use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
 use crate::tasks::actor::Actor;
-use crate::tasks::task::{Step, TaskKind, TaskRequest};
+use crate::tasks::task::{Attempt, Step, TaskKind, TaskRequest};
 
 pub(crate) use moves::why_not_enforced;
 pub(crate) use moves::{too_fast, why_it_stays};
@@ -53,6 +54,7 @@ pub fn plan(
     changes.extend(observed.held().filter_map(|(node, vm, why)| held(state, node, vm, why)));
     changes.extend(crate::maintenance::shutdown::plan(state, now));
     changes.extend(moves::moves(state, timing, now));
+    changes.extend(standby::plan::changes(state, observed, timing, now));
     changes.extend(crate::network::gateway_moves(state, now));
     changes.extend(placing::placements(state, observed, now));
     changes
@@ -163,7 +165,9 @@ fn needed(
             }
             false => ended(observed, vm, runner, leading_since, now).then(|| {
                 let node = state.node_name(runner.node);
-                Need::new(TaskKind::Settle, format!("{node} reports that its VMM has exited"))
+                let continues = standby::plan::continues(observed, vm);
+                let kind = if continues { TaskKind::Failover } else { TaskKind::Settle };
+                Need::new(kind, format!("{node} reports that its VMM has exited"))
             }),
         },
         Place::Revoked(runner) => Some(Need::new(TaskKind::Failover, loss(state, runner))),
@@ -289,5 +293,5 @@ pub(crate) fn is_expected(state: &State, node: NodeId, vm: VmId, epoch: Epoch) -
         Step::ClaimBack { source, sealed, .. } => source.node == node && *sealed == epoch,
         _ => false,
     });
-    placed || attempted || letting_go
+    placed || attempted || letting_go || vm.is_standby(Attempt { node, epoch })
 }

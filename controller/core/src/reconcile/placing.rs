@@ -11,9 +11,9 @@ use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
 use crate::placement::planner::{PlacementRequest, Planner, urgency};
 use crate::saga::transition::is_due;
-use crate::saga::{is_known, needs_node, without_placement};
+use crate::saga::{chosen_standby, is_known, needs_node, without_placement};
 use crate::state::{Place, State, Vm};
-use crate::tasks::task::{StepEvent, Task};
+use crate::tasks::task::{StepEvent, Task, TaskKind};
 
 pub(super) fn placements(state: &State, observed: &Observed, now: u64) -> Vec<Change> {
     let all = state.active_tasks().filter_map(|task| with_vm(state, task));
@@ -59,8 +59,13 @@ fn place<'a>(
     task: &'a Task,
     vm: &'a Vm,
 ) -> Option<Change> {
+    if let Some(event) = chosen_standby(state, vm) {
+        return Some(Change::Advance { task: task.id, step_no: task.step_no, event });
+    }
     let request = PlacementRequest::of(task, vm);
-    let former = state.former_node(vm).filter(|_| request.wanted.is_none());
+    let former = state
+        .former_node(vm)
+        .filter(|_| request.wanted.is_none() && task.kind != TaskKind::Protect);
     let former = former.filter(|it| {
         planner.choose(&PlacementRequest { wanted: Some(*it), ..request.clone() }).is_ok()
     });

@@ -167,6 +167,7 @@ impl State {
             (task.outcome, task.ended_at) = (Some(Err(INTERRUPTED.into())), at);
             task.step_no += 1;
         }
+        vm.standby = None;
         let mut lost = Vec::new();
         if let Some(spec) = &verdict.spec {
             vm.spec = vm.spec_of(spec);

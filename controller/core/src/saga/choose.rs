@@ -27,6 +27,9 @@ impl Transition<'_> {
                 Next::Step(Step::Purge(node))
             }
             StepEvent::Chosen { node } => {
+                if let Some(next) = self.turn_to_standby() {
+                    return next;
+                }
                 let attempt = Attempt { node, epoch: self.vm.next_epoch() };
                 if matches!(self.vm.place, Place::Stopped | Place::Revoked(_)) {
                     self.vm.to_show = self.state.plan_cpu_features(&self.vm.spec, node);
@@ -77,6 +80,9 @@ impl Transition<'_> {
         if self.task.kind.only_removes() {
             return Next::Later(reason);
         }
+        if self.task.kind == TaskKind::Protect {
+            return self.give_up_standby(reason);
+        }
         // Forget which nodes have failed, so that the next round tries all of them again.
         self.task.tried.clear();
         let named = self.task.wanted.is_some();
@@ -109,6 +115,12 @@ impl Transition<'_> {
         self.say_proof(&proof);
         self.vm.last_proof = Some(proof.clone());
         self.task.proof = Some(proof);
+        // A standby needs the locks even so, to read in the claim whether it is current.
+        if self.vm.desired == Desired::Running
+            && let Some(next) = self.turn_to_standby()
+        {
+            return next;
+        }
         // The old runner is proven gone, so what follows is an ordinary start.
         self.vm.place = Place::Stopped;
         if self.comes_back() {

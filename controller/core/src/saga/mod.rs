@@ -21,6 +21,7 @@
 //!   discard:   place Stopped at once; Purge --> done                plug:   Plug --> done
 //!   checkpoint: PreCopy --> Checkpoint --> done (VM keeps running)  its deletion: Purge --> done
 //!   disk move: CopyDisk --> SettleDisk --> next disk, or done (see `crate::storage::disk_move`)
+//!   protect:   Prepare --> PreCopy --> Protect --> done (see `crate::standby`, also for the failover to a standby)
 //!   revert to a checkpoint: place Sealed at once; Prepare --> BringBack --> Load --> Activate --> done
 //! ```
 //!
@@ -121,6 +122,9 @@ pub(crate) use self::proof_only::without_placement;
 pub(crate) use self::suspended::is_stranded;
 pub use self::unresumed::held_with;
 
+/// How many nodes one task tries for a standby. The fault may lie with the primary, and each attempt copies all memory.
+const STANDBY_NODES_MAX: usize = 3;
+
 /// The next action of the executor of a task.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
@@ -187,6 +191,8 @@ pub enum Action {
         runner: Runner,
         ask: bool,
     },
+    /// Have the runner begin its syncs with the standby that has received its memory.
+    Protect(Runner),
 }
 
 /// Decides what a task does next. Pure: the same state, reports and time give the same answer.
@@ -230,6 +236,7 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         Step::Plug { ask } => plug(vm, *ask),
         Step::Checkpoint => on_runner(vm, Action::Checkpoint),
         Step::Cancel(_) => on_runner(vm, Action::Cancel),
+        Step::Protect(attempt) => on_living(state, *attempt, on_runner(vm, Action::Protect)),
         Step::BringBack(attempt) => revert_action(state, vm, *attempt),
     }
 }
@@ -335,7 +342,17 @@ pub(crate) fn is_known(state: &State, task: &Task, vm: &Vm, reason: &str) -> boo
         && can_claim_back(state, task, vm).is_none()
 }
 
+/// The choice for a failover of a VM that has a standby. Its capacity is reserved already.
+pub(crate) fn chosen_standby(state: &State, vm: &Vm) -> Option<StepEvent> {
+    let standby =
+        vm.successor().filter(|_| state.barred_in(vm, Some(TaskKind::Failover)).is_none())?;
+    Some(StepEvent::Chosen { node: standby.vmm.node })
+}
+
 fn place(state: &State, request: &planner::PlacementRequest<'_>) -> StepEvent {
+    if let Some(event) = chosen_standby(state, request.vm) {
+        return event;
+    }
     match planner::choose(state, request) {
         Ok(choice) => StepEvent::Placed { node: choice.node, why: choice.to_string() },
         Err(none) => without_placement(state, request, &none),
@@ -612,6 +629,7 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
             | Step::Load(_)
             | Step::Purge(_)
             | Step::PreCopy(_)
+            | Step::Protect(_)
             | Step::CopyDisk
             | Step::Cancel(_)
             | Step::BringBack(_),
@@ -669,7 +687,9 @@ pub(crate) fn live_sealer<'a>(state: &State, vm: &'a Vm) -> Option<(&'a Runner, 
 pub(crate) fn after_failure(task: &Task, vm: &Vm, retry: Retry) -> Then {
     let patient = task.by == Actor::Cluster;
     let named = task.wanted.is_some();
+    let tries_another = retry == Retry::OtherNode && task.tried.len() < STANDBY_NODES_MAX;
     match vm.place {
+        _ if task.kind == TaskKind::Protect && tries_another => Then::Retry,
         Place::Runner(_) => Then::Fail,
         Place::Revoked(_) => Then::Retry,
         Place::Sealed { .. } if task.kind == TaskKind::Migrate && retry != Retry::Never => {
@@ -684,8 +704,8 @@ pub(crate) fn after_failure(task: &Task, vm: &Vm, retry: Retry) -> Then {
 /// The first step of writing a running VM's state: `PreCopy`, unless the VM's rules disable pre-copy.
 pub(crate) fn stop_for(vm: &Vm, kind: TaskKind, load_at: Option<Attempt>) -> Step {
     match vm.rules.pre_copy {
-        PreCopy::Never => stopped_for(kind, load_at),
-        PreCopy::Finish | PreCopy::GiveUp | PreCopy::SlowDown => Step::PreCopy(load_at),
+        PreCopy::Never if kind != TaskKind::Protect => stopped_for(kind, load_at),
+        _ => Step::PreCopy(load_at),
     }
 }
 

@@ -31,6 +31,10 @@ impl Transition<'_> {
             }
             (Step::Prepare(attempt), event) => self.prepared(attempt, event),
             (Step::TakeOver(attempt), event) => self.taken_over(attempt, event),
+            (Step::PreCopy(Some(attempt)), event) if self.task.kind == TaskKind::Protect => {
+                self.protected(attempt, event)
+            }
+            (Step::Protect(attempt), event) => self.protected(attempt, event),
             (Step::PreCopy(attempt), StepEvent::PreCopied { measures }) => {
                 self.pre_copied(attempt, measures)
             }
@@ -156,12 +160,16 @@ impl Transition<'_> {
             StepEvent::Held => self.held(attempt),
             StepEvent::HeldWithState { file } => self.handed_over(attempt, file),
             StepEvent::HeldUnresumed { file } => self.unresumed(attempt, file),
+            event if self.vm.is_standby(attempt) => self.standby_not_locked(attempt, event),
             StepEvent::Busy { holder } => {
                 // The attempt failed only because the locks were held. They may be freed at any moment, so reset the
                 // backoff.
                 self.task.failures = 0;
-                let error = format!("the old runner still holds the VM's locks ({holder})");
-                Next::Step(Step::Abandon { attempt, error, then: Then::Retry })
+                Next::Step(Step::Abandon {
+                    attempt,
+                    error: locks_held_by(&holder),
+                    then: Then::Retry,
+                })
             }
             event => self.attempt_failed(attempt, event),
         }
@@ -187,13 +195,15 @@ impl Transition<'_> {
                 self.task.measures.extend(measures);
                 self.vm.desired = Desired::Running;
                 let resumes = !matches!(self.task.step, Step::Activate { file: None, .. });
-                self.vm.paused = resumes && self.vm.stays_paused();
+                self.vm.paused = self.vm.starts_paused(attempt, resumes);
                 self.vm.pending = None;
                 self.vm.needs = self.state.needs_after_running_on(attempt.node);
                 let node = self.state.node_name(attempt.node);
                 let verb = if self.vm.paused { "is paused" } else { "runs" };
+                let how =
+                    if self.vm.is_standby(attempt) { ", continued by its standby" } else { "" };
                 Next::Done(format!(
-                    "VM {} {verb} on {node}, epoch {}",
+                    "VM {} {verb} on {node}, epoch {}{how}",
                     self.vm.spec.name, attempt.epoch
                 ))
             }
@@ -213,7 +223,13 @@ impl Transition<'_> {
         };
         let error = format!("{}: {error}", self.state.node_name(attempt.node));
         self.say(&error);
-        self.task.tried.insert(attempt.node);
+        if self.task.kind == TaskKind::Protect {
+            self.not_protected(error.clone());
+        }
+        // A standby that is out of date says nothing against its node.
+        if !(self.vm.is_standby(attempt) && self.vm.place == Place::Stopped) {
+            self.task.tried.insert(attempt.node);
+        }
         if !may_meet_locks(self.task.proof.as_ref()) {
             self.task.failures += 1;
         }
@@ -223,6 +239,8 @@ impl Transition<'_> {
 
     fn abandoned(&mut self, error: String, then: Then) -> Next {
         match then {
+            Then::Retry if self.task.kind == TaskKind::Protect => Next::Step(Step::Choose),
+            Then::Fail if self.task.kind == TaskKind::Protect => self.give_up_standby(error),
             Then::Retry => {
                 self.task.step = Step::Choose;
                 Next::Later(error)
@@ -395,6 +413,10 @@ impl Transition<'_> {
             && !self.state.is_halted_by_recovery(&self.vm)
             && may_restart(self.at, &mut self.vm)
     }
+}
+
+pub(crate) fn locks_held_by(holder: &str) -> String {
+    format!("the old runner still holds the VM's locks ({holder})")
 }
 
 /// Whether the storage may still hold the old runner's locks despite this fence proof. An NFS server releases the locks

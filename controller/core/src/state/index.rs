@@ -95,13 +95,14 @@ pub struct Index {
     /// VMs with an unfinished disk move, even if the move's task has ended.
     moving_disks: BTreeSet<VmId>,
     sealed: BTreeSet<VmId>,
+    fault_tolerant: BTreeSet<VmId>,
     /// The replication of each VM, even of one that has no `Vm` at this site.
     replicated: BTreeMap<VmId, ReplicationId>,
     pub(crate) pools: Usage,
     pub(crate) rules: RuleIndex,
 }
 
-/// The nodes on which a VM uses capacity: where it runs or may still run, and where it is going.
+/// The nodes on which a VM uses capacity: where it runs or may still run, where it is going, and where its standby is.
 pub(crate) fn nodes_of(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = NodeId> {
     let at = match &vm.place {
         Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
@@ -109,7 +110,9 @@ pub(crate) fn nodes_of(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = Nod
         Place::Sealed { .. } | Place::Stopped => None,
     };
     let to = task.and_then(|task| task.step.attempt()).map(|attempt| attempt.node);
-    at.into_iter().chain(to.filter(|to| at != Some(*to)))
+    let standby =
+        vm.standby.as_ref().map(|it| it.vmm.node).filter(|it| ![at, to].contains(&Some(*it)));
+    at.into_iter().chain(to.filter(|to| at != Some(*to))).chain(standby)
 }
 
 impl Index {
@@ -174,6 +177,9 @@ impl Index {
         if matches!(vm.place, Place::Sealed { .. }) {
             self.sealed.insert(vm.id);
         }
+        if vm.profile.fault_tolerance.is_on() {
+            self.fault_tolerant.insert(vm.id);
+        }
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         for node in held_by(vm, task) {
             self.loads.entry(node).or_default().keep_it_busy += 1;
@@ -237,6 +243,7 @@ impl Index {
         self.restoring.remove(&vm.id);
         self.moving_disks.remove(&vm.id);
         self.sealed.remove(&vm.id);
+        self.fault_tolerant.remove(&vm.id);
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         for node in held_by(vm, task) {
             self.lighten(node, |load| load.keep_it_busy -= 1);
@@ -380,6 +387,10 @@ impl Index {
 
     pub(crate) fn sealed(&self) -> impl Iterator<Item = VmId> {
         self.sealed.iter().copied()
+    }
+
+    pub(crate) fn fault_tolerant(&self) -> impl Iterator<Item = VmId> {
+        self.fault_tolerant.iter().copied()
     }
 
     pub(crate) fn active_tasks(&self) -> impl ExactSizeIterator<Item = TaskId> {

@@ -34,6 +34,7 @@ use crate::placement::returns::Placement;
 use crate::placement::topology::Topology;
 use crate::readiness::Readiness;
 use crate::recovery::Recovery;
+use crate::standby::{Standby, Unprotected};
 use crate::storage::catalog::Catalog;
 use crate::storage::ceph::ManagedCeph;
 use crate::tasks::actor::Actor;
@@ -396,6 +397,8 @@ pub struct Vm {
     /// The capabilities that a node needs to resume the VM's memory.
     pub needs: BTreeSet<String>,
     pub profile: Profile,
+    pub standby: Option<Standby>,
+    pub unprotected: Option<Unprotected>,
 }
 
 /// The decision that put a VM onto its node.
@@ -454,6 +457,8 @@ impl Vm {
             to_place: None,
             needs: BTreeSet::new(),
             profile: Profile::default(),
+            standby: None,
+            unprotected: None,
         }
     }
 

@@ -36,6 +36,8 @@ pub enum TaskKind {
     DeleteCheckpoint,
     /// Moves disks of a running VM to another storage.
     MoveDisk,
+    /// Makes a standby of a running VM.
+    Protect,
 }
 
 impl TaskKind {
@@ -55,6 +57,7 @@ impl TaskKind {
             Self::Checkpoint => "checkpoint",
             Self::DeleteCheckpoint => "delete-checkpoint",
             Self::MoveDisk => "move-disk",
+            Self::Protect => "protect",
         }
     }
 
@@ -65,6 +68,7 @@ impl TaskKind {
             Self::Delete => "deletion",
             Self::Plug => "hotplug",
             Self::MoveDisk => "disk move",
+            Self::Protect => "protection",
             Self::DeleteCheckpoint => "checkpoint deletion",
             _ => self.as_str(),
         }
@@ -177,6 +181,8 @@ pub enum Step {
     },
     /// The runner ends a cancelled save or checkpoint, and its files are removed. Then the task fails with this error.
     Cancel(String),
+    /// The runner begins its syncs with this attempt, which has its memory, and names it in the claim as its standby.
+    Protect(Attempt),
 }
 
 /// What the task does after an abandoned attempt.
@@ -213,6 +219,7 @@ impl Step {
             Self::SettleDisk { switch: false } => "abort-move",
             Self::Resume { .. } => "resume",
             Self::Cancel(_) => "cancel",
+            Self::Protect(_) => "protect",
         }
     }
 
@@ -227,6 +234,7 @@ impl Step {
             Self::Prepare(attempt)
             | Self::TakeOver(attempt)
             | Self::Load(attempt)
+            | Self::Protect(attempt)
             | Self::BringBack(attempt) => Some(*attempt),
             Self::Seal(attempt) | Self::PreCopy(attempt) => *attempt,
             Self::Activate { attempt, .. }
@@ -359,6 +367,8 @@ pub enum StepEvent {
     },
     /// The runner has switched to the copy of the disk, or has kept the original, as it was told.
     DiskSettled,
+    /// The claim names the attempt as the runner's standby.
+    Protected,
 }
 
 /// Whether a failed step could succeed on another node.
@@ -452,9 +462,9 @@ impl Task {
     }
 
     /// Whether any new task of the VM may replace this one. That is so if this task only removes files that are no
-    /// longer needed.
+    /// longer needed, or makes a standby, which the reconciler then begins again.
     pub(crate) fn gives_way(&self) -> bool {
-        matches!(self.kind, TaskKind::Discard | TaskKind::DeleteCheckpoint)
+        matches!(self.kind, TaskKind::Discard | TaskKind::DeleteCheckpoint | TaskKind::Protect)
     }
 
     /// Whether a new task of this kind may replace this one before it has ended. The new task then covers the remaining

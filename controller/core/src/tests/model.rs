@@ -275,6 +275,7 @@ impl Model {
             memory_total_bytes: 0,
             guest_agent: false,
             balloon: None,
+            standby: None,
         });
         let (boot_id, vms) = (host.boot, vms.collect());
         let report = NodeReport { boot_id, received_at: self.now, nonce: self.now, vms };
@@ -373,6 +374,7 @@ impl Model {
             | Action::MoveDisk { runner: source, .. }
             | Action::Checkpoint(source)
             | Action::Cancel(source)
+            | Action::Protect(source)
             | Action::AskGuest(source) => (source.node, false),
             Action::Purge(node) => (*node, false),
             Action::Wait { .. } | Action::Advance(_) => return None,
@@ -488,6 +490,7 @@ impl Model {
             Action::Revert { attempt, checkpoint, file } => {
                 self.revert_disks(vm, attempt, (checkpoint, &file))
             }
+            Action::Protect(_) => Ok(StepEvent::Protected),
             Action::Wait { .. } | Action::Advance(_) => Err(Miss::Refused),
         }
     }

@@ -8,6 +8,7 @@ use super::hardware::{self, drives, needs};
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::legacy::PAUSED;
+use crate::saga::direct::Via;
 use crate::state::{Desired, Level, Place, Runner, State, Vm, Wait};
 use crate::tasks::task::{Measures, Step, Task, TaskKind, TaskRequest};
 
@@ -119,6 +120,7 @@ impl State {
     }
 
     pub(crate) fn set_paused(&mut self, at: u64, id: VmId, paused: bool) -> Applied {
+        let blocking = self.vms.get(&id).and_then(|vm| self.blocking_task(vm));
         let Some(vm) = self.vms.get_mut(&id) else {
             return Err(Rejection::not_found(format!("there is no VM {id}")));
         };
@@ -126,7 +128,7 @@ impl State {
         if vm.place.runner().is_none() {
             return Err(Rejection::conflict(format!("VM {name} is not running")));
         }
-        if let Some(task) = vm.task {
+        if let Some(task) = blocking {
             return Err(self.busy(&name, task));
         }
         if vm.paused == paused {
@@ -144,12 +146,13 @@ impl State {
     /// Sets a NIC's link state. It applies at once, even if the NIC's other options are pending until the VM stops.
     pub(crate) fn set_link(&mut self, at: u64, id: VmId, mac: Mac, link: LinkState) -> Applied {
         self.check_owned(id, "change")?;
+        let blocking = self.vms.get(&id).and_then(|vm| self.blocking_task(vm));
         let Some(vm) = self.vms.get_mut(&id) else {
             return Err(Rejection::not_found(format!("there is no VM {id}")));
         };
         let name = vm.spec.name.clone();
         // Refuse during a task: one that is preparing the VM on another node has already read the old link state.
-        if let Some(task) = vm.task {
+        if let Some(task) = blocking {
             return Err(self.busy(&name, task));
         }
         let place = hardware::addresses(vm).iter().position(|it| *it == mac);
@@ -273,7 +276,7 @@ impl State {
             _ if matches!(task.step, Step::Plug { .. }) => {
                 (format!("the {next} applies the remaining changes"), true)
             }
-            TaskKind::Checkpoint | TaskKind::MoveDisk => {
+            TaskKind::Checkpoint | TaskKind::MoveDisk | TaskKind::Protect => {
                 (format!("cancelled by the {next}"), false)
             }
             TaskKind::DeleteCheckpoint => {
@@ -356,7 +359,10 @@ impl State {
         let id = TaskId(self.next_task);
         self.next_task += 1;
         let migrating = self.vms.get(&request.vm).filter(|_| request.kind == TaskKind::Migrate);
-        let via = migrating.map(|vm| self.default_via(vm)).unwrap_or_default();
+        let via = match request.kind {
+            TaskKind::Protect => Via::Network,
+            _ => migrating.map(|vm| self.default_via(vm)).unwrap_or_default(),
+        };
         let Some(vm) = self.vms.get_mut(&request.vm) else {
             return id;
         };
@@ -468,6 +474,12 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
             vm.profile.disk_move.as_ref().map(|it| it.step()).ok_or(Refusal::Nothing)
         }
         (TaskKind::DeleteCheckpoint, _) => Ok(Step::Choose),
+        (TaskKind::Protect, Place::Runner(_))
+            if vm.profile.fault_tolerance.is_on() && vm.standby.is_none() && vm.task.is_none() =>
+        {
+            Ok(Step::Choose)
+        }
+        (TaskKind::Protect, _) => Err(Refusal::Nothing),
         (TaskKind::Stop | TaskKind::Settle, Place::Runner(runner)) => {
             Ok(Step::Release(runner.clone()))
         }

@@ -22,6 +22,7 @@ use super::monitor::Monitor;
 use super::profile::{Attachment, Profile, Quarantine};
 use crate::network::PortForward;
 use crate::placement::affinity::Groups;
+use crate::standby::FaultTolerance;
 use crate::state::{State, Vm};
 
 /// Why a VM is made from a definition.
@@ -52,6 +53,7 @@ pub struct Definition {
     pub values: BTreeMap<String, String>,
     pub heartbeat_restart_s: u32,
     pub monitor: Option<Monitor>,
+    pub fault_tolerance: FaultTolerance,
     pub cpu_weight: u32,
     pub cpu_limit_percent: u32,
     /// One for each of `spec.nics`.
@@ -92,13 +94,14 @@ impl Definition {
             // Runtime state: where and how the VM runs.
             desired: _, paused: _, epoch: _, place: _, task: _, last_proof: _, pending: _, failures: _, retry_at: _,
             changed_at: _, restarts: _, halted: _, placed: _, to_place: _, wait: _, dirtying: _, quick_reboots: _,
+            standby: _, unprotected: _,
             // These fields describe the VM's memory and checkpoints, which are not part of a definition.
             shown: _, to_show: _, needs: _, checkpoints: _, untouched: _,
         } = vm;
         #[rustfmt::skip]
         let Profile {
             tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            generation_seed, monitor,
+            generation_seed, monitor, fault_tolerance,
             // These fields are read separately, for each NIC.
             attachments: _, firewalls: _,
             // These fields describe the VM's files in this cluster.
@@ -132,6 +135,7 @@ impl Definition {
             pool: pool.clone(),
             generation_seed: *generation_seed,
             monitor: monitor.clone(),
+            fault_tolerance: *fault_tolerance,
         }
     }
 
@@ -143,7 +147,7 @@ impl Definition {
         #[rustfmt::skip]
         let Self {
             mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, mut nics, forwards, quarantine, pool, generation_seed, monitor,
+            cpu_limit_percent, mut nics, forwards, quarantine, pool, generation_seed, monitor, fault_tolerance,
         } = self;
         let is_new_guest = matches!(purpose, Purpose::Clone | Purpose::RestoreAs);
         let is_production = purpose != Purpose::Test;
@@ -160,6 +164,7 @@ impl Definition {
             arbiter: if is_production { arbiter } else { Arbiter::Storage },
             tags: only_if(is_production, tags),
             monitor: only_if(is_production, monitor),
+            fault_tolerance: only_if(is_production, fault_tolerance),
             description,
             values,
             heartbeat_restart_s,
@@ -182,12 +187,12 @@ impl Definition {
         #[rustfmt::skip]
         let Self {
             spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, nics, forwards, quarantine, pool, generation_seed, monitor,
+            cpu_limit_percent, nics, forwards, quarantine, pool, generation_seed, monitor, fault_tolerance,
         } = self;
         #[rustfmt::skip]
         let profile = Profile {
             tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            generation_seed, monitor, ..Profile::default()
+            generation_seed, monitor, fault_tolerance, ..Profile::default()
         };
         let mut vm = Vm { arbiter, changes, profile, ..Vm::new(id, spec, rules, 0) };
         for (mac, nic) in hardware::addresses(&vm).into_iter().zip(nics) {

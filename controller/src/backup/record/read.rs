@@ -84,6 +84,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight, cpu_limit_percent, networks,
         disks, cluster_id, quarantined, pending, forwards, start_after_ids, generation_seed, monitor,
+        fault_tolerance,
         // `quarantine(record)` reads this field below.
         quarantine_allow: _,
         // The caller handles the remaining fields.
@@ -96,7 +97,11 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     if spec.disks.iter().any(is_cd) {
         return Err(Status::data_loss("it has a CD among its files"));
     }
-    if state.version < REVISIONS && (spec.is_revised() || monitor.is_some()) {
+    let fault_tolerance = crate::vms::standby::setting(&fault_tolerance)
+        .map_err(|_| invalid("its fault tolerance"))?;
+    if state.version < REVISIONS
+        && (spec.is_revised() || monitor.is_some() || fault_tolerance.is_on())
+    {
         return Err(Status::failed_precondition(format!(
             "VM {name} needs cluster version {REVISIONS}; upgrade all controllers"
         )));
@@ -132,6 +137,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
         pool: String::new(),
         monitor: monitor.map(|it| crate::vms::monitor::merged(None, it)).transpose()?,
         generation_seed,
+        fault_tolerance,
     };
     check_limits(&definition).map(|()| Recorded { definition, notes })
 }

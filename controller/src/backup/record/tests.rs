@@ -1,5 +1,6 @@
 use bellwether_core::dr::{ReplicaVm, Replication};
 use bellwether_core::network::{Network, Overlay, PortForward};
+use bellwether_core::standby::FaultTolerance;
 use bellwether_core::state::{Cluster, Index};
 use bellwether_core::vm::definition::Purpose;
 use bellwether_core::vm::monitor::Monitor;
@@ -147,6 +148,7 @@ fn with_every_setting() -> (State, Definition) {
     let definition = Definition {
         spec: with_every_extension(spec),
         monitor: Some(Monitor { command: "true".into(), restart: true, ..Monitor::default() }),
+        fault_tolerance: FaultTolerance::Drop,
         changes: every_portable_change(mac),
         rules,
         affinity: [("near".into(), Strength::Soft)].into(),
@@ -302,6 +304,7 @@ fn test_copy_and_checkpoint_keep_the_documented_settings() {
     let (state, all) = with_every_setting();
     let test = Definition {
         monitor: None,
+        fault_tolerance: FaultTolerance::Off,
         spec: all.spec.clone().map(|it| VmSpec { priority: 0, ..it }),
         changes: Vec::new(),
         rules: VmRules { restart_limit: all.rules.restart_limit, ..VmRules::default() },

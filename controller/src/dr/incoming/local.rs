@@ -154,6 +154,7 @@ impl<'a> Arrival<'a> {
         vm.rules.start_after.extend(kept.rules.start_after.iter().filter(stays));
         if !record.is_complete {
             vm.profile.monitor.clone_from(&kept.profile.monitor);
+            vm.profile.fault_tolerance = kept.profile.fault_tolerance;
             vm.profile.quarantine =
                 vm.profile.quarantine.take().or_else(|| kept.profile.quarantine.clone());
             vm.changes = kept.changes.iter().filter(|it| it.is_portable()).cloned().collect();

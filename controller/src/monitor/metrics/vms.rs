@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use bellwether_core::readiness::Protection;
+use bellwether_core::standby::Condition;
 use bellwether_proto::v1::DeviceCounters;
-use bellwether_types::VmState;
+use bellwether_types::{StandbyReport, VmState};
 
 use super::MIB;
 use super::page::Page;
@@ -22,10 +23,12 @@ struct Row {
     state: VmState,
     is_wanted: bool,
     is_down: bool,
-    /// Whether failover, backup and replication would each work; `None` if that protection is off.
+    /// Whether each protection would work; `None` if it is off.
     is_failover_ready: Option<bool>,
     is_backup_ready: Option<bool>,
     is_replica_ready: Option<bool>,
+    is_standby_ready: Option<bool>,
+    standby: Option<StandbyReport>,
     vcpus: u64,
     memory_bytes: u64,
     resident_bytes: Option<u64>,
@@ -46,6 +49,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
         let runner = vm.place.runner();
         let fresh = usage.filter(|(_, last)| runner.is_some() && last.at_ms >= fresh_since_ms);
         let is_ready = |it| protections.status(state, vm, it).is_ready_if_configured();
+        let condition = state.standby_condition(&controller.observed(), vm);
         rows.push(Row {
             name: vm.spec.name.clone(),
             node: runner.map(|it| state.node_name(it.node)).unwrap_or_default(),
@@ -56,6 +60,11 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
             is_failover_ready: runner.and_then(|_| is_ready(Protection::Failover)),
             is_backup_ready: is_ready(Protection::Backup),
             is_replica_ready: is_ready(Protection::Replication),
+            is_standby_ready: is_ready(Protection::Standby),
+            standby: match condition {
+                Condition::Ready(_, report) => Some(report),
+                _ => None,
+            },
             vcpus: vm.spec.vcpus.into(),
             memory_bytes: vm.spec.memory_mib.saturating_mul(MIB),
             resident_bytes: fresh.map(|(_, last)| last.resident_bytes),
@@ -92,6 +101,13 @@ pub fn vms(page: &mut Page, controller: &Arc<Controller>, fresh_since_ms: u64) {
         })
         .gauge("vm_replica_ready", "1 if it would start at the recovery site.", |it| {
             it.is_replica_ready
+        })
+        .gauge("vm_standby_ready", "1 if a standby would continue it.", |it| it.is_standby_ready)
+        .gauge("vm_standby_latency_seconds", "How long its output waits for the standby.", |it| {
+            Some(it.standby.as_ref()?.latency_us as f64 / 1e6)
+        })
+        .gauge("vm_standby_bytes_per_second", "The rate on the link to its standby.", |it| {
+            Some(it.standby.as_ref()?.bytes_per_s)
         })
         .gauge("vm_vcpus", "Its vCPUs.", |it| it.vcpus)
         .gauge("vm_memory_bytes", "Its configured memory.", |it| it.memory_bytes)

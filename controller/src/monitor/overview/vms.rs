@@ -88,6 +88,9 @@ impl Problem {
                 let words = "would not start at the recovery site";
                 (Level::Error, words, words, SEE_PROTECTION)
             }
+            Self::NotReady(Protection::Standby) | Self::MaybeNotReady(Protection::Standby) => {
+                (Level::Warn, "has no ready standby", "have no ready standbys", SEE_PROTECTION)
+            }
             // This is only informational, because a VM that has just started is untested for a moment. The overview's
             // counts still show the VM as not protected.
             Self::MaybeNotReady(Protection::Failover) => {
@@ -184,7 +187,7 @@ impl Summary {
 
     fn add_protection(&mut self, state: &State, vm: &Vm, protections: &Protections, now_ms: u64) {
         let name = &vm.spec.name;
-        let [fails_over, is_restorable, _] = Protection::ALL.map(|protection| {
+        let [fails_over, is_restorable, ..] = Protection::ALL.map(|protection| {
             let status = protections.status(state, vm, protection);
             match &status {
                 // Skip the failover status of a VM that is not running. If it should run, it is already reported as

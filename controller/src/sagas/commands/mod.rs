@@ -4,6 +4,7 @@ mod checkpoint;
 mod disk_move;
 mod plug;
 mod pre_copy;
+mod standby;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -215,19 +216,19 @@ impl Agents for Commands {
             after_hotplug: vm.has_to_plug().then(|| (&vm.to_plug().spec).into()),
         };
         let mut agent = self.agent(attempt.node)?;
-        // Extend the timeout. Before the agent shuts a runner out, it watches the claim for `pause_ms`, and a slow read
-        // restarts that wait.
-        let watch_ms = if terms.may_shut_out { 2 * u64::from(terms.pause_ms) } else { 0 };
-        let request = within(SHORT + Duration::from_millis(watch_ms), request);
+        let request = within(with_shut_out(terms), request);
         Ok(agent.prepare(request).await.map_err(failure)?.into_inner().shut_out)
     }
 
-    async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
-        let wait_ms = self.controller.timing.lock_wait_ms;
-        let request =
-            v1::TakeOverRequest { order: self.order(attempt.node, attempt.epoch)?, wait_ms };
+    async fn take_over(&self, attempt: Attempt, terms: Option<Terms>) -> Result<Locks> {
+        let request = v1::TakeOverRequest {
+            order: self.order(attempt.node, attempt.epoch)?,
+            wait_ms: self.controller.timing.lock_wait_ms,
+            shut_out: terms.map(|it| standby::shut_out_terms(self, it)).transpose()?,
+        };
         let mut agent = self.agent(attempt.node)?;
-        let reply = agent.take_over(within(SHORT, request)).await.map_err(failure)?.into_inner();
+        let time = terms.map_or(SHORT, with_shut_out);
+        let reply = agent.take_over(within(time, request)).await.map_err(failure)?.into_inner();
         let handover = reply.handover.map(Handover::try_from).transpose();
         let handover = handover.map_err(|error| refused(error.to_string()))?;
         let file = |it| state_file::handed_over(Path::new(&self.storage), self.task.vm, &it);
@@ -293,7 +294,8 @@ impl Agents for Commands {
             order: self.order(attempt.node, attempt.epoch)?,
             lock_wait_ms: lock_wait_ms(&self.controller.timing, file),
             state_hash: file.map(|file| file.hash.to_vec()).unwrap_or_default(),
-            paused: file.is_some() && self.vm()?.stays_paused(),
+            paused: self.vm()?.starts_paused(attempt, file.is_some()),
+            from_standby: self.vm()?.is_standby(attempt),
         };
         let mut agent = self.agent(attempt.node)?;
         match agent.activate(within(SHORT, request)).await {
@@ -369,6 +371,10 @@ impl Agents for Commands {
         disk_move::send_command(self, runner, order, progress).await
     }
 
+    async fn protect(&self, primary: &Runner) -> Result<()> {
+        standby::protect(self, primary).await
+    }
+
     async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent> {
         plug::plug(self, runner, ask).await
     }
@@ -385,6 +391,13 @@ impl Agents for Commands {
     ) -> Result<StepEvent> {
         checkpoint::revert_disks(self, attempt, checkpoint, progress).await
     }
+}
+
+/// The timeout of a command that may shut a runner out. The agent first watches the claim for `pause_ms`, and a slow
+/// read restarts that wait.
+fn with_shut_out(terms: Terms) -> Duration {
+    let watch_ms = if terms.may_shut_out { 2 * u64::from(terms.pause_ms) } else { 0 };
+    SHORT + Duration::from_millis(watch_ms)
 }
 
 /// The nodes that a task's command can go to: those that its step names, and the VM's runner.

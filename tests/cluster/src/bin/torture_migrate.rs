@@ -25,11 +25,17 @@ struct Cli {
     /// Number of clusters that run rounds in parallel; a round spends most of its time waiting
     #[arg(long, value_name = "N", default_value = "1")]
     clusters: NonZero<usize>,
+    /// Strike a fault-tolerant VM with this many faults instead
+    #[arg(long, value_name = "ROUNDS", conflicts_with_all = ["minutes", "clusters"])]
+    standby: Option<usize>,
 }
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
     let seed = cli.seed.unwrap_or(now.as_secs());
+    if let Some(rounds) = cli.standby {
+        return tokio::runtime::Runtime::new()?.block_on(torture::standby::run(seed, rounds));
+    }
     torture::run(seed, Duration::from_secs(cli.minutes * 60), cli.clusters).map(drop)
 }

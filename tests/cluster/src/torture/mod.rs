@@ -17,6 +17,7 @@ mod fault;
 mod faulty;
 mod plan;
 mod rng;
+pub mod standby;
 
 use std::num::NonZero;
 use std::panic::resume_unwind;

@@ -26,6 +26,7 @@ import { Application } from './monitor';
 import { useExplanation } from './placement';
 import { about, changed, unchanged, type Seen } from './requests';
 import { VM_NAME } from './resources';
+import { Standby } from './standby';
 
 const CPU_WEIGHT_DEFAULT = 100;
 /** The health of a repository or a replica can change without a change of the cluster. */
@@ -55,7 +56,7 @@ export function Summary({ seen }: { seen: Seen }) {
           ]}
         />
       </Card>
-      <Protection vm={vm} />
+      <Protection seen={seen} />
     </div>
   );
 }
@@ -88,7 +89,8 @@ function ProtectionStatus({ status }: { status: Schema<'ProtectionStatus'> | nul
   );
 }
 
-function Protection({ vm }: { vm: Vm }) {
+function Protection({ seen }: { seen: Seen }) {
+  const { vm } = seen;
   const explanation = useExplanation(vm).data;
   const load = () => ok(api.GET('/protection', { params: { query: { vms: [vm.id] } } }));
   const protection = useQuery(load, [vm.id], { everyMs: PROTECTION_REFRESH_MS }).data?.items[0];
@@ -99,6 +101,7 @@ function Protection({ vm }: { vm: Vm }) {
           !!vm.node && ['Node', <NodeLink name={vm.node} />],
           !!explanation?.placed && ['Why it is here', explanation.placed.why],
           !!protection && ['Failover', <ProtectionStatus status={protection.failover} />],
+          ['Standby', <Standby seen={seen} status={protection?.standby} />],
           !!protection && ['Restore', <ProtectionStatus status={protection.backup} />],
           !!protection && ['Recovery site', <ProtectionStatus status={protection.replication} />],
           [

@@ -143,7 +143,7 @@ impl PoolChange {
 
 impl Vm {
     /// The VM's quota usage, without its volumes. The largest of three sizes counts: the current one, the one after the
-    /// pending changes, and the one that the VM gets back if a checkpoint restore is undone.
+    /// pending changes, and the one that the VM gets back if a checkpoint restore is undone. A standby counts too.
     pub fn share(&self) -> Amounts {
         let (mut vcpus, mut memory_mib) = (self.spec.vcpus, self.spec.memory_mib);
         if let Some(before) = &self.untouched {
@@ -158,7 +158,9 @@ impl Vm {
         }
         let taken = self.checkpoints.iter().filter_map(|it| Some(it.taken.as_ref()?.bytes));
         let disk_bytes = taken.fold(self.profile.checkpoint_reserve_bytes, u64::saturating_add);
-        Amounts { vms: 1, vcpus: vcpus.into(), memory_mib, disk_bytes }
+        let vmms = 1 + u64::from(self.profile.fault_tolerance.is_on());
+        let (vcpus, memory_mib) = (u64::from(vcpus) * vmms, memory_mib.saturating_mul(vmms));
+        Amounts { vms: 1, vcpus, memory_mib, disk_bytes }
     }
 
     /// Whether the VM has this disk now or after its pending changes. Checkpoints do not count.

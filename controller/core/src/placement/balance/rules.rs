@@ -52,6 +52,7 @@ pub(super) fn may_move(state: &State, vm: &Vm, mode: Mode, measured_ms: u64, now
     is_idle
         && is_live
         && is_settled
+        && !vm.profile.fault_tolerance.is_on()
         && vm.held_for().is_none()
         && !state.failover_suspended(vm.id, now)
         && !has_partner(state, vm)

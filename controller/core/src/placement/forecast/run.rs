@@ -331,6 +331,7 @@ impl<'a> Run<'a> {
                 (runner.node, pace.release_ms, StepEvent::Kept { file, bytes, measures })
             }
             Action::Revert { attempt, .. } => (attempt.node, pace.load_ms, StepEvent::BroughtBack),
+            Action::Protect(runner) => (runner.node, pace.load_ms, StepEvent::Protected),
             Action::Wait { .. } | Action::Advance(_) => return None,
         })
     }
@@ -369,5 +370,6 @@ fn running(vm: &Vm) -> Option<VmReport> {
         memory_total_bytes: 0,
         guest_agent: false,
         balloon: None,
+        standby: None,
     })
 }

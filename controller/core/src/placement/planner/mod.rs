@@ -12,6 +12,8 @@
 //!    as a share of the storage bandwidth,
 //! 6. the fewest VMs, then the lowest node id.
 //!
+//! A standby ignores affinity, and goes outside its primary's site or else its rack, if it can.
+//!
 //! For a takeover, nodes that would wait for the storage server's lease come after all others. Last come the nodes
 //! on which the VM failed its [readiness test](crate::readiness). Forecasts, and migrations that the
 //! cluster would begin by itself, do not choose those at all.
@@ -26,13 +28,14 @@ mod together;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::capability::NETWORKS;
+use bellwether_types::capability::{FAULT_TOLERANCE, NETWORKS};
 use bellwether_types::{NodeId, Processor, Strength, TaskId, VmId};
 
 use self::spread::Spread;
 use self::together::{AffinityPeers, Fit};
 use super::cpu::Need;
 use super::topology::Position;
+use crate::standby;
 use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
 use crate::tasks::task::{Task, TaskKind};
 use crate::vm::hardware::needs::{reserved_mib, unmet};
@@ -64,7 +67,7 @@ impl<'a> PlacementRequest<'a> {
     /// The request for a task that needs a node for its VM.
     pub fn of(task: &'a Task, vm: &'a Vm) -> Self {
         let leaving = match task.kind {
-            TaskKind::Migrate => vm.runs_on(),
+            TaskKind::Migrate | TaskKind::Protect => vm.runs_on(),
             _ => None,
         };
         Self { vm, wanted: task.wanted, tried: &task.tried, leaving, task: Some(task.id) }
@@ -106,7 +109,7 @@ pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option
     let node = state.nodes.get(&node)?;
     let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
     let (planner, request) = (Planner::of(state, vec![candidate]), PlacementRequest::of(task, vm));
-    let (demand, together) = (planner.demand(vm), planner.together(&request));
+    let (demand, together) = planner.needs(&request, Some(task.kind));
     let judged = planner.rank(planner.nodes.first()?, &request, &demand, &together);
     judged
         .err()
@@ -175,6 +178,8 @@ struct Demand<'a> {
     /// The nodes on which the VM failed its readiness test.
     findings: Option<&'a BTreeMap<NodeId, String>>,
     are_findings_certain: bool,
+    /// For a standby: the position of its primary's node.
+    primary: Option<Position>,
 }
 
 /// A node's rank for one VM. Lower is better.
@@ -182,6 +187,8 @@ struct Demand<'a> {
 struct Rank {
     has_finding: bool,
     waits_for_lease: bool,
+    /// For a standby: whether the node is in its primary's site, and in its rack.
+    beside_primary: (bool, bool),
     hard_affinity: u8,
     neighbours: Crowding,
     soft_affinity: (Reverse<usize>, bool),
@@ -261,14 +268,23 @@ impl<'a> Planner<'a> {
 
     /// Selects the node for one VM, without reserving capacity there.
     pub fn choose(&self, request: &PlacementRequest<'_>) -> Result<Choice, NoNode> {
-        let name = &request.vm.spec.name;
         let kind = request.task.and_then(|id| self.state.tasks.get(&id)).map(|task| task.kind);
+        self.choose_for(request, kind)
+    }
+
+    /// Like [`Self::choose`], for a task of this kind that need not have begun.
+    pub(crate) fn choose_for(
+        &self,
+        request: &PlacementRequest<'_>,
+        kind: Option<TaskKind>,
+    ) -> Result<Choice, NoNode> {
+        let name = &request.vm.spec.name;
         let barred = self.state.barred_in(request.vm, kind);
         let waits_for = waits_for(self.state, request.vm);
         if barred.is_some() || waits_for.is_some() {
             return Err(NoNode { vm: name.clone(), barred, waits_for, reasons: Vec::new() });
         }
-        let (demand, together) = (self.demand(request.vm), self.together(request));
+        let (demand, together) = self.needs(request, kind);
         let mut ballot = Ballot::default();
         for (index, candidate) in self.nodes.iter().enumerate() {
             match self.rank(candidate, request, &demand, &together) {
@@ -373,6 +389,23 @@ impl<'a> Planner<'a> {
         Spread::new(self.state, &near).at(self.state.index.position(node), on_node)
     }
 
+    fn needs<'v>(
+        &'v self,
+        request: &PlacementRequest<'v>,
+        kind: Option<TaskKind>,
+    ) -> (Demand<'v>, AffinityPeers<'v>) {
+        let demand = self.demand(request.vm);
+        let Some(primary) = request.leaving.filter(|_| kind == Some(TaskKind::Protect)) else {
+            return (demand, self.together(request));
+        };
+        let (primary, avoided) =
+            (Some(self.state.index.position(primary)), Some(&self.limited_to_locks));
+        (
+            Demand { primary, avoided, are_findings_certain: true, ..demand },
+            AffinityPeers::default(),
+        )
+    }
+
     fn demand<'v>(&'v self, vm: &'v Vm) -> Demand<'v> {
         let near = self.neighbours(vm);
         Demand {
@@ -382,7 +415,12 @@ impl<'a> Planner<'a> {
             dirty_permyriad: vm.dirty_permyriad(),
             needs_networks: self.state.needs_networks(vm),
             avoided: matches!(vm.place, Place::Revoked(_)).then_some(&self.limited_to_locks),
-            reserved_on: self.going.get(&vm.id).copied(),
+            reserved_on: self
+                .going
+                .get(&vm.id)
+                .copied()
+                .or(vm.standby.as_ref().map(|it| it.vmm.node)),
+            primary: None,
             findings: self.state.readiness.findings.get(&vm.id),
             are_findings_certain: self.are_findings_certain,
         }
@@ -453,6 +491,9 @@ impl<'a> Candidate<'a> {
         if let Some(capability) = request.vm.lacking_on(node, request.leaving.is_some()) {
             return Err(Reason::TooOld { capability: capability.to_owned() });
         }
+        if demand.primary.is_some() && !standby::is_supported(node) {
+            return Err(Reason::TooOld { capability: FAULT_TOLERANCE.to_owned() });
+        }
         if demand.needs_networks && !node.capabilities.contains(NETWORKS) {
             return Err(Reason::NoNetworks);
         }
@@ -484,6 +525,9 @@ impl<'a> Candidate<'a> {
         Ok(Rank {
             has_finding: finding.is_some(),
             waits_for_lease: demand.avoided.is_some_and(|nodes| nodes.contains(&node.id)),
+            beside_primary: demand
+                .primary
+                .map_or((false, false), |it| (it.site == self.position.site, it == self.position)),
             hard_affinity: 0,
             neighbours: demand.spread.at(self.position, near.others),
             soft_affinity: Default::default(),

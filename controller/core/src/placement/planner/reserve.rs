@@ -138,6 +138,7 @@ impl<'a> Loss<'a> {
             vms.push(self.newcomer);
         }
         vms.retain(|vm| vm.spec.restart == RestartPolicy::Restart);
+        vms.retain(|vm| vm.standby.as_ref().is_none_or(|it| lost.contains(&it.vmm.node)));
         vms.sort_by_key(|vm| super::urgency(vm));
         vms
     }

@@ -191,7 +191,7 @@ impl State {
         paths: &[&str],
         keep_source: bool,
     ) -> Result<(), Rejection> {
-        if let Some(task) = vm.task {
+        if let Some(task) = self.blocking_task(vm) {
             return Err(self.busy(&vm.spec.name, task));
         }
         vm.check_not_moving()?;

@@ -100,6 +100,9 @@ fn why_not(task: &Task, vm: &Vm) -> String {
             "the guest of VM {name} may already see the change; let the task finish, and then undo it with `bell vm \
              set {name}`"
         ),
+        TaskKind::Protect => {
+            format!("the cluster would begin it again; run `bell vm unprotect {name}`")
+        }
         kind if kind.only_removes() => format!(
             "the {} may already have removed files, and cannot be undone; to get the data back, restore a backup",
             kind.noun()

@@ -45,7 +45,7 @@ impl State {
     /// Checks that a running VM may become `grown`: its pool, its node and the failover reserve must have room.
     pub(crate) fn check_growth(&self, vm: &Vm, grown: &Vm) -> Result<(), Rejection> {
         let name = &vm.spec.name;
-        if let Some(task) = vm.task {
+        if let Some(task) = self.blocking_task(vm) {
             return Err(self.busy(name, task));
         }
         let after_stop = changed(grown, &grown.changes).spec;

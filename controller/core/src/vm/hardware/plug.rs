@@ -32,7 +32,7 @@ impl State {
         let Some(vm) = self.vms.get(&request.vm) else {
             return Err(Rejection::not_found(format!("there is no VM {}", request.vm)));
         };
-        if let Some(task) = vm.task.filter(|_| vm.place.runner().is_some()) {
+        if let Some(task) = self.blocking_task(vm).filter(|_| vm.place.runner().is_some()) {
             return Err(self.busy(&vm.spec.name, task));
         }
         let new_changes = vm.not_yet_pending(&hardware);

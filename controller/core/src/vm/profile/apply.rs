@@ -80,14 +80,22 @@ impl State {
 
     pub(crate) fn change_profile(&mut self, at: u64, id: VmId, change: ProfileChange) -> Applied {
         let vm = self.vms.get(&id).ok_or_else(|| no_vm(id))?;
-        let mut ext = vm.spec.ext.clone();
+        let (mut ext, mut unprotected) = (vm.spec.ext.clone(), vm.unprotected.clone());
         let (mut profile, mut epoch, name) = (vm.profile.clone(), vm.epoch, vm.spec.name.clone());
         let mut finished = Finished::new();
         let mut level = Level::Info;
         let text = match change {
             ProfileChange::Edit(edit) => {
+                let tries_again = edit.fault_tolerance.is_some();
                 profile = profile.edited(edit)?;
+                if tries_again {
+                    self.check_vm_quota(&Vm { profile: profile.clone(), ..vm.clone() })?;
+                    unprotected = None;
+                }
                 format!("the settings of VM {name} were changed")
+            }
+            ProfileChange::NoteNoStandby { lost, why } => {
+                return Ok(self.note_no_standby(at, id, lost, why));
             }
             ProfileChange::NoteApplication { verdict, detail } => {
                 return self.note_application(at, id, verdict, &detail);
@@ -150,7 +158,9 @@ impl State {
                 format!("checkpoint {checkpoint} of VM {name} was deleted")
             }
         };
-        if profile == vm.profile {
+        let is_same = profile == vm.profile;
+        self.vms.entry(id).and_modify(|vm| vm.unprotected = unprotected);
+        if is_same {
             return Ok(Outcome::Unchanged);
         }
         self.finish_volumes(&finished);

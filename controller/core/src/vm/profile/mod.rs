@@ -13,6 +13,7 @@ use bellwether_types::{Epoch, Mac};
 use super::monitor::{Monitor, Verdict};
 use crate::backup::{LastBackup, Restoring};
 use crate::command::Rejection;
+use crate::standby::FaultTolerance;
 use crate::storage::catalog::Finished;
 use crate::storage::disk_move::DiskMove;
 
@@ -71,6 +72,7 @@ pub struct Profile {
     pub seed_before_revert: u64,
     pub monitor: Option<Monitor>,
     pub application: Option<Verdict>,
+    pub fault_tolerance: FaultTolerance,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -111,6 +113,7 @@ pub struct Edit {
     pub cpu_limit_percent: Option<u32>,
     /// An empty command removes the monitor.
     pub monitor: Option<Monitor>,
+    pub fault_tolerance: Option<FaultTolerance>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -158,6 +161,11 @@ pub enum ProfileChange {
         keeps_firmware: bool,
         clock_offset_minutes: i32,
     },
+    /// Records that the standby with the epoch `lost` is gone, or without one that no standby can be made.
+    NoteNoStandby {
+        lost: Option<Epoch>,
+        why: String,
+    },
 }
 
 impl Profile {
@@ -184,6 +192,7 @@ impl Profile {
         next.cpu_weight = edit.cpu_weight.unwrap_or(next.cpu_weight);
         next.cpu_limit_percent = edit.cpu_limit_percent.unwrap_or(next.cpu_limit_percent);
         next.check_cpu()?;
+        next.fault_tolerance = edit.fault_tolerance.unwrap_or(next.fault_tolerance);
         if let Some(monitor) = edit.monitor {
             monitor.check()?;
             if self.monitor.as_ref().is_none_or(|old| old.command != monitor.command) {

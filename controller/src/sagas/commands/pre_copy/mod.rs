@@ -333,7 +333,7 @@ impl Commands {
         tell_pieces: bool,
     ) -> Result<v1::StartPreCopyRequest> {
         let rules = &self.vm()?.rules;
-        Ok(v1::StartPreCopyRequest {
+        let request = v1::StartPreCopyRequest {
             order: self.order(source.node, source.epoch)?,
             storage: self.storage(),
             downtime_ms: rules.downtime_ms,
@@ -345,7 +345,11 @@ impl Commands {
             checkpoint: self.task.kind == TaskKind::Checkpoint,
             distant: false,
             destination: None,
-        })
+        };
+        match self.task.kind {
+            TaskKind::Protect => super::standby::pre_copy(self, request),
+            _ => Ok(request),
+        }
     }
 
     /// Starts or joins the pre-copy of this task. `None` if the runner's VMM does not support it.

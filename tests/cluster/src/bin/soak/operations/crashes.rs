@@ -5,11 +5,12 @@ use bellwether_cluster_tests::dr::EAST;
 use bellwether_cluster_tests::wait_for;
 use serde_json::Value;
 
-use super::Operation;
+use super::{Need, Operation};
 use crate::choice::require;
 use crate::compare::{same, text};
 use crate::driver::{Scope, Soak};
 use crate::model::Vm;
+use crate::release::V0_3;
 
 const SCOPE: Scope = Scope::BothSites;
 
@@ -17,6 +18,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("kill the leader", 1, kill_leader),
     operation!("kill the agents", 1, kill_agents),
     operation!("kill a VMM", 1, kill_vmm),
+    operation!("vm protect", 2, kill_primary, Need::Release(V0_3)),
     operation!("kill a host", 1, kill_host),
     operation!("kill a site", 1, kill_site),
     operation!("node confirm-down", 1, confirm_host_down),
@@ -59,6 +61,23 @@ async fn kill_vmm(soak: &mut Soak) -> Result<()> {
     soak.cluster(vm.site).kill_vmm(home, vm.id.as_deref().unwrap_or_default());
     soak.model.vm(vm.key).boot();
     recover(soak, vm.site).await
+}
+
+/// Protects a VM, migrates it and kills its VMM. The protection ends again, so that every other crash means a boot.
+async fn kill_primary(soak: &mut Soak) -> Result<()> {
+    let vm =
+        soak.vm(|vm| vm.site == EAST && !vm.is_pc && vm.is_running() && vm.recovers_from_crash())?;
+    let protect = format!("vm protect {}", vm.name);
+    soak.step(EAST, &protect).changes_nothing().await?;
+    soak.step(EAST, format!("vm migrate {}", vm.name)).changes_nothing().await?;
+    let shown = soak.command(EAST, &protect).await?;
+    let home = soak.cluster(EAST).number_of(text(&shown["node"]))?;
+    soak.log(EAST, &format!("# the primary of {} is killed", vm.name));
+    soak.cluster(EAST).kill_vmm(home, text(&shown["id"]));
+    let has_taken_over = |now: Value| same("node", &shown["standby"]["node"], &now["node"]);
+    soak.until(EAST, &format!("vm show {}", vm.name), has_taken_over).await?;
+    soak.step(EAST, format!("vm unprotect {}", vm.name)).changes_nothing().await?;
+    recover(soak, EAST).await
 }
 
 async fn kill_host(soak: &mut Soak) -> Result<()> {

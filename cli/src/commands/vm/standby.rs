@@ -1,0 +1,117 @@
+//! `bell vm protect` and `bell vm unprotect`.
+//!
+//! The cluster may need several tasks to make a standby, so this watches the VM rather than a task.
+
+use std::time::Duration;
+
+use bellwether_proto::v1;
+use tokio::time::{Instant, sleep};
+
+use super::configure::edit_vm;
+use super::{Session, get, get_to, name_of};
+use crate::args::ProtectArgs;
+use crate::client::{Cluster, Standbys};
+use crate::exit::{Exit, Failure, Subject};
+use crate::output::{Progress, ToJson, escape, standby};
+use crate::watch::{RECONNECT_TIMEOUT, before};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Failure> {
+    let cluster = &session.cluster()?;
+    if args.dry_run {
+        let call =
+            async |mut api: Standbys| api.plan_standby(v1::VmRequest { vm: args.vm.clone() }).await;
+        let what = format!("plan a standby of VM {}", args.vm);
+        let plan = cluster.query(&what, &Subject::Vm(args.vm.clone()), call).await?;
+        return session.output.result(&plan.to_json(), || standby::plan(&plan));
+    }
+    let vm = get_to(cluster, "protect", &args.vm).await?;
+    let current = vm.standby.is_some().then_some(vm.fault_tolerance);
+    let policy = args.when_outrun.or(current).unwrap_or_else(|| "slow-down".into());
+    let mut vm = set(cluster, &args.vm, policy).await?;
+    if !session.global.no_wait {
+        let (name, mut progress) = (name_of(&vm).to_owned(), Progress::new(session.output));
+        let settled = tokio::select! {
+            vm = before(cluster.deadline(), watch(cluster, vm, &mut progress)) => {
+                vm.unwrap_or_else(|| Err(stopped_waiting("timed out", &name)))
+            }
+            _ = tokio::signal::ctrl_c() => Err(stopped_waiting("stopped waiting", &name)),
+        };
+        progress.finish();
+        vm = settled?;
+    }
+    let (name, shown) = (name_of(&vm), vm.standby.clone().unwrap_or_default());
+    let text = match shown.state.as_str() {
+        "ready" if shown.node.is_empty() => format!("VM {name} has a standby"),
+        "ready" => format!("VM {name} has a standby on {}", shown.node),
+        "waiting" => format!("VM {name} gets a standby when it runs"),
+        "starting" => {
+            format!("VM {name} is getting a standby; `bell vm show {name}` shows its state")
+        }
+        "failed" => {
+            let remedy = format!(
+                "the cluster keeps trying; fix the cause, or run `bell vm unprotect {name}`"
+            );
+            return Err(Failure::new(
+                Exit::Refused,
+                format!("VM {name} has no standby: {}", shown.reason),
+            )
+            .remedy(remedy));
+        }
+        _ => {
+            return Err(Failure::new(
+                Exit::Conflict,
+                format!("the fault tolerance of VM {name} was turned off meanwhile"),
+            ));
+        }
+    };
+    session.output.result(&vm.to_json(), || escape(&text))
+}
+
+pub async fn unprotect(session: &Session<'_>, vm: &str) -> Result<(), Failure> {
+    let vm = set(&session.cluster()?, vm, "off".into()).await?;
+    session.output.result(&vm.to_json(), || format!("VM {} is not fault-tolerant", name_of(&vm)))
+}
+
+async fn set(cluster: &Cluster, vm: &str, setting: String) -> Result<v1::Vm, Failure> {
+    let request = v1::EditVmRequest {
+        vm: vm.to_owned(),
+        fault_tolerance: Some(setting),
+        ..Default::default()
+    };
+    Ok(edit_vm(cluster, request).await?.vm.unwrap_or_default())
+}
+
+/// Returns the VM once its standby is no longer starting.
+async fn watch(
+    cluster: &Cluster,
+    mut vm: v1::Vm,
+    progress: &mut Progress,
+) -> Result<v1::Vm, Failure> {
+    let mut answered = Instant::now();
+    while let Some(starting) = vm.standby.as_ref().filter(|it| it.state == "starting") {
+        progress.show_text(&format!("VM {}: {}", name_of(&vm), starting.reason));
+        sleep(POLL_INTERVAL).await;
+        // Use the ID, because the VM may be renamed meanwhile.
+        match get(cluster, &vm.id).await {
+            Ok(now) => (vm, answered) = (now, Instant::now()),
+            Err(failure) if !matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
+                return Err(failure);
+            }
+            Err(failure) if answered.elapsed() > RECONNECT_TIMEOUT => {
+                return Err(stopped_waiting(failure.message.trim_end_matches(':'), name_of(&vm))
+                    .details(failure.details));
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(vm)
+}
+
+fn stopped_waiting(why: &str, name: &str) -> Failure {
+    Failure::new(Exit::Unknown, format!("{why}; the cluster still makes a standby of VM {name}"))
+        .remedy(format!(
+            "check it with `bell vm show {name}`, or turn it off with `bell vm unprotect {name}`"
+        ))
+}

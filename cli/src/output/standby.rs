@@ -1,0 +1,48 @@
+//! Renders a VM's standby, and the plan for one.
+
+use bellwether_proto::v1;
+
+use super::measures::mebibytes;
+use super::table::{Sheet, memory};
+
+fn milliseconds(us: u64) -> String {
+    format!("{}.{} ms", us / 1_000, us % 1_000 / 100)
+}
+
+pub fn state(standby: &v1::Standby) -> String {
+    if standby.state != "ready" {
+        return format!("{}: {}", standby.state, standby.reason);
+    }
+    let node =
+        if standby.node.is_empty() { String::new() } else { format!(" on {}", standby.node) };
+    let (latency, rate) = (milliseconds(standby.latency_us), mebibytes(standby.bytes_per_s));
+    format!("ready{node}; output waits {latency}, and the link carries {rate}/s")
+}
+
+pub fn plan(plan: &v1::StandbyPlan) -> String {
+    let mut sheet = Sheet::new();
+    sheet.add("VM", plan.vm.clone());
+    match plan.node.as_str() {
+        "" => sheet.add("Standby", format!("not possible: {}", plan.why)),
+        node => sheet.add("Standby", format!("on {node}")).add("Why", plan.why.clone()),
+    };
+    sheet.add("Reserves", format!("{} of memory", memory(plan.memory_mib)));
+    let Some(cost) = &plan.cost else {
+        return sheet
+            .add("Cost", "unknown, because the guest's dirty rate could not be measured")
+            .render();
+    };
+    let link = mebibytes(cost.link_bytes_per_s);
+    sheet.add(
+        "Dirty rate",
+        format!("{}/s; the estimate assumes a link of {link}/s", mebibytes(cost.bytes_per_s)),
+    );
+    match cost.latency_us {
+        Some(us) => sheet
+            .add("Added latency", format!("about {}", milliseconds(us)))
+            .add("Slowdown", format!("about {} %", cost.slowdown_percent)),
+        None => sheet
+            .add("Warning", "the guest would outrun the link, so fault tolerance does not suit it"),
+    };
+    sheet.render()
+}

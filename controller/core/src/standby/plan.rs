@@ -1,0 +1,150 @@
+//! Plans standbys: notices lost ones, begins the tasks that make new ones, and estimates their cost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bellwether_types::backoff::Backoff;
+use bellwether_types::{NodeId, SyncState, VmmReason};
+
+use super::{Standby, is_supported, obstacle};
+use crate::command::Change;
+use crate::config::Timing;
+use crate::observe::Observed;
+use crate::placement::planner::{Choice, PlacementRequest, Planner};
+use crate::reconcile::is_lost;
+use crate::state::{Desired, State, Vm};
+use crate::tasks::actor::Actor;
+use crate::tasks::task::{TaskKind, TaskRequest};
+use crate::vm::profile::ProfileChange;
+
+/// The delays after failures. The longest is long, because each attempt copies all of the guest's memory.
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const LONGEST_DELAY: Duration = Duration::from_secs(600);
+/// The reason why no node can take a standby has figures that keep changing, so it is updated only this often.
+const REASON_KEPT_MS: u64 = 60_000;
+
+/// The commands that give each fault-tolerant VM a standby, a few at a time for each node.
+pub(crate) fn changes(
+    state: &State,
+    observed: &Observed,
+    timing: &Timing,
+    now: u64,
+) -> Vec<Change> {
+    let runs = |vm: &&Vm| vm.place.runner().is_some_and(|runner| !is_lost(state, runner));
+    let vms = state.index.fault_tolerant().filter_map(|id| state.vms.get(&id)).filter(runs);
+    let (making, mut others): (Vec<&Vm>, _) = vms.partition(|vm| state.is_making_standby(vm));
+    let mut copying = BTreeMap::<Option<NodeId>, usize>::new();
+    making.iter().for_each(|vm| *copying.entry(vm.runs_on()).or_default() += 1);
+    others.sort_by_key(|vm| (std::cmp::Reverse(vm.spec.priority), vm.id));
+    let change = |vm: &Vm| {
+        let note = |lost, why| Change::Profile {
+            vm: vm.id,
+            change: ProfileChange::NoteNoStandby { lost, why },
+        };
+        if let Some(standby) = &vm.standby {
+            let why =
+                why_lost(state, observed, vm, standby).filter(|_| vm.runs_under(standby.primary));
+            return Some(note(Some(standby.vmm.epoch), why?));
+        }
+        let copying = copying.entry(vm.runs_on()).or_default();
+        if !is_due(state, vm, now) || *copying >= timing.drain_parallel {
+            return None;
+        }
+        if let Err(why) = choose(state, vm) {
+            let known = vm.unprotected.as_ref().filter(|it| it.has_failed);
+            let is_known =
+                known.is_some_and(|it| it.why == why || now.abs_diff(it.at) < REASON_KEPT_MS);
+            return (!is_known).then(|| note(None, why));
+        }
+        *copying += 1;
+        let (kind, by) = (TaskKind::Protect, Actor::Cluster.into());
+        let request = TaskRequest { vm: vm.id, kind, node: None, by };
+        Some(Change::Begin { request, because: "it needs a standby".into() })
+    };
+    others.into_iter().filter_map(change).collect()
+}
+
+fn is_due(state: &State, vm: &Vm, now: u64) -> bool {
+    let has_waited = vm.unprotected.as_ref().is_none_or(|it| {
+        let delay = |retries| Backoff::new(FIRST_DELAY, LONGEST_DELAY).after(retries);
+        let waited = Duration::from_millis(now.abs_diff(it.at));
+        it.failures.checked_sub(1).is_none_or(|retries| waited >= delay(retries))
+    });
+    let has_settled_disks = vm.profile.disk_move.is_none() && vm.profile.restoring.is_none();
+    let is_idle = vm.task.is_none() && vm.desired == Desired::Running;
+    has_waited && has_settled_disks && is_idle && !state.is_shut_down()
+}
+
+/// The node for a new standby of a running VM, or why it can have none.
+pub fn choose(state: &State, vm: &Vm) -> Result<Choice, String> {
+    let home = vm.runs_on().and_then(|id| state.nodes.get(&id)).ok_or("it is not running")?;
+    obstacle(vm).map_or(Ok(()), Err)?;
+    if !is_supported(home) {
+        return Err(format!("the release on {} lacks fault tolerance; upgrade it", home.name));
+    }
+    let (tried, leaving) = (BTreeSet::new(), Some(home.id));
+    let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: None };
+    let choice = Planner::new(state).choose_for(&request, Some(TaskKind::Protect));
+    choice.map_err(|none| format!("no other node can take it: {}", none.why()))
+}
+
+/// Why a standby must be replaced, if it must.
+pub(super) fn why_lost(
+    state: &State,
+    observed: &Observed,
+    vm: &Vm,
+    standby: &Standby,
+) -> Option<String> {
+    if let Some(report) = vm.standby_report(observed).filter(|it| it.state == SyncState::Ended) {
+        return Some(report.reason.clone());
+    }
+    let node = state.nodes.get(&standby.vmm.node).filter(|_| !is_lost(state, &standby.vmm));
+    let what = match node {
+        None => "was lost",
+        Some(node) if node.cordoned => "is draining",
+        Some(node) if node.has_lost_storage() => "cannot reach shared storage",
+        Some(node) if !vm.may_run_on(node.id) => "is no longer a possible owner",
+        Some(_) => return None,
+    };
+    Some(format!("{} {what}", state.node_name(standby.vmm.node)))
+}
+
+/// Whether the standby should continue a VM whose VMM has exited. It should not if the guest itself has ended.
+pub(crate) fn continues(observed: &Observed, vm: &Vm) -> bool {
+    use VmmReason::{GuestPanic, GuestReset, GuestShutdown, GuestWatchdog, TripleFault};
+    let seen = vm.place.runner().and_then(|it| observed.report(it.node, vm.id, it.epoch));
+    let reason = seen.map(|seen| VmmReason::of(&seen.reason));
+    vm.standby.is_some()
+        && !matches!(
+            reason,
+            Some(GuestShutdown | GuestReset | GuestPanic | GuestWatchdog | TripleFault)
+        )
+}
+
+/// An estimate of what fault tolerance costs a guest.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Cost {
+    pub link_bytes_per_s: u64,
+    /// How long output waits; `None` if the guest outruns the link.
+    pub latency_us: Option<u64>,
+    pub slowdown_percent: u32,
+}
+
+/// Estimates the cost for a guest with this dirty rate. The constants are assumptions, not measurements of the cluster.
+pub fn estimate(bytes_per_s: u64) -> Cost {
+    /// What one encrypted stream carries, on a link of 10 Gbit/s.
+    const LINK_BYTES_PER_S: u64 = 600 << 20;
+    /// The guest's first write to a page after a sync faults, and the page is copied while the guest is stopped.
+    const NS_PER_PAGE: u64 = 10_000;
+    /// The shortest interval between two syncs, and a round trip.
+    const LATENCY_US_MIN: u64 = 3_000;
+    /// Output after a quiet time waits for the memory that has changed in this long.
+    const INTERVAL_US: u64 = 50_000;
+    let lost_ns = (bytes_per_s >> 12).saturating_mul(NS_PER_PAGE);
+    Cost {
+        link_bytes_per_s: LINK_BYTES_PER_S,
+        latency_us: (bytes_per_s < LINK_BYTES_PER_S)
+            .then(|| LATENCY_US_MIN + INTERVAL_US * bytes_per_s / LINK_BYTES_PER_S),
+        slowdown_percent: u32::try_from(lost_ns / 10_000_000).unwrap_or(u32::MAX).clamp(1, 99),
+    }
+}

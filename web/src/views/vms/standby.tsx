@@ -1,0 +1,73 @@
+import { api, ok } from '../../api/client';
+import type { Schema } from '../../api/types';
+import { bytes, mib, sentence } from '../../format';
+import { nameOf } from '../../parts/names';
+import { useQuery } from '../../state/query';
+import { can } from '../../state/session';
+import { Badge, Button, Facts, FormDialog, openDialog, SelectField, useForm } from '../../ui';
+import { about, unchanged, type Seen } from './requests';
+
+const TONES = { ready: 'ok', starting: 'warn', failed: 'error', waiting: 'neutral' } as const;
+
+const milliseconds = (us: number) => `${(us / 1000).toFixed(1)} ms`;
+
+function detail({ state, node, reason, latency_us, bytes_per_s }: Schema<'Standby'>): string {
+  if (state !== 'ready') return reason;
+  return `${node && `on ${node}, `}adds ${milliseconds(latency_us)}, sends ${bytes(bytes_per_s)}/s`;
+}
+
+export function Standby({ seen, status }: { seen: Seen; status: Schema<'ProtectionStatus'> | null | undefined }) {
+  const { standby, pool } = seen.vm;
+  // A standby that is in sync is of no use while the VM could not fail over.
+  const isUseless = standby?.state === 'ready' && status?.state === 'not_ready';
+  return (
+    <>
+      {!standby && <Badge tone="neutral">Off</Badge>}
+      {isUseless && <Badge tone="error">Not ready</Badge>}
+      {standby && !isUseless && <Badge tone={TONES[standby.state]}>{sentence(standby.state)}</Badge>}{' '}
+      {isUseless ? status.detail : standby && detail(standby)}{' '}
+      {can('vm.edit', pool) && (
+        <Button small onClick={() => openDialog(<EditFaultTolerance seen={seen} />)}>
+          Fault tolerance…
+        </Button>
+      )}
+    </>
+  );
+}
+
+function Plan({ plan: { node, why, memory_mib, cost } }: { plan: Schema<'StandbyPlan'> }) {
+  const latency = cost?.latency_us ? `About ${milliseconds(cost.latency_us)}` : 'The guest would outrun the link';
+  return (
+    <Facts
+      items={[
+        ['Standby', node ? `On ${node}, where it reserves ${mib(memory_mib)}` : `Not possible: ${why}`],
+        !!cost && ['Dirty rate', `${bytes(cost.bytes_per_s)}/s`],
+        !!cost && ['Added latency', latency],
+        !!cost?.latency_us && ['Slowdown', `About ${cost.slowdown_percent}%`],
+      ]}
+    />
+  );
+}
+
+function EditFaultTolerance({ seen }: { seen: Seen }) {
+  const { vm } = seen;
+  const { values, bind } = useForm({ fault_tolerance: vm.fault_tolerance });
+  const load = () => ok(api.GET('/vms/{vm}/standby-plan', about(vm)));
+  const plan = useQuery(can('vm.migrate', '') && !!vm.node && load, [vm.id], { live: false }).data;
+  const save = () => api.PATCH('/vms/{vm}/profile', { ...unchanged(seen), body: values });
+  return (
+    <FormDialog title={`Fault tolerance of ${nameOf(vm)}`} action="Save" onSubmit={save}>
+      <SelectField
+        label="Standby"
+        hint="If the VM's host fails, a standby on another node continues the guest without a reboot."
+        options={[
+          ['off', 'Off'],
+          ['slow-down', 'On; slow the guest if it outruns the link'],
+          ['drop', 'On; give the standby up if the guest outruns the link'],
+        ]}
+        {...bind('fault_tolerance')}
+      />
+      {plan && <Plan plan={plan} />}
+    </FormDialog>
+  );
+}
