@@ -97,6 +97,13 @@ groups:
         annotations:
           summary: "{{ $value }} VMs of cluster {{ $labels.cluster }} could not fail over"
           description: "`bell protection` says why."
+      - alert: BellwetherStandbyMissing
+        expr: count by (cluster) (max by (cluster, vm) (bellwether_vm_standby_ready) == 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} fault-tolerant VMs of cluster {{ $labels.cluster }} have no ready standby"
+          description: "`bell protection` says why."
       - alert: BellwetherRestoreImpossible
         expr: count by (cluster) (max by (cluster, vm) (bellwether_vm_backup_ready) == 0)
         for: 15m

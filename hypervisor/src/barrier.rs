@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Output waits in the guest's own virtqueues, so it needs no buffer. The standby's copy still has it there, and so repeats
-//! whatever the primary may not have sent.
+//! whatever the primary may not have sent. A ring has a [`Window`]; output that waits in a device's saved state has a
+//! [`Ticket`].
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
@@ -26,15 +27,22 @@ const STALL_NS: u64 = 200_000_000;
 
 /// A device through which output leaves the VM.
 pub trait Outlet: Send + Sync {
-    /// Notes the waiting output, which the new sync covers. Unless `is_first`, the previous sync was acknowledged.
-    fn cut(&self, is_first: bool);
+    /// Notes the waiting output, which the new sync covers. Unless it is the first, the previous sync was acknowledged.
+    fn cut(&self, _is_first: bool) {}
     /// Sends the output of the last cut, or all output if the barrier has opened. It must not wait for a disk request.
     fn release(&self, is_open: bool);
 }
 
+/// The number of the first sync that covers some output.
+#[derive(Clone, Copy, Debug)]
+pub struct Ticket(u64);
+
 #[derive(Default)]
 pub struct Barrier {
     state: AtomicU8,
+    /// How many syncs have begun, and the number of the last one that was acknowledged.
+    cuts: AtomicU64,
+    acknowledged: AtomicU64,
     outlets: Mutex<Vec<Weak<dyn Outlet>>>,
     /// Whether there is output that no sync covers yet.
     is_wanted: Mutex<bool>,
@@ -55,6 +63,22 @@ impl Barrier {
         self.state.load(Ordering::SeqCst) == OPEN
     }
 
+    /// A ticket for output that is part of its device's saved state by now.
+    pub fn ticket(&self) -> Ticket {
+        Ticket(self.cuts.load(Ordering::SeqCst) + 1)
+    }
+
+    /// Whether that output may leave the VM. If not, the barrier later wakes its outlets.
+    pub fn admits(&self, Ticket(sync): Ticket) -> bool {
+        if self.is_open() || self.acknowledged.load(Ordering::SeqCst) >= sync {
+            return true;
+        }
+        if self.cuts.load(Ordering::SeqCst) < sync {
+            self.ask_for_sync();
+        }
+        false
+    }
+
     /// Notes that the guest waits from now until the next release.
     pub fn begin_wait(&self) {
         let (now, order) = (clock::boottime_ns(), Ordering::SeqCst);
@@ -71,12 +95,14 @@ impl Barrier {
     /// Begins a sync, and closes the barrier if it was open. The gate must be frozen.
     pub fn cut(&self) {
         *self.is_wanted.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        self.cuts.fetch_add(1, Ordering::SeqCst);
         let is_first = self.state.swap(SENT, Ordering::SeqCst) == OPEN;
         self.outlets().for_each(|it| it.cut(is_first));
     }
 
     /// Releases the output that the last cut has covered.
     pub fn acknowledge(&self) {
+        self.acknowledged.store(self.cuts.load(Ordering::SeqCst), Ordering::SeqCst);
         self.release(ACKNOWLEDGED);
     }
 
@@ -109,7 +135,7 @@ impl Barrier {
     }
 }
 
-/// How many of a virtqueue's next chains the last two syncs cover.
+/// How many of a ring's next entries the last two syncs cover.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Window {
     by_previous: u16,
@@ -129,9 +155,13 @@ impl Window {
                 let index = queue.avail_idx(memory, Ordering::Acquire).ok()?;
                 Some(index.0.wrapping_sub(queue.next_avail()))
             });
-            let by_previous = if is_first { 0 } else { window.by_last };
-            *window = Self { by_previous, by_last: available.unwrap_or(0) };
+            window.cut(available.unwrap_or(0), is_first);
         }
+    }
+
+    /// Implements [`Outlet::cut`] for a ring with this many waiting entries.
+    pub fn cut(&mut self, waiting: u16, is_first: bool) {
+        *self = Self { by_previous: if is_first { 0 } else { self.by_last }, by_last: waiting };
     }
 
     /// Whether the next chain, which must be available, may leave the VM. If not, the barrier later wakes the device.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! holds: not-started, administrator, lease, superseded, claim, unlocked, io-error, disk-error, lun-paths, save,
-//!        point, promise, shut-out, ended
+//!        point, promise, shut-out, standby, ended
 //! open  <=>  no hold is set
 //!
 //!   vCPU thread:  enter (waits while closed, the first one wakes the devices) -> KVM_RUN ... -> kicked -> leave
@@ -18,6 +18,7 @@
 //! A *freeze* stops the machine for a sync with its standby. It is no hold: the gate stays open, threads only wait to
 //! enter, and neither the guest nor its devices are told.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -27,6 +28,11 @@ use crate::clock;
 
 /// How often a freeze checks whether it is cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+thread_local! {
+    /// Whether this thread is a vCPU inside the gate.
+    static IS_INSIDE: Cell<bool> = const { Cell::new(false) };
+}
 
 /// A reason why the guest does not run. If several are set, the one with the lowest bit is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +66,8 @@ pub enum Hold {
     Promise = 1 << 12,
     /// The storage has shut this runner out of a disk. This hold is never released.
     ShutOut = 1 << 13,
+    /// A write of the UEFI variables waits until the standby has it.
+    Standby = 1 << 14,
 }
 
 /// A check that must pass before each disk submission. It must be cheap: no system call except reading the clock.
@@ -289,6 +297,7 @@ impl Gate {
         let mut inside = self.wait_while(|inside| !self.is_open() || inside.are_vcpus_frozen);
         prepare();
         inside.vcpus += 1;
+        IS_INSIDE.set(true);
         let opening = inside.opening;
         drop(inside);
         // Wake the devices only after entering the gate. A pause waits for this thread to leave, so no device is woken
@@ -310,9 +319,9 @@ impl Gate {
     }
 
     /// Enters as a disk worker, if the gate is open. If `despite` names a hold, that hold does not count. It waits during
-    /// a freeze, so a thread that is inside the gate must not call it.
+    /// a freeze, except on a vCPU, for which the freeze itself waits. No other thread may call it inside the gate.
     pub fn try_enter(&self, despite: Option<Hold>) -> Option<Pass<'_>> {
-        let mut inside = self.wait_while(|_| self.is_freezing());
+        let mut inside = self.wait_while(|_| self.is_freezing() && !IS_INSIDE.get());
         if !self.is_open_but(despite) {
             return None;
         }
@@ -388,7 +397,10 @@ impl Drop for Pass<'_> {
     fn drop(&mut self) {
         let mut inside = self.gate.lock();
         match self.who {
-            Entrant::Vcpu => inside.vcpus -= 1,
+            Entrant::Vcpu => {
+                inside.vcpus -= 1;
+                IS_INSIDE.set(false);
+            }
             Entrant::Disk => inside.disks -= 1,
         }
         drop(inside);
@@ -495,5 +507,18 @@ mod tests {
         gate.barrier.acknowledge();
         let resumed = gate.open_since();
         assert!(resumed > entered && gate.open_since() == resumed);
+    }
+
+    #[test]
+    fn a_vcpu_may_use_a_disk_while_a_freeze_waits_for_it() {
+        let gate = Gate::new();
+        gate.release(Hold::NotStarted);
+        let vcpu = gate.enter(|| ());
+        std::thread::scope(|scope| {
+            scope.spawn(|| drop(gate.freeze(|| false)));
+            bellwether_test_support::wait::eventually("the freeze begins", || gate.is_freezing());
+            assert!(gate.try_enter(None).is_some());
+            drop(vcpu);
+        });
     }
 }

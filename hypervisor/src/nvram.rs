@@ -14,14 +14,15 @@
 //! sees a write complete only once the data is on the disk.
 
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
 use bellwether_statefile::AlignedBuf;
 use bellwether_types::vm::{DiskBus, NVRAM_BYTES};
 
+use crate::barrier::{Outlet, Ticket};
 use crate::devices::block::{
     Access, Block, DELAY_POLL_INTERVAL, DiskFaults, RETRY_INTERVAL, Refusal, wait,
 };
@@ -50,6 +51,28 @@ pub struct Nvram {
     faults: Arc<DiskFaults>,
     /// Whether a thread is waiting for the storage to recover.
     is_probing: Arc<AtomicBool>,
+    held: Arc<HeldWrite>,
+}
+
+/// A vCPU's write that waits for the standby. A waiting vCPU would hold up the sync, so the guest is paused instead.
+struct HeldWrite {
+    faults: Arc<DiskFaults>,
+    ticket: Mutex<Option<Ticket>>,
+}
+
+impl HeldWrite {
+    fn ticket(&self) -> MutexGuard<'_, Option<Ticket>> {
+        self.ticket.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Outlet for HeldWrite {
+    fn release(&self, _: bool) {
+        let gate = self.faults.gate();
+        if self.ticket().is_some_and(|it| gate.barrier.admits(it)) {
+            gate.release(Hold::Standby);
+        }
+    }
 }
 
 impl Nvram {
@@ -63,7 +86,24 @@ impl Nvram {
         find: impl Fn() -> Option<Arc<Block>> + Send + Sync + 'static,
         faults: Arc<DiskFaults>,
     ) -> Self {
-        Self { find: Arc::new(find), faults, is_probing: Arc::default() }
+        let held = Arc::new(HeldWrite { faults: Arc::clone(&faults), ticket: Mutex::default() });
+        faults.gate().barrier.register(&held);
+        Self { find: Arc::new(find), faults, is_probing: Arc::default(), held }
+    }
+
+    /// Fails with `WouldBlock`, and pauses the guest, until any standby has the data that a vCPU is about to write.
+    pub fn await_standby(&self) -> io::Result<()> {
+        let (gate, mut ticket) = (self.faults.gate(), self.held.ticket());
+        if ticket.take().is_some_and(|it| gate.barrier.admits(it)) {
+            return Ok(());
+        }
+        let new = gate.barrier.ticket();
+        if gate.barrier.admits(new) {
+            return Ok(());
+        }
+        *ticket = Some(new);
+        gate.hold(Hold::Standby);
+        Err(io::Error::new(ErrorKind::WouldBlock, "the write waits for the standby"))
     }
 
     /// The disk's path, for messages.

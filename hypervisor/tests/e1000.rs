@@ -176,6 +176,34 @@ fn an_e1000_is_idle_while_the_vcpu_gate_is_closed_and_then_sends_a_rarp() {
 }
 
 #[test]
+fn an_e1000_sends_only_the_frames_that_the_standby_has() {
+    in_a_network_of_its_own("an_e1000_sends_only_the_frames_that_the_standby_has", || {
+        let driver = Driver::new("bridge=br0");
+        let (barrier, head) = (&driver.gate.barrier, driver.get(TRANSMIT + HEAD));
+        // The worker looks at the transmit ring before it receives a frame.
+        let sent = || {
+            let mut packet = packet(PEER, 4);
+            packet[TAP_HEADER_BYTES..][..6].copy_from_slice(&GUEST.0);
+            for _ in 0..2 {
+                driver.peer.send(&packet).unwrap();
+                driver.receive();
+            }
+            (driver.get(TRANSMIT + HEAD) + RING_SIZE - head) % RING_SIZE
+        };
+        barrier.cut();
+        barrier.acknowledge();
+        driver.offer(&packet(GUEST, 2));
+        barrier.cut();
+        driver.offer(&packet(GUEST, 2));
+        assert_eq!(sent(), 0);
+        barrier.acknowledge();
+        assert_eq!(sent(), 1);
+        barrier.open();
+        assert_eq!(sent(), 2);
+    });
+}
+
+#[test]
 fn an_e1000_keeps_its_rate_limit_and_its_interrupt_throttle() {
     in_a_network_of_its_own("an_e1000_keeps_its_rate_limit_and_its_interrupt_throttle", || {
         let driver = Driver::new("bridge=br0,mbit-s=1");

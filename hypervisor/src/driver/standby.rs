@@ -36,9 +36,6 @@ impl Driver {
 
     fn start_syncs(&mut self, generation: u64, options: Options) -> Result<(), VmmError> {
         let machine = self.owned()?;
-        if machine.pc.is_some() {
-            return Err(StandbyError::Machine.into());
-        }
         if self.moves.is_active() {
             return Err(StandbyError::Moving.into());
         }

@@ -40,8 +40,6 @@ pub struct Options {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StandbyError {
-    #[error("fault tolerance needs the machine type virt-1")]
-    Machine,
     #[error(
         "there is no pre-copy of this generation to a standby; call `PreCopy` with a destination first"
     )]

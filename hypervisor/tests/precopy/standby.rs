@@ -11,6 +11,7 @@ use tonic::transport::Channel;
 use super::direct::Relay;
 use super::*;
 use crate::common::{Console, number};
+use crate::firmware::next_sector;
 
 /// A timeout that no test reaches.
 const NEVER_MS: u32 = 600_000;
@@ -235,4 +236,32 @@ async fn a_standby_that_could_not_load_the_guest_never_becomes_ready() {
     assert_refused(refused, Code::FailedPrecondition, &["1 disks"]);
     assert!(!busy.is_named());
     busy.vmm.console().await.number("journal").await;
+}
+
+#[tokio::test]
+async fn a_standby_of_a_pc_continues_its_boot_loader() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let disk = directory.path().join("disk.raw");
+    std::fs::write(&disk, crate::common::loader::disk()).unwrap();
+    let mut config = Config::new().with_disk(&disk);
+    config.request.claim_path = directory.path().join("claim").display().to_string();
+    let spec = config.spec();
+    (spec.kernel, spec.cmdline) = Default::default();
+    let (machine, display) = ("pc-1".into(), "vga".into());
+    spec.hardware = Some(bellwether_proto::v1::Hardware { machine, display, ..Default::default() });
+    spec.disks[0].bus = "sata".into();
+    let vmm = Vmm::running(directory.path(), &config, 1).await;
+    let mut busy = Busy { directory, config, vmm };
+    for epoch in 2..4 {
+        let (mut standby, target) = busy.destination().await;
+        busy.protect(1, target, NEVER_MS).await;
+        let seen = next_sector(&mut busy.vmm.console().await).await;
+        busy.vmm.kill();
+        take_over(&mut standby, epoch).await.unwrap();
+        busy.vmm = standby;
+        let mut console = busy.vmm.console().await;
+        let next = next_sector(&mut console).await;
+        assert!(next > seen, "the loader went back from sector {seen} to {next}");
+        assert_eq!(next_sector(&mut console).await, next + 1);
+    }
 }

@@ -63,6 +63,26 @@ fn nothing_is_written_or_completed_while_the_gate_is_closed() {
 }
 
 #[test]
+fn only_the_writes_that_the_standby_has_reach_the_disk() {
+    let image = image(MIB);
+    let (hba, _disk) = started(&image, "");
+    let (barrier, slots) = (&hba.gate.barrier, prepare_writes(&hba, 2));
+    barrier.cut();
+    barrier.acknowledge();
+    hba.issue_queued(PORT, 1);
+    barrier.cut();
+    let standbys = hba.ahci.save();
+    hba.issue_queued(PORT, 2);
+    barrier.acknowledge();
+    eventually("the first write completes", || hba.get(PORT, SACT) & 1 == 0);
+    hba.pause();
+    assert_eq!((written(&image), standbys.ports[1].registers.queued), (1, 1));
+    hba.resume();
+    barrier.open();
+    assert_eq!((hba.wait(PORT), written(&image)), (Ok(()), slots));
+}
+
+#[test]
 fn nothing_is_written_after_the_lease_has_ended() {
     let image = image(MIB);
     let (hba, _disk) = started(&image, ",cache=host");

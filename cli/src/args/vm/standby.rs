@@ -9,7 +9,7 @@ use clap::Args;
 /// reply and write, and reserves the VM's memory a second time. --dry-run estimates the cost.
 ///
 /// The command returns when the standby is ready; repeating it only waits. The setting stays with the VM: the cluster
-/// makes a new standby after each start, migration or failure. The VM must have the machine type virt-1.
+/// makes a new standby after each start, migration or failure.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell vm protect db --dry-run\n  bell vm protect db\n  \
     bell vm protect db --when-outrun drop")]

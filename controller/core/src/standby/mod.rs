@@ -100,9 +100,7 @@ pub enum Condition {
 /// Why a VM's own settings rule out a standby.
 pub fn obstacle(vm: &Vm) -> Option<String> {
     let name = &vm.spec.name;
-    if vm.spec.options.hardware.is_pc() {
-        Some("fault tolerance needs the machine type virt-1".into())
-    } else if vm.arbiter() == Arbiter::Lease {
+    if vm.arbiter() == Arbiter::Lease {
         Some(format!(
             "fault tolerance needs the storage arbiter; run `bell vm set {name} --arbiter storage`"
         ))

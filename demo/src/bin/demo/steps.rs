@@ -30,6 +30,7 @@ pub async fn all(cluster: Cluster, report: &mut Report) -> Result<Cluster> {
     demo.restart_node(dead, report).await?;
     demo.maintain_node(report).await?;
     demo.save_and_restore(report).await?;
+    demo.continue_on_standby(report).await?;
     demo.check_journal(report)?;
     let acknowledged = backup::back_up(&demo.cluster, &demo.watch, report).await?;
     report.check(
@@ -264,6 +265,28 @@ impl Demo {
         let has_rebooted = self.watch.record().boots() != boots;
         let is_intact = !has_rebooted && self.watch.check().is_ok();
         report.check("the guest did not reboot, and its memory is intact", is_intact)
+    }
+
+    async fn continue_on_standby(&mut self, report: &mut Report) -> Result<()> {
+        report.step("Give the VM a standby, and simulate a power failure of its node again");
+        let vm = self.cluster.bell().json(&["vm", "protect", VM]).await?;
+        let standby = vm["standby"]["node"].as_str().context("the VM has no standby")?;
+        let (home, to) = (self.cluster.home_of(VM).await?, self.cluster.number_of(standby)?);
+        self.watch.ticks_on(STEP_TIMEOUT).await?;
+        let (boots, mark) = (self.watch.record().boots(), self.watch.mark());
+        self.watch.ticks_on(STEP_TIMEOUT).await?;
+        self.cluster.node(home).power_off();
+        let has_moved = async || Ok(self.watch.record().gap_at_move(mark));
+        let gap = wait_for("the standby to take over", STEP_TIMEOUT, has_moved).await?;
+        self.watch.verifies_again(STEP_TIMEOUT).await?;
+        let has_continued =
+            self.watch.record().boots() == boots && self.cluster.home_of(VM).await? == to;
+        report
+            .check(&format!("the guest continues on {standby} without a reboot"), has_continued)?;
+        report.row("silence", format!("{:.2} s between two ticks", gap.outside.as_secs_f64()));
+        self.cluster.bell().text(&["vm", "unprotect", VM]).await?;
+        self.cluster.node(home).power_on()?;
+        self.cluster.wait_whole().await
     }
 
     async fn save_and_restore(&mut self, report: &mut Report) -> Result<()> {

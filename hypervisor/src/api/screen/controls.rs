@@ -91,7 +91,8 @@ impl<'a> Controls<'a> {
         loop {
             // A save or a backup pauses the guest only briefly, and the user did not ask for that pause. So wait for it
             // to end instead of dropping the key.
-            let resumes_soon = [Hold::Save, Hold::Point].iter().any(|it| self.gate.is_held(*it));
+            let resumes_soon =
+                [Hold::Save, Hold::Point, Hold::Standby].iter().any(|it| self.gate.is_held(*it));
             let is_running = self.gate.is_open();
             if is_running && self.devices.has_room() {
                 return Ok(());

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::{Block, Origin, Request, Source};
+use crate::barrier::{Barrier, Ticket};
 
 /// An emulated controller, such as AHCI, which serves the disks of a bus other than virtio.
 pub trait DiskController: Send + Sync {
@@ -28,13 +29,18 @@ pub trait Client: Send + Sync {
 
 #[derive(Default)]
 pub(super) struct Inbox {
-    requests: Mutex<VecDeque<(Origin, Request)>>,
+    requests: Mutex<VecDeque<(Origin, Request, Ticket)>>,
     client: Mutex<Option<Weak<dyn Client>>>,
 }
 
 impl Inbox {
-    pub fn pop(&self) -> Option<(Origin, Request)> {
-        lock(&self.requests).pop_front()
+    /// The next request, unless it is a change that the barrier holds back.
+    pub fn pop(&self, barrier: &Barrier) -> Option<(Origin, Request)> {
+        let mut requests = lock(&self.requests);
+        requests
+            .front()
+            .filter(|(_, it, ticket)| !it.kind.is_change() || barrier.admits(*ticket))?;
+        requests.pop_front().map(|(origin, request, _)| (origin, request))
     }
 
     pub fn complete(&self, tag: u32, is_ok: bool) {
@@ -57,7 +63,8 @@ impl Block {
     /// Queues a request. The caller has checked it against the disk's size, and bounds how many it queues.
     pub fn submit(&self, tag: u32, request: Request) {
         if let Source::Inbox(inbox) = &self.shared.source {
-            lock(&inbox.requests).push_back((Origin::Inbox { tag }, request));
+            let ticket = self.shared.faults.gate().barrier.ticket();
+            lock(&inbox.requests).push_back((Origin::Inbox { tag }, request, ticket));
             let _rung = self.shared.doorbell.write(1);
         }
     }

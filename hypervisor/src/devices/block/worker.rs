@@ -316,7 +316,7 @@ impl<'a> Worker<'a> {
     /// The next request that the driver has made available.
     fn pop(&mut self, active: &mut Active) -> Option<(Origin, Request)> {
         if let Source::Inbox(inbox) = &self.shared.source {
-            return inbox.pop();
+            return inbox.pop(self.barrier());
         }
         let memory = &self.shared.memory;
         let next = active.next_chain(memory, self.held_back).unwrap_or_else(|error| {

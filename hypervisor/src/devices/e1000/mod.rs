@@ -38,6 +38,7 @@ use super::line::Line;
 use super::net::{Tap, Uplink};
 use super::pci::{ConfigSpace, PciDevice};
 use super::saved::SavedDevice;
+use crate::barrier::{Outlet, Window};
 use crate::gate::Gate;
 use crate::{GuestMemory, clock};
 use worker::Worker;
@@ -66,6 +67,8 @@ struct Shared {
 
 struct State {
     chip: Chip,
+    /// The transmit descriptors that the standby has.
+    window: Window,
     /// Set while the worker holds a received frame for which the driver has no buffers.
     is_starved: bool,
     /// The interrupt throttle allows the next interrupt from this time on.
@@ -93,6 +96,7 @@ impl E1000 {
         uplink.set_offloads(0);
         let state = State {
             chip: Chip::new(mac, uplink.has_link()),
+            window: Window::default(),
             is_starved: false,
             quiet_until_ns: 0,
             is_throttled: false,
@@ -104,6 +108,7 @@ impl E1000 {
             uplink,
             doorbell: EventFd::new(EFD_NONBLOCK)?,
         });
+        gate.barrier.register(&shared);
         Worker::start(Arc::clone(&shared), options.mbit_s, memory, gate)?;
         Ok(Self { shared })
     }
@@ -145,7 +150,11 @@ impl E1000 {
     fn write(&self, write: impl FnOnce(&mut Chip)) {
         let mut has_work = false;
         self.access(|state| {
+            let next = state.chip.head_address(registers::TDBAL);
             write(&mut state.chip);
+            if state.chip.head_address(registers::TDBAL) != next {
+                state.window = Window::default();
+            }
             has_work = state.chip.can_transmit() || state.is_starved;
         });
         if has_work {
@@ -157,6 +166,17 @@ impl E1000 {
 impl Drop for E1000 {
     fn drop(&mut self) {
         self.retire();
+    }
+}
+
+impl Outlet for Shared {
+    fn cut(&self, is_first: bool) {
+        let State { chip, window, .. } = &mut *self.lock();
+        window.cut(u16::try_from(chip.owned(registers::TDBAL)).unwrap_or(u16::MAX), is_first);
+    }
+
+    fn release(&self, _: bool) {
+        self.ring();
     }
 }
 

@@ -49,10 +49,14 @@ impl Chip {
         if head < size && tail < size { (tail + size - head) % size } else { 0 }
     }
 
+    pub(super) fn head_address(&self, ring: u32) -> u64 {
+        self.get_pair(ring)
+            .wrapping_add(u64::from(self.get(ring + HEAD)) * u64::from(DESCRIPTOR_BYTES))
+    }
+
     /// Reads the descriptor at the head, which the chip must own, and advances the head.
     pub(super) fn pop(&mut self, ring: u32, memory: &GuestMemory) -> Result<Descriptor, Fault> {
-        let head = self.get(ring + HEAD);
-        let address = self.get_pair(ring).wrapping_add((head * DESCRIPTOR_BYTES).into());
+        let (head, address) = (self.get(ring + HEAD), self.head_address(ring));
         let mut bytes = [0; DESCRIPTOR_BYTES as usize];
         read(memory, address, &mut bytes)?;
         self.set(ring + HEAD, (head + 1) % self.ring_size(ring));

@@ -13,6 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::{Fault, Reception, Shared};
+use crate::barrier::Barrier;
 use crate::devices::counters::NETWORK_RECEIVED;
 use crate::devices::net::{BURST, Limits, PACKET_BYTES_MAX, RECEIVE, TRANSMIT};
 use crate::devices::warnings::Warnings;
@@ -61,7 +62,7 @@ impl Worker {
                 return;
             }
             has_more = match gate.try_enter(None) {
-                Some(_pass) => self.serve(),
+                Some(_pass) => self.serve(&gate.barrier),
                 None => {
                     gate.wait_open();
                     true
@@ -89,11 +90,11 @@ impl Worker {
     }
 
     /// Forwards a batch of frames in each direction, and returns whether there may be more.
-    fn serve(&mut self) -> bool {
+    fn serve(&mut self, barrier: &Barrier) -> bool {
         self.limits.begin();
         self.shared.uplink.announce_if_forwarding();
         self.shared.lock().chip.set_link(self.shared.uplink.has_link());
-        let outcomes = [self.transmit(), self.receive()];
+        let outcomes = [self.transmit(barrier), self.receive()];
         self.shared.update_interrupt(&mut self.shared.lock());
         for why in outcomes.iter().filter_map(|outcome| outcome.err()) {
             if self.warnings.may_warn() {
@@ -103,16 +104,18 @@ impl Worker {
         outcomes.contains(&Ok(true))
     }
 
-    fn transmit(&self) -> Result<bool, Fault> {
+    fn transmit(&self, barrier: &Barrier) -> Result<bool, Fault> {
         let (mut work, mut packet) = (0, vec![0; HEADER_BYTES]);
         while work < BURST {
             let mut state = self.shared.lock();
             if !state.chip.can_transmit()
                 || !self.shared.is_bus_master(&state)
+                || !state.window.admits(barrier)
                 || self.limits.put_off(TRANSMIT, clock::boottime_ns())
             {
                 return Ok(false);
             }
+            state.window.advance();
             let frames = state.chip.transmit(&self.memory)?;
             drop(state);
             work += frames.len().max(1);

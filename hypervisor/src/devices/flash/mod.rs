@@ -127,6 +127,9 @@ impl Flash {
         if state.stored == Stored::Unread {
             self.read_disk(state, nvram)?;
         }
+        if state.stored == Stored::Blank || (state.is_due && !state.pending.is_empty()) {
+            nvram.await_standby()?;
+        }
         if state.stored == Stored::Blank {
             store::format(nvram, &self.content(0, VARIABLES_BYTES)?)?;
             state.stored = Stored::Formatted;

@@ -10,6 +10,7 @@ use ruzstd::decoding::StreamingDecoder;
 use tempfile::NamedTempFile;
 
 use super::*;
+use crate::barrier::Barrier;
 use crate::devices::block::{Backend, Block, Caching, Disk, DiskFaults, Mirror, OldContent};
 use crate::devices::saved::{decode, encode};
 use crate::gate::{Gate, Hold};
@@ -265,4 +266,22 @@ fn a_kept_firmware_outlasts_the_tpm_and_lost_keys_until_it_is_updated() {
     assert!(choose(true).is_err_and(|it| it.to_string().contains("--update-firmware")));
     let updated = choose(false).unwrap().code;
     assert!(updated != code && choose(true).unwrap().code == updated);
+}
+
+#[test]
+fn a_write_waits_until_the_standby_has_it() {
+    let file = blank_disk();
+    let rig = Rig::running(&file);
+    let barrier = &rig.gate().barrier;
+    barrier.cut();
+    rig.program(100, b"x");
+    for step in [Barrier::acknowledge, Barrier::cut] {
+        step(barrier);
+        assert!(!rig.gate().is_open());
+        assert_eq!(after_power_cut(&file), template());
+    }
+    barrier.acknowledge();
+    assert!(rig.gate().is_open());
+    rig.flash.wake();
+    assert_eq!(after_power_cut(&file)[100], b'x');
 }

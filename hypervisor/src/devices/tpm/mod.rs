@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use super::MemoryDevice;
 use super::saved::SavedDevice;
+use crate::barrier::Outlet;
 use crate::gate::Gate;
 use crate::nvram::Nvram;
 use crb::Crb;
@@ -94,6 +95,7 @@ impl Tpm {
         let backend = Mutex::new(Backend { swtpm, store: Store::new(medium) });
         let shared =
             Arc::new(Shared { gate, state: Mutex::default(), changed: Condvar::new(), backend });
+        shared.gate.barrier.register(&shared);
         let worker = Arc::clone(&shared);
         let spawned = thread::Builder::new().name("tpm".into()).spawn(move || worker.serve());
         spawned.map_err(TpmError::Start)?;
@@ -134,7 +136,7 @@ impl Backend {
 
 impl Shared {
     fn serve(&self) {
-        while self.wait_for_command() && self.wait_for_gate() {
+        while self.wait_for_command() && self.wait_for_standby() && self.wait_for_gate() {
             let mut backend = lock(&self.backend);
             let Some(command) = lock(&self.state).crb.command().map(<[u8]>::to_vec) else {
                 continue;
@@ -190,6 +192,15 @@ impl Shared {
         !state.unwrap_or_else(PoisonError::into_inner).is_dropped
     }
 
+    /// Waits until any standby has the started command, which may write the disk. Returns false if the device was
+    /// dropped.
+    fn wait_for_standby(&self) -> bool {
+        let (barrier, ticket) = (&self.gate.barrier, self.gate.barrier.ticket());
+        let is_held = |state: &mut State| !state.is_dropped && !barrier.admits(ticket);
+        let state = self.changed.wait_while(lock(&self.state), is_held);
+        !state.unwrap_or_else(PoisonError::into_inner).is_dropped
+    }
+
     /// Waits until the gate is open. Returns false if the device was dropped.
     fn wait_for_gate(&self) -> bool {
         while !lock(&self.state).is_dropped {
@@ -198,6 +209,13 @@ impl Shared {
             }
         }
         false
+    }
+}
+
+impl Outlet for Shared {
+    fn release(&self, _: bool) {
+        let _state = lock(&self.state);
+        self.changed.notify_one();
     }
 }
 

@@ -259,6 +259,22 @@ fn a_restore_keeps_sessions_and_runs_a_command_in_flight_once() {
 }
 
 #[test]
+fn a_command_waits_until_the_standby_has_it() {
+    let disk = Disk::blank();
+    let source = Driver::booted(&disk);
+    let (barrier, before) = (&source.gate.barrier, disk.durable());
+    barrier.cut();
+    barrier.acknowledge();
+    source.send(&command(DEFINE_INDEX));
+    // This returns when the TPM has asked for a sync.
+    barrier.wait_wanted(LONG);
+    barrier.cut();
+    assert!(source.tpm.save().crb.is_started && disk.durable() == before);
+    barrier.acknowledge();
+    assert!(code(&source.response()) == 0 && disk.durable() != before);
+}
+
+#[test]
 fn a_response_waits_until_the_disk_has_the_change() {
     let disk = Disk::blank();
     let source = Driver::booted(&disk);

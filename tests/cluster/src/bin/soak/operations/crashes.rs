@@ -65,8 +65,7 @@ async fn kill_vmm(soak: &mut Soak) -> Result<()> {
 
 /// Protects a VM, migrates it and kills its VMM. The protection ends again, so that every other crash means a boot.
 async fn kill_primary(soak: &mut Soak) -> Result<()> {
-    let vm =
-        soak.vm(|vm| vm.site == EAST && !vm.is_pc && vm.is_running() && vm.recovers_from_crash())?;
+    let vm = soak.vm(|vm| vm.site == EAST && vm.is_running() && vm.recovers_from_crash())?;
     let protect = format!("vm protect {}", vm.name);
     soak.step(EAST, &protect).changes_nothing().await?;
     soak.step(EAST, format!("vm migrate {}", vm.name)).changes_nothing().await?;
