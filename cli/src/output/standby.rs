@@ -10,11 +10,11 @@ fn milliseconds(us: u64) -> String {
 }
 
 pub fn state(standby: &v1::Standby) -> String {
-    if standby.state != "ready" {
-        return format!("{}: {}", standby.state, standby.reason);
-    }
     let node =
         if standby.node.is_empty() { String::new() } else { format!(" on {}", standby.node) };
+    if standby.state != "ready" {
+        return format!("{}{node}: {}", standby.state, standby.reason);
+    }
     let (latency, rate) = (milliseconds(standby.latency_us), mebibytes(standby.bytes_per_s));
     format!("ready{node}; output waits {latency}, and the link carries {rate}/s")
 }

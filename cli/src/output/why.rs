@@ -88,7 +88,7 @@ fn moves(moves: &[v1::ForecastMove]) -> String {
     for one in moves {
         table.row(vec![
             one.vm.clone(),
-            one.kind.clone(),
+            if one.on_standby { "standby takes over".into() } else { one.kind.clone() },
             or_dash(&one.from),
             one.to.clone(),
             seconds(one.at_ms),
@@ -206,7 +206,7 @@ mod tests {
                 to: "n1".into(),
                 at_ms: 1_730,
                 outage_ms: 1_730,
-                why: String::new(),
+                ..Default::default()
             }],
             stuck: vec![
                 v1::ForecastStuck {

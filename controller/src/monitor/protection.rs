@@ -20,8 +20,8 @@ use crate::base::lock;
 use crate::base::rpc::BoxStream;
 use crate::dr;
 use crate::scope::Scope;
-use crate::vms::readiness;
 use crate::vms::readiness::Readiness;
+use crate::vms::{readiness, standby};
 
 /// The most VMs that a request can name.
 const NAMED_MAX: usize = 1_000;
@@ -95,16 +95,17 @@ impl<'a> Protections<'a> {
             Condition::Off => Status::Off("it is not fault-tolerant".into()),
             Condition::Waiting => Status::Off("it is not running".into()),
             Condition::Starting(why) | Condition::Failed(why) => Status::NotReady(why),
-            // A takeover is a failover, so it needs a quorum and a fence proof too.
-            Condition::Ready(node, report) => match self.failover(state, vm) {
-                Status::NotReady(why) | Status::Off(why) => Status::NotReady(why),
-                Status::Ready(_) | Status::Unknown(_) => Status::Ready(format!(
-                    "on {}, adds {:.1} ms, sends {:.1} MiB/s",
-                    state.node_name(node),
-                    report.latency_us as f64 / 1e3,
-                    report.bytes_per_s as f64 / f64::from(1 << 20),
-                )),
-            },
+            Condition::Ready(node, report) => {
+                match standby::why_blocked(self.controller, state, vm) {
+                    Some(why) => Status::NotReady(why),
+                    None => Status::Ready(format!(
+                        "on {}, adds {:.1} ms, sends {:.1} MiB/s",
+                        state.node_name(node),
+                        report.latency_us as f64 / 1e3,
+                        report.bytes_per_s as f64 / f64::from(1 << 20),
+                    )),
+                }
+            }
         }
     }
 

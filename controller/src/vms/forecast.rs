@@ -168,6 +168,7 @@ fn to_message(state: &State, predicted: Forecast, quorum: Option<Quorum>) -> v1:
         at_ms: one.at_ms,
         outage_ms: one.downtime_ms,
         why: one.why,
+        on_standby: one.is_on_standby,
     });
     let stuck = predicted.stuck.into_iter().map(|one| v1::ForecastStuck {
         vm: one.vm,

@@ -74,7 +74,6 @@ impl AdminApi {
     pub fn describe(&self, state: &State, vm: &Vm) -> v1::Vm {
         let profile = &vm.profile;
         let report = view::report(&self.controller.observed(), vm).cloned();
-        let condition = state.standby_condition(&self.controller.observed(), vm);
         let guest = self.controller.inventory.lock().guest_of(vm).cloned();
         let networks = nic_networks(vm);
         let assigned = networks.iter().map(|nic| nic.address.clone());
@@ -106,7 +105,7 @@ impl AdminApi {
             cpu_weight: profile.cpu_weight,
             cpu_limit_percent: profile.cpu_limit_percent,
             fault_tolerance: profile.fault_tolerance.as_str().into(),
-            standby: standby::describe(state, condition),
+            standby: standby::describe(&self.controller, state, vm),
             violations: self.violations(state, vm),
             ..view::vm(state, vm, report.as_ref())
         };

@@ -1,11 +1,13 @@
 //! Fault tolerance in the API: the setting, the state of a standby, and the estimate of its cost.
 
+use bellwether_core::readiness::{self, Host};
 use bellwether_core::standby::{self, Condition, FaultTolerance};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::standbys_server::Standbys;
 use tonic::Status;
 
+use crate::base::controller::Controller;
 use crate::scope::handler::{AdminApi, serve_scoped};
 
 serve_scoped! {
@@ -35,7 +37,17 @@ pub fn checked_setting(vm: &Vm, word: &str) -> Result<Option<FaultTolerance>, St
     }
 }
 
-pub fn describe(state: &State, condition: Condition) -> Option<v1::Standby> {
+/// Why a standby that is in sync would not take over if the VM's host were lost. A takeover is a failover, so it needs
+/// a quorum and the storage too.
+pub fn why_blocked(controller: &Controller, state: &State, vm: &Vm) -> Option<String> {
+    let runner = vm.place.runner()?;
+    let host = Host::of(state, &controller.observed(), &controller.timing, runner.node);
+    let on_ceph = || state.uses_ceph(vm).then(|| state.check_ceph_survives(runner.node).err())?;
+    readiness::obstacle(state, vm, runner, host, controller.clock.now_ms()).or_else(on_ceph)
+}
+
+pub fn describe(controller: &Controller, state: &State, vm: &Vm) -> Option<v1::Standby> {
+    let condition = state.standby_condition(&controller.observed(), vm);
     let without =
         |state: &str, reason| v1::Standby { state: state.into(), reason, ..<_>::default() };
     Some(match condition {
@@ -47,7 +59,8 @@ pub fn describe(state: &State, condition: Condition) -> Option<v1::Standby> {
             node: state.node_name(node),
             latency_us: report.latency_us,
             bytes_per_s: report.bytes_per_s,
-            ..without("ready", String::new())
+            ..why_blocked(controller, state, vm)
+                .map_or_else(|| without("ready", String::new()), |why| without("blocked", why))
         },
     })
 }

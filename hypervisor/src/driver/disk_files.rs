@@ -63,6 +63,14 @@ pub(super) fn check_named(machine: &Machine) -> Result<(), DiskFileError> {
     machine.plugs.disks().iter().try_for_each(|unit| check_disk_named(machine, unit.device.disk()))
 }
 
+/// Like [`check_named`], but skips read-only images. They hold no guest writes, and it is normal to replace one for the
+/// next boot.
+pub(super) fn check_writable_named(machine: &Machine) -> Result<(), DiskFileError> {
+    let units = machine.plugs.disks();
+    let mut writable = units.iter().map(|it| it.device.disk()).filter(|disk| !disk.is_read_only());
+    writable.try_for_each(|disk| check_disk_named(machine, disk))
+}
+
 fn check_disk_named(machine: &Machine, disk: &Disk) -> Result<(), DiskFileError> {
     let what = match Naming::of(disk.path(), disk.file()).map_err(ExamineError::of(disk))? {
         Naming::SameFile => return Ok(()),
@@ -125,10 +133,7 @@ pub(super) fn watch(
 }
 
 fn update_warning(machine: &Machine, status_cache: &StatusCache) {
-    // Skip read-only images. They hold no guest writes, and it is normal to replace one for the next boot.
-    let units = machine.plugs.disks();
-    let mut writable = units.iter().map(|it| it.device.disk()).filter(|disk| !disk.is_read_only());
-    let warning = match writable.try_for_each(|disk| check_disk_named(machine, disk)) {
+    let warning = match check_writable_named(machine) {
         Ok(()) => String::new(),
         Err(error @ DiskFileError::Unnamed { .. }) => error.to_string(),
         // Ignore storage errors here. The guest's own requests report them.

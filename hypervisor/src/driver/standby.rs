@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::channel;
 
-use super::disk_files::check_named;
+use super::disk_files::check_writable_named;
 use super::{Command, Driver, VmmError};
 use crate::devices::block::Backend;
 use crate::direct::Token;
@@ -126,7 +126,7 @@ impl Driver {
     /// given new file owners, and the storage refuses every descriptor from before that.
     pub(super) fn reopen_disks(&mut self) -> Result<(), VmmError> {
         let machine = Arc::clone(self.machine()?);
-        check_named(&machine)?;
+        check_writable_named(&machine)?;
         for old in machine.writable_disks() {
             let known = old.device.disk();
             let (_, spec) = machine.plugs.disk_at(known.path()).map_err(MachineError::from)?;
@@ -150,7 +150,7 @@ impl Driver {
         let options = LoadOptions { fit: false, host_tsc: false, accept_disks: true };
         self.is_spoiled = true;
         let loaded = machine.load_received(received.sections, name, options)?;
-        check_named(&machine)?;
+        check_writable_named(&machine)?;
         (self.is_spoiled, self.loaded) = (false, Some(loaded.platform));
         self.enter(phase);
         Ok(())

@@ -26,7 +26,7 @@ async fn has_event(cluster: &Cluster, text: &str) -> Result<()> {
 async fn standby(cluster: &Cluster) -> Result<usize> {
     wait_for("a ready standby", SOON, async || {
         let standby = cluster.admin().vm(VM).await?.standby.unwrap_or_default();
-        ensure!(standby.state == "ready", "{standby:?}");
+        ensure!(!standby.node.is_empty(), "{standby:?}");
         cluster.number_of(&standby.node).map(Some)
     })
     .await
@@ -55,6 +55,7 @@ async fn a_standby_is_kept_through_other_operations() -> Result<()> {
     cases.run("operations suspend it", suspended(&cluster, &watch)).await;
     cases.run("a paused guest stays paused", paused(&cluster, &watch)).await;
     cases.run("its node is drained", drained(&cluster)).await;
+    cases.run("failover is suspended", blocked(&cluster)).await;
     cases.run("no node can take it", impossible(&cluster)).await;
     cases.run("it is turned off", turned_off(&cluster, &watch)).await;
     cases.finish()?;
@@ -97,7 +98,7 @@ async fn suspended(cluster: &Cluster, watch: &Watch) -> Result<()> {
     for lines in [
         &["vm migrate web"][..],
         &["vm migrate web --via network"],
-        &["vm checkpoint create web before"],
+        &["vm checkpoint create web --name before"],
         &["vm disk add web size=1M"],
         &["vm save web", "vm restore web"],
         &["vm set web --name shop", "vm set shop --name web"],
@@ -125,6 +126,14 @@ async fn drained(cluster: &Cluster) -> Result<()> {
     bell(cluster, &format!("node drain node{old}")).await?;
     ensure!(standby(cluster).await? != old);
     bell(cluster, &format!("node resume node{old}")).await.map(drop)
+}
+
+async fn blocked(cluster: &Cluster) -> Result<()> {
+    bell(cluster, "cluster ha off --for 1h --vm web").await?;
+    let shown = bell(cluster, "vm show web").await?;
+    bell(cluster, "cluster ha on --vm web").await?;
+    ensure!(shown.contains("blocked on node"), "{shown}");
+    Ok(())
 }
 
 async fn impossible(cluster: &Cluster) -> Result<()> {

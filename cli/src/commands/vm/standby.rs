@@ -42,9 +42,15 @@ pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Fai
         vm = settled?;
     }
     let (name, shown) = (name_of(&vm), vm.standby.clone().unwrap_or_default());
+    if shown.state == "blocked" {
+        session.output.warning(&format!(
+            "the standby would not take over from a lost host: {}",
+            shown.reason
+        ));
+    }
     let text = match shown.state.as_str() {
-        "ready" if shown.node.is_empty() => format!("VM {name} has a standby"),
-        "ready" => format!("VM {name} has a standby on {}", shown.node),
+        "ready" | "blocked" if shown.node.is_empty() => format!("VM {name} has a standby"),
+        "ready" | "blocked" => format!("VM {name} has a standby on {}", shown.node),
         "waiting" => format!("VM {name} gets a standby when it runs"),
         "starting" => {
             format!("VM {name} is getting a standby; `bell vm show {name}` shows its state")

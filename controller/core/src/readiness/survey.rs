@@ -298,7 +298,7 @@ pub(super) fn why_off(vm: &Vm) -> Option<&'static str> {
 
 /// The reason why a VM could not fail over to any node, if there is one. This check is cheap, so it is repeated for
 /// every status query.
-fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -> Option<String> {
+pub fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -> Option<String> {
     if state.is_recovering() {
         return Some("the cluster is recovering from a lost quorum".into());
     }

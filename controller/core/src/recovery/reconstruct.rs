@@ -336,7 +336,8 @@ impl<'a> Evidence<'a> {
     /// The lowest epoch under which the guest may have run without a record of that in the outdated cluster state.
     fn horizon(&self, vm: &Vm) -> Epoch {
         let attempt = self.task(vm).and_then(|task| task.step.attempt());
-        attempt.map_or(vm.epoch.next(), |attempt| attempt.epoch)
+        let epochs = attempt.into_iter().chain(vm.standby.as_ref().map(|it| it.attempt()));
+        epochs.map(|attempt| attempt.epoch).min().unwrap_or(vm.epoch.next())
     }
 
     fn was_claimed_since(&self, vm: &Vm) -> bool {

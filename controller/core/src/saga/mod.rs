@@ -213,7 +213,10 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
     match &task.step {
         Step::Choose => choose(state, observed, task, vm, now),
         Step::Prepare(attempt) => on_living(state, *attempt, Action::Prepare(*attempt)),
-        Step::TakeOver(attempt) => on_living(state, *attempt, Action::TakeOver(*attempt)),
+        Step::TakeOver(attempt) => match vm.standby_awaited_until(state, now) {
+            Some(until) => Action::Wait { until },
+            None => on_living(state, *attempt, Action::TakeOver(*attempt)),
+        },
         Step::PreCopy(load_at) => pre_copy(state, vm, *load_at),
         Step::Seal(load_at) => seal(vm, *load_at),
         Step::Load(attempt) => load(state, vm, *attempt),

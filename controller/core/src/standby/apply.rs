@@ -78,7 +78,8 @@ impl State {
         });
         let suspension = suspended_for.map(|it| format!("suspended for the {it}"));
         if let Some(text) = &suspension {
-            vm.note_unprotected(at, format!("it is {text}"), 0, false);
+            // Delay the next standby after a change of the settings, so that the primary gets the change first.
+            vm.note_unprotected(at, format!("it is {text}"), is_outdated.into(), false);
         }
         let (name, task) = (vm.spec.name.clone(), vm.task);
         self.vms.insert(id, vm);

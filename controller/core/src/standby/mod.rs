@@ -15,6 +15,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod plan;
+mod room;
 
 use bellwether_types::capability::{FAULT_TOLERANCE, STANDBY};
 use bellwether_types::{
@@ -22,10 +23,14 @@ use bellwether_types::{
 };
 
 use crate::observe::Observed;
-use crate::state::{Desired, Node, Place, Runner, State, Vm};
+use crate::saga::transition::is_due;
+use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
 use crate::tasks::task::{Attempt, TaskKind};
 
 pub use self::plan::{Cost, choose, estimate};
+
+/// How long a failover waits for a standby whose node has become unreachable. A boot elsewhere cannot be undone.
+const NODE_AWAITED_MS: u64 = 5_000;
 
 /// Whether a VM keeps a standby, and what happens if its guest outruns the link to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -127,6 +132,16 @@ impl Vm {
         self.standby.as_ref().filter(|_| matches!(self.place, Place::Revoked(_)))
     }
 
+    /// Until when the VM's failover still waits for the unreachable node of its standby.
+    pub(crate) fn standby_awaited_until(&self, state: &State, now: u64) -> Option<u64> {
+        match state.nodes.get(&self.standby.as_ref()?.vmm.node)?.liveness {
+            Liveness::Unknown { since } => {
+                Some(since + NODE_AWAITED_MS).filter(|at| !is_due(*at, now))
+            }
+            _ => None,
+        }
+    }
+
     /// The primary's latest report on the recorded standby.
     fn standby_report<'a>(&self, observed: &'a Observed) -> Option<&'a StandbyReport> {
         let (runner, standby) = (self.place.runner()?, self.standby.as_ref()?);
@@ -140,6 +155,12 @@ impl State {
     /// The task that keeps an operator from changing a VM. One that only makes a standby does not: it starts again.
     pub fn blocking_task(&self, vm: &Vm) -> Option<TaskId> {
         vm.task.filter(|_| !self.is_making_standby(vm))
+    }
+
+    /// The VMs whose standby is on this node.
+    pub(crate) fn standbys_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        let vms = self.index.fault_tolerant().filter_map(|id| self.vms.get(&id));
+        vms.filter(move |vm| vm.standby.as_ref().is_some_and(|it| it.vmm.node == node))
     }
 
     pub(crate) fn is_making_standby(&self, vm: &Vm) -> bool {

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bellwether_types::backoff::Backoff;
 use bellwether_types::{NodeId, SyncState, VmmReason};
 
-use super::{Standby, is_supported, obstacle};
+use super::{Standby, is_supported, obstacle, room};
 use crate::command::Change;
 use crate::config::Timing;
 use crate::observe::Observed;
-use crate::placement::planner::{Choice, PlacementRequest, Planner};
+use crate::placement::planner::{Choice, PlacementRequest, Planner, check_reserve_for_standby};
 use crate::reconcile::is_lost;
 use crate::state::{Desired, State, Vm};
 use crate::tasks::actor::Actor;
@@ -33,6 +33,10 @@ pub(crate) fn changes(
     let runs = |vm: &&Vm| vm.place.runner().is_some_and(|runner| !is_lost(state, runner));
     let vms = state.index.fault_tolerant().filter_map(|id| state.vms.get(&id)).filter(runs);
     let (making, mut others): (Vec<&Vm>, _) = vms.partition(|vm| state.is_making_standby(vm));
+    if others.is_empty() {
+        return Vec::new();
+    }
+    let stranded = room::stranded(state);
     let mut copying = BTreeMap::<Option<NodeId>, usize>::new();
     making.iter().for_each(|vm| *copying.entry(vm.runs_on()).or_default() += 1);
     others.sort_by_key(|vm| (std::cmp::Reverse(vm.spec.priority), vm.id));
@@ -56,12 +60,15 @@ pub(crate) fn changes(
                 known.is_some_and(|it| it.why == why || now.abs_diff(it.at) < REASON_KEPT_MS);
             return (!is_known).then(|| note(None, why));
         }
+        if room::is_needed(state, &stranded, vm) {
+            return None;
+        }
         *copying += 1;
         let (kind, by) = (TaskKind::Protect, Actor::Cluster.into());
         let request = TaskRequest { vm: vm.id, kind, node: None, by };
         Some(Change::Begin { request, because: "it needs a standby".into() })
     };
-    others.into_iter().filter_map(change).collect()
+    others.into_iter().filter_map(change).chain(room::make(state, &stranded)).collect()
 }
 
 fn is_due(state: &State, vm: &Vm, now: u64) -> bool {
@@ -85,7 +92,8 @@ pub fn choose(state: &State, vm: &Vm) -> Result<Choice, String> {
     let (tried, leaving) = (BTreeSet::new(), Some(home.id));
     let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: None };
     let choice = Planner::new(state).choose_for(&request, Some(TaskKind::Protect));
-    choice.map_err(|none| format!("no other node can take it: {}", none.why()))
+    let choice = choice.map_err(|none| format!("no other node can take it: {}", none.why()))?;
+    check_reserve_for_standby(state, vm, choice.node).map(|()| choice)
 }
 
 /// Why a standby must be replaced, if it must.

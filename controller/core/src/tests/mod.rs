@@ -39,6 +39,7 @@ mod rules;
 mod scenarios;
 mod sealed;
 mod shutdown;
+mod standby;
 mod storage_fencing;
 mod tokens;
 mod topology;

@@ -19,12 +19,12 @@ fn cluster() -> Model {
     model
 }
 
-fn begin_on(model: &mut Model, vm: VmId, kind: TaskKind, node: u64) {
+pub(super) fn begin_on(model: &mut Model, vm: VmId, kind: TaskKind, node: u64) {
     let request = TaskRequest { vm, kind, node: Some(NodeId(node)), by: "admin".into() };
     assert!(matches!(model.apply(Change::BeginTask(request)), Outcome::Task(_)));
 }
 
-fn running_on(model: &mut Model, name: &str, node: u64) -> VmId {
+pub(super) fn running_on(model: &mut Model, name: &str, node: u64) -> VmId {
     let vm = model.create(name);
     begin_on(model, vm, TaskKind::Start, node);
     model.settle(3);
@@ -35,14 +35,14 @@ fn nodes_of(model: &Model, vms: &[VmId]) -> Vec<u64> {
     vms.iter().map(|vm| model.state.vms[vm].runs_on().map_or(0, |node| node.0)).collect()
 }
 
-fn join(model: &mut Model, vm: VmId, groups: &[&str], patch: VmPatch) -> Outcome {
+pub(super) fn join(model: &mut Model, vm: VmId, groups: &[&str], patch: VmPatch) -> Outcome {
     let affinity = groups.iter().map(|group| ((*group).to_owned(), Strength::Hard)).collect();
     let (name, hardware, plug) = (None, Vec::new(), None);
     let change = PlacementChange::Reconfigure { vm, affinity, name, patch, hardware, plug };
     model.apply(Change::Placement(change))
 }
 
-fn apart() -> VmPatch {
+pub(super) fn apart() -> VmPatch {
     VmPatch { anti_affinity: Some([("tier".into(), Strength::Hard)].into()), ..VmPatch::default() }
 }
 

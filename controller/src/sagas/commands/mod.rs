@@ -248,6 +248,9 @@ impl Agents for Commands {
         load_at: Option<Attempt>,
         progress: &Progress,
     ) -> Result<(Measures, Option<Tail>)> {
+        if self.task.kind == TaskKind::Protect {
+            standby::check_primary(self, source).await?;
+        }
         let pre_copy = PreCopy::new(self, load_at, progress);
         match (self.task.via, load_at) {
             (Via::Network, Some(attempt)) => pre_copy.follow_network(source, attempt).await,

@@ -96,7 +96,8 @@ pub async fn run(seed: u64, rounds: usize) -> Result<()> {
         let (started, mark) = (Instant::now(), torture.watch.mark());
         let outcome = torture.strike_standby(strike, &mut rng).await;
         outcome.with_context(|| format!("round {number} of seed {seed}: {strike:?}"))?;
-        let silence = torture.watch.largest_gap(mark).map(|gap| gap.outside).unwrap_or_default();
+        let ticks = Vec::from_iter(torture.watch.record().ticks(mark));
+        let silence = ticks.windows(2).map(|it| it[1].at - it[0].at).max().unwrap_or_default();
         eprintln!("{number:4}  {strike:?}: silent for {silence:.2?} ({:.1?})", started.elapsed());
     }
     torture.finish()

@@ -7,7 +7,7 @@ import { can } from '../../state/session';
 import { Badge, Button, Facts, FormDialog, openDialog, SelectField, useForm } from '../../ui';
 import { about, unchanged, type Seen } from './requests';
 
-const TONES = { ready: 'ok', starting: 'warn', failed: 'error', waiting: 'neutral' } as const;
+const TONES = { ready: 'ok', starting: 'warn', failed: 'error', blocked: 'error', waiting: 'neutral' } as const;
 
 const milliseconds = (us: number) => `${(us / 1000).toFixed(1)} ms`;
 
@@ -16,16 +16,12 @@ function detail({ state, node, reason, latency_us, bytes_per_s }: Schema<'Standb
   return `${node && `on ${node}, `}adds ${milliseconds(latency_us)}, sends ${bytes(bytes_per_s)}/s`;
 }
 
-export function Standby({ seen, status }: { seen: Seen; status: Schema<'ProtectionStatus'> | null | undefined }) {
+export function Standby({ seen }: { seen: Seen }) {
   const { standby, pool } = seen.vm;
-  // A standby that is in sync is of no use while the VM could not fail over.
-  const isUseless = standby?.state === 'ready' && status?.state === 'not_ready';
   return (
     <>
-      {!standby && <Badge tone="neutral">Off</Badge>}
-      {isUseless && <Badge tone="error">Not ready</Badge>}
-      {standby && !isUseless && <Badge tone={TONES[standby.state]}>{sentence(standby.state)}</Badge>}{' '}
-      {isUseless ? status.detail : standby && detail(standby)}{' '}
+      <Badge tone={standby ? TONES[standby.state] : 'neutral'}>{sentence(standby?.state ?? 'off')}</Badge>{' '}
+      {standby && detail(standby)}{' '}
       {can('vm.edit', pool) && (
         <Button small onClick={() => openDialog(<EditFaultTolerance seen={seen} />)}>
           Fault tolerance…

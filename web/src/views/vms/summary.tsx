@@ -101,7 +101,7 @@ function Protection({ seen }: { seen: Seen }) {
           !!vm.node && ['Node', <NodeLink name={vm.node} />],
           !!explanation?.placed && ['Why it is here', explanation.placed.why],
           !!protection && ['Failover', <ProtectionStatus status={protection.failover} />],
-          ['Standby', <Standby seen={seen} status={protection?.standby} />],
+          ['Standby', <Standby seen={seen} />],
           !!protection && ['Restore', <ProtectionStatus status={protection.backup} />],
           !!protection && ['Recovery site', <ProtectionStatus status={protection.replication} />],
           [

@@ -158,7 +158,8 @@ impl State {
             let mut suspended = self.vms_of(node).map(|vm| self.failover_suspended(vm.id, now));
             // Also require that no failover from this node is under way. A VM with a revoked runner counts in `used_on`
             // but not in `vms_of`, so the two counts would then differ.
-            suspended.all(|it| it) && self.vms_of(node).count() == self.used_on(node).vms.max(1)
+            let others = || self.used_on(node).vms.saturating_sub(self.standbys_on(node).count());
+            suspended.all(|it| it) && self.vms_of(node).count() == others().max(1)
         };
         self.fencing_suspended(now) || has_only_suspended()
     }

@@ -67,6 +67,7 @@ pub struct Move {
     /// The guest's downtime.
     pub downtime_ms: u64,
     pub why: String,
+    pub is_on_standby: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

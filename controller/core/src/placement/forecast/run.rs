@@ -206,16 +206,20 @@ impl<'a> Run<'a> {
 
     fn advance(&mut self, id: TaskId, step_no: u32, event: StepEvent) {
         let activated = matches!(event, StepEvent::Activated { .. });
+        let is_on_standby = self.state.tasks.get(&id).is_some_and(|task| {
+            let vm = self.state.vms.get(&task.vm);
+            vm.zip(task.step.attempt()).is_some_and(|(vm, attempt)| vm.is_standby(attempt))
+        });
         self.apply(Change::Advance { task: id, step_no, event });
         let Some(task) = self.state.tasks.get(&id) else { return };
         let ends = [task.source, task.destination];
         self.stale.extend(ends.into_iter().flatten());
         if activated {
-            self.note_move(id);
+            self.note_move(id, is_on_standby);
         }
     }
 
-    fn note_move(&mut self, id: TaskId) {
+    fn note_move(&mut self, id: TaskId, is_on_standby: bool) {
         let Some(task) = self.state.tasks.get(&id) else { return };
         let Some(to) = task.destination else { return };
         let vm = self.state.vms.get(&task.vm);
@@ -233,6 +237,7 @@ impl<'a> Run<'a> {
             at_ms: self.now - self.start,
             downtime_ms: self.now - stopped,
             why: why.unwrap_or_default(),
+            is_on_standby,
         });
     }
 

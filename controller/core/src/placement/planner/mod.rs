@@ -42,7 +42,7 @@ use crate::vm::hardware::needs::{reserved_mib, unmet};
 
 pub use self::reason::{Choice, NoNode, Reason};
 pub use self::reserve::admit;
-pub(crate) use self::reserve::check_reserve;
+pub(crate) use self::reserve::{check_reserve, check_reserve_for_standby};
 pub use self::spread::Crowding;
 pub(crate) use self::together::destination;
 

@@ -27,12 +27,21 @@ pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
         (None, Err(no)) => return Err(format!("{first}; {no}")),
         (None, Ok(choice)) => choice.node,
     };
-    check(&Loss { state, newcomer: vm, home })
+    check_reserve(state, vm, home)
 }
 
 /// Checks that the failover reserve would hold with `vm` on the node `home`. `state` must not count the VM on any node.
 pub(crate) fn check_reserve(state: &State, vm: &Vm, home: NodeId) -> Result<(), String> {
-    check(&Loss { state, newcomer: vm, home })
+    check(&Loss { state, newcomer: vm, home, is_standby: false })
+}
+
+/// Checks that the failover reserve would hold with a standby of the running `vm` on the node `home`.
+pub(crate) fn check_reserve_for_standby(
+    state: &State,
+    vm: &Vm,
+    home: NodeId,
+) -> Result<(), String> {
+    check(&Loss { state, newcomer: vm, home, is_standby: true })
 }
 
 fn check(loss: &Loss<'_>) -> Result<(), String> {
@@ -84,6 +93,8 @@ struct Loss<'a> {
     newcomer: &'a Vm,
     /// The node on which the VM that is being placed (`newcomer`) would run.
     home: NodeId,
+    /// Whether `newcomer` runs already, and only its standby is being placed.
+    is_standby: bool,
 }
 
 impl<'a> Loss<'a> {
@@ -134,8 +145,10 @@ impl<'a> Loss<'a> {
     /// The VMs that would have to fail over, in failover order.
     fn displaced(&self, lost: &BTreeSet<NodeId>) -> Vec<&'a Vm> {
         let mut vms: Vec<&Vm> = lost.iter().flat_map(|node| self.state.vms_of(*node)).collect();
-        if lost.contains(&self.home) {
-            vms.push(self.newcomer);
+        match (self.is_standby, lost.contains(&self.home)) {
+            (false, true) => vms.push(self.newcomer),
+            (true, false) => vms.retain(|vm| vm.id != self.newcomer.id),
+            _ => {}
         }
         vms.retain(|vm| vm.spec.restart == RestartPolicy::Restart);
         vms.retain(|vm| vm.standby.as_ref().is_none_or(|it| lost.contains(&it.vmm.node)));
@@ -179,9 +192,10 @@ impl<'a> Loss<'a> {
             .collect();
         let (memory, vcpus) = self.wanted();
         let newcomer = &self.newcomer.spec.name;
+        let what = if self.is_standby { "a standby of VM" } else { "VM" };
         let also = if vm.id == self.newcomer.id { "" } else { " any more" };
         format!(
-            "{reserve}: with VM {newcomer} running, if {failed} failed, VM {} ({} MiB, {} vCPUs) would not fit on any \
+            "{reserve}: with {what} {newcomer} running, if {failed} failed, VM {} ({} MiB, {} vCPUs) would not fit on any \
              node{also}. The VMs would need {memory} MiB and {vcpus} vCPUs in total, and the {} \
              remaining nodes have {} MiB and {} vCPUs",
             vm.spec.name,

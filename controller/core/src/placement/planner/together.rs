@@ -45,6 +45,9 @@ pub(super) struct Fit {
 
 /// The node on which a VM's task is trying to run the VM.
 pub(crate) fn destination(state: &State, vm: &Vm) -> Option<NodeId> {
+    if let Some(standby) = vm.successor() {
+        return Some(standby.vmm.node);
+    }
     match &state.tasks.get(&state.blocking_task(vm)?)?.step {
         Step::Abandon { .. } | Step::Reap { .. } | Step::ClaimBack { .. } => None,
         step => step.attempt().map(|attempt| attempt.node),
