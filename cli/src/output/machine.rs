@@ -38,8 +38,10 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
         row.extend(has_pools.then(|| or_dash(&vm.pool)));
         row.extend(has_tags.then(|| or_dash(&tags(vm).join(","))));
         let suspended = vm.failover_suspension.as_ref().map(|_| "failover suspended".to_owned());
+        let standby = vm.standby.iter().filter(|it| !matches!(&*it.state, "ready" | "waiting"));
+        let exposed = standby.map(|it| format!("standby {}", it.state));
         let violated = vm.violations.iter().map(|it| format!("violates {}", it.text));
-        let notes = [note(vm)].into_iter().chain(violated).chain(suspended);
+        let notes = [note(vm)].into_iter().chain(violated).chain(suspended).chain(exposed);
         let notes = notes.filter(|note| !note.is_empty());
         row.push(notes.collect::<Vec<_>>().join("; "));
         table.row(row);

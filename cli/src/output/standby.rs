@@ -15,6 +15,9 @@ pub fn state(standby: &v1::Standby) -> String {
     if standby.state != "ready" {
         return format!("{}{node}: {}", standby.state, standby.reason);
     }
+    if standby.latency_us == 0 {
+        return format!("ready{node}");
+    }
     let (latency, rate) = (milliseconds(standby.latency_us), mebibytes(standby.bytes_per_s));
     format!("ready{node}; output waits {latency}, and the link carries {rate}/s")
 }

@@ -98,6 +98,9 @@ impl<'a> Protections<'a> {
             Condition::Ready(node, report) => {
                 match standby::why_blocked(self.controller, state, vm) {
                     Some(why) => Status::NotReady(why),
+                    None if report.latency_us == 0 => {
+                        Status::Ready(format!("on {}", state.node_name(node)))
+                    }
                     None => Status::Ready(format!(
                         "on {}, adds {:.1} ms, sends {:.1} MiB/s",
                         state.node_name(node),

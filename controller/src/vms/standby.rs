@@ -72,9 +72,10 @@ impl AdminApi {
         let condition = state.standby_condition(&self.controller.observed(), &vm);
         let (choice, rate) = match condition {
             // The primary measures its link all the time, and refuses a sample.
-            Condition::Ready(node, report) => {
-                (Ok((node, "it is there already".into())), Some(report.bytes_per_s))
-            }
+            Condition::Ready(node, report) => (
+                Ok((node, "it is there already".into())),
+                (report.latency_us > 0).then_some(report.bytes_per_s),
+            ),
             _ => {
                 let choice = standby::choose(&state, &vm).map(|it| (it.node, it.to_string()));
                 (choice, self.sample(&vm).await.map(|it| it.bytes_per_s))

@@ -79,6 +79,12 @@ impl DiskLock {
         }
     }
 
+    /// Lets a standby open its disks again after its primary was shut out, which has given them a new owner. It is
+    /// refused once this process has held the claim under an owner.
+    pub fn forget_owners() -> io::Result<()> {
+        if is_runner() { ask(&Request::ForgetOwners, None) } else { Ok(()) }
+    }
+
     /// Whether a disk's I/O error means that the storage will never accept this runner again. That is so if the file
     /// has a new owner, or if Ceph has blocklisted this host.
     pub fn is_shut_out(disk: &File, error: &io::Error) -> bool {

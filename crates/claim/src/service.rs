@@ -46,6 +46,7 @@ pub enum Request {
     RegisterPaths(u64),
     // The position of a variant is part of the protocol, so new ones come last.
     Standby,
+    ForgetOwners,
 }
 
 /// The jailer's reply. Only the variant's content is sent, without the enum tag. The caller knows which variant answers
@@ -116,6 +117,13 @@ impl Serve for LockService {
             }
             Request::Standby => {
                 Reply::Standby(lock(&self.claim).as_ref().and_then(HeldClaim::standby))
+            }
+            Request::ForgetOwners if self.claim_owner.get().is_some() => {
+                return Err(disks::shut_out());
+            }
+            Request::ForgetOwners => {
+                self.disks.forget_owners();
+                Reply::Done
             }
             Request::ServerLease { mount } => Reply::Lease(server_lease(mount)),
             Request::OpenDisk { path, read_only, flags } => {

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::channel;
 
+use bellwether_claim::DiskLock;
+
 use super::disk_files::check_writable_named;
 use super::{Command, Driver, VmmError};
 use crate::devices::block::Backend;
@@ -17,8 +19,12 @@ use crate::snapshot::LoadOptions;
 use crate::standby::{Options, Protection, Report, StandbyError};
 
 impl Driver {
-    /// Makes the destination of a pre-copy the VM's standby, and returns when it is ready. Idempotent.
+    /// Makes the destination of a pre-copy the VM's standby, and returns when it is ready. Idempotent. The
+    /// generation 0 changes nothing; it only shows that this VMM supports standbys.
     pub(crate) fn protect(&mut self, generation: u64, options: Options) -> Result<(), VmmError> {
+        if generation == 0 {
+            return Ok(());
+        }
         let report = self.status_cache.view().protection.clone();
         let epoch = self.save_identity(generation)?.epoch.0;
         let is_same = (report.epoch, report.generation) == (epoch, generation);
@@ -127,6 +133,8 @@ impl Driver {
     pub(super) fn reopen_disks(&mut self) -> Result<(), VmmError> {
         let machine = Arc::clone(self.machine()?);
         check_writable_named(&machine)?;
+        let failed = |source| VmmError::Host { what: "open the disks again", source };
+        DiskLock::forget_owners().map_err(failed)?;
         for old in machine.writable_disks() {
             let known = old.device.disk();
             let (_, spec) = machine.plugs.disk_at(known.path()).map_err(MachineError::from)?;

@@ -16,7 +16,6 @@ impl HostStandbys for AgentService {
     ) -> Answered<v1::ProtectVmReply> {
         let v1::ProtectVmRequest { order, timeout_ms, slow_down, only_check } =
             request.into_inner();
-        // No pre-copy has the generation 0.
         let generation = order.as_ref().filter(|_| !only_check).map_or(0, |order| order.task);
         let details = Details::Protect(v1::ProtectRequest { generation, timeout_ms, slow_down });
         self.order(order, AgentCommand::Adjust, details).await?;

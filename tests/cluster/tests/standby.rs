@@ -75,8 +75,12 @@ async fn made(cluster: &Cluster) -> Result<()> {
     ensure!(protect(cluster, VM).await?.to == first.to);
     ensure!(cluster.admin().vm(VM).await?.epoch == epoch, "the repeat has made another standby");
     ensure!(bell(cluster, "vm show web").await?.contains(&format!("ready on {node}")));
-    let protection = bell(cluster, "protection").await?;
-    ensure!(protection.contains(&format!("on {node}, adds")), "{protection}");
+    let is_measured = async || {
+        Ok(bell(cluster, "protection").await?.contains(&format!("on {node}, adds")).then_some(()))
+    };
+    wait_for("the latency to be measured", SOON, is_measured).await?;
+    let never = ["vm", "set", VM, "--restart", "never"];
+    cluster.bell().refused(&never, 4, &["bell vm unprotect web"]).await?;
     let forecast = bell(cluster, &format!("what-if node-down node{}", first.home)).await?;
     ensure!(forecast.contains("standby"), "{forecast}");
     Ok(())
@@ -138,7 +142,7 @@ async fn blocked(cluster: &Cluster) -> Result<()> {
 
 async fn impossible(cluster: &Cluster) -> Result<()> {
     bell(cluster, &format!("vm set web --owner node{}", cluster.home_of(VM).await?)).await?;
-    cluster.bell().refused(&["vm", "protect", VM], 1, &["no other node can take it"]).await?;
+    cluster.bell().refused(&["vm", "protect", VM], 1, &["no node is eligible"]).await?;
     cluster.bell().refused(&["protection"], 1, &["standby of web"]).await?;
     bell(cluster, "vm set web --owner none").await?;
     standby(cluster).await.map(drop)

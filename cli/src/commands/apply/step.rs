@@ -182,7 +182,7 @@ impl VmChange {
         id: String,
     ) -> Result<u64, Failure> {
         let on = (cluster, what, &Subject::Vm(name.clone()));
-        let VmChange { edit, changes, mut hardware, devices, pool } = self;
+        let VmChange { mut edit, changes, mut hardware, devices, pool } = self;
         let is_revised = hardware.needs_revisions()
             || vm::resolve::is_revised(&edit)
             || devices.add_disks.iter().any(|it| it.sector_bytes > 512);
@@ -191,6 +191,8 @@ impl VmChange {
             let request = v1::AssignPoolRequest { vm: id.clone(), pool };
             call!(on, crate::client::Pools, assign_pool, request);
         }
+        // Turn fault tolerance on last, and off first, because it rules out some other settings.
+        let fault_tolerance = edit.fault_tolerance.take_if(|it| it != "off");
         if edit != v1::EditVmRequest::default() {
             call!(on, Machines, edit_vm, v1::EditVmRequest { vm: id.clone(), ..edit });
         }
@@ -212,6 +214,14 @@ impl VmChange {
                     session.output.warning(&format!("The unused disk {disk} is left."));
                 }
             }
+        }
+        if changed.is_ok() && fault_tolerance.is_some() {
+            call!(
+                on,
+                Machines,
+                edit_vm,
+                v1::EditVmRequest { vm: id, fault_tolerance, ..<_>::default() }
+            );
         }
         changed
     }

@@ -77,7 +77,9 @@ pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Fai
 
 pub async fn unprotect(session: &Session<'_>, vm: &str) -> Result<(), Failure> {
     let vm = set(&session.cluster()?, vm, "off".into()).await?;
-    session.output.result(&vm.to_json(), || format!("VM {} is not fault-tolerant", name_of(&vm)))
+    session
+        .output
+        .result(&vm.to_json(), || format!("the fault tolerance of VM {} is off", name_of(&vm)))
 }
 
 async fn set(cluster: &Cluster, vm: &str, setting: String) -> Result<v1::Vm, Failure> {

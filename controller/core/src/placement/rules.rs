@@ -46,6 +46,7 @@ impl State {
         self.check_nodes_known(&vm.spec.name, &next.spec.possible_owners)?;
         self.check_rules(id, &vm.spec.name, &next.rules)?;
         self.check_affinity(&next)?;
+        crate::standby::check_kept(vm, &next, &hardware)?;
         if let Some(name) = name.filter(|name| *name != vm.spec.name) {
             self.check_name_free(&name)?;
             next.spec.name = name;

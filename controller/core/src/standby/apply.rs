@@ -79,7 +79,12 @@ impl State {
         let suspension = suspended_for.map(|it| format!("suspended for the {it}"));
         if let Some(text) = &suspension {
             // Delay the next standby after a change of the settings, so that the primary gets the change first.
-            vm.note_unprotected(at, format!("it is {text}"), is_outdated.into(), false);
+            vm.note_unprotected(
+                at,
+                format!("its fault tolerance is {text}"),
+                is_outdated.into(),
+                false,
+            );
         }
         let (name, task) = (vm.spec.name.clone(), vm.task);
         self.vms.insert(id, vm);

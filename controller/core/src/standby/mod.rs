@@ -22,10 +22,12 @@ use bellwether_types::{
     Arbiter, Epoch, NodeId, RestartPolicy, StandbyReport, SyncState, TaskId, VmState,
 };
 
+use crate::command::Rejection;
 use crate::observe::Observed;
 use crate::saga::transition::is_due;
 use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
 use crate::tasks::task::{Attempt, TaskKind};
+use crate::vm::hardware::{HardwareChange, changed};
 
 pub use self::plan::{Cost, choose, estimate};
 
@@ -103,17 +105,23 @@ pub enum Condition {
 }
 
 /// Why a VM's own settings rule out a standby.
-pub fn obstacle(vm: &Vm) -> Option<String> {
-    let name = &vm.spec.name;
+pub fn obstacle(vm: &Vm) -> Option<&'static str> {
     if vm.arbiter() == Arbiter::Lease {
-        Some(format!(
-            "fault tolerance needs the storage arbiter; run `bell vm set {name} --arbiter storage`"
-        ))
+        Some("fault tolerance needs the arbiter `storage`, not `lease`")
     } else if vm.spec.restart == RestartPolicy::Never {
-        Some(format!("it is set never to restart; run `bell vm set {name} --restart restart`"))
+        Some("fault tolerance needs the restart policy `restart`, not `never`")
     } else {
         None
     }
+}
+
+/// Refuses new rules and hardware that would rule out the standby of a fault-tolerant VM.
+pub(crate) fn check_kept(vm: &Vm, next: &Vm, changes: &[HardwareChange]) -> Result<(), Rejection> {
+    let is_possible = vm.profile.fault_tolerance.is_on() && obstacle(vm).is_none();
+    let why = is_possible.then(|| obstacle(&changed(next, changes))).flatten();
+    let refusal =
+        |why| Rejection::conflict(format!("{why}; run `bell vm unprotect {}` first", vm.spec.name));
+    why.map(refusal).map_or(Ok(()), Err)
 }
 
 /// Whether a node's agent and VMM support standbys.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bellwether_types::backoff::Backoff;
 use bellwether_types::{NodeId, SyncState, VmmReason};
 
-use super::{Standby, is_supported, obstacle, room};
+use super::{FaultTolerance, Standby, is_supported, obstacle, room};
 use crate::command::Change;
 use crate::config::Timing;
 use crate::observe::Observed;
@@ -84,15 +84,21 @@ fn is_due(state: &State, vm: &Vm, now: u64) -> bool {
 
 /// The node for a new standby of a running VM, or why it can have none.
 pub fn choose(state: &State, vm: &Vm) -> Result<Choice, String> {
-    let home = vm.runs_on().and_then(|id| state.nodes.get(&id)).ok_or("it is not running")?;
     obstacle(vm).map_or(Ok(()), Err)?;
+    if !vm.profile.fault_tolerance.is_on() {
+        let mut protected = vm.clone();
+        protected.profile.fault_tolerance = FaultTolerance::SlowDown;
+        state.check_vm_quota(&protected).map_err(|refusal| refusal.text)?;
+    }
+    let home = vm.runs_on().and_then(|id| state.nodes.get(&id));
+    let home = home.ok_or("the VM is not running, so no node is chosen yet")?;
     if !is_supported(home) {
         return Err(format!("the release on {} lacks fault tolerance; upgrade it", home.name));
     }
     let (tried, leaving) = (BTreeSet::new(), Some(home.id));
     let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: None };
     let choice = Planner::new(state).choose_for(&request, Some(TaskKind::Protect));
-    let choice = choice.map_err(|none| format!("no other node can take it: {}", none.why()))?;
+    let choice = choice.map_err(|none| none.why())?;
     check_reserve_for_standby(state, vm, choice.node).map(|()| choice)
 }
 
@@ -104,7 +110,11 @@ pub(super) fn why_lost(
     standby: &Standby,
 ) -> Option<String> {
     if let Some(report) = vm.standby_report(observed).filter(|it| it.state == SyncState::Ended) {
-        return Some(report.reason.clone());
+        return Some(format!(
+            "the syncs to {} have ended: {}",
+            state.node_name(standby.vmm.node),
+            report.reason
+        ));
     }
     let node = state.nodes.get(&standby.vmm.node).filter(|_| !is_lost(state, &standby.vmm));
     let what = match node {

@@ -62,7 +62,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
             is_replica_ready: is_ready(Protection::Replication),
             is_standby_ready: is_ready(Protection::Standby),
             standby: match condition {
-                Condition::Ready(_, report) => Some(report),
+                Condition::Ready(_, report) if report.latency_us > 0 => Some(report),
                 _ => None,
             },
             vcpus: vm.spec.vcpus.into(),

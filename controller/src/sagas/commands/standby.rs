@@ -33,6 +33,7 @@ fn slows_down(commands: &Commands) -> Result<bool> {
     Ok(commands.vm()?.profile.fault_tolerance == FaultTolerance::SlowDown)
 }
 
+/// The outer error means that nothing was sent.
 async fn send(
     commands: &Commands,
     primary: &Runner,

@@ -50,6 +50,11 @@ impl Disks {
         }
     }
 
+    /// Lets the writable disks be opened under a new owner. They cannot be locked until then.
+    pub fn forget_owners(&self) {
+        lock(&self.opened).retain(|(_, read_only), _| *read_only);
+    }
+
     /// Opens a granted disk. A file on one of `storages` is opened under the uid that owns the file, for fencing by
     /// ownership.
     pub fn open(

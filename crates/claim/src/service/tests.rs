@@ -223,6 +223,18 @@ fn a_shut_out_runner_cannot_reacquire_its_claim_or_disks() {
 }
 
 #[test]
+fn only_a_process_that_never_held_the_claim_may_follow_a_new_owner() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (old, standby) = (storage.runner(3, true), storage.runner(4, true));
+    old.run(&storage);
+    standby.open(&storage.disk, 0).unwrap();
+    storage.shut_out();
+    assert_refused(old.ask::<()>(Request::ForgetOwners, None));
+    standby.ask::<()>(Request::ForgetOwners, None).unwrap();
+    standby.run(&storage);
+}
+
+#[test]
 fn whole_file_lock_blocks_a_takeover_regardless_of_owner() {
     let Some(storage) = Storage::as_root() else { return };
     let (plain, next) = (storage.runner(3, false), storage.runner(4, true));

@@ -273,7 +273,8 @@ impl Demo {
         let standby = vm["standby"]["node"].as_str().context("the VM has no standby")?;
         let (home, to) = (self.cluster.home_of(VM).await?, self.cluster.number_of(standby)?);
         self.watch.ticks_on(STEP_TIMEOUT).await?;
-        let (boots, mark) = (self.watch.record().boots(), self.watch.mark());
+        let boots = self.watch.record().boots();
+        let mark = self.watch.mark();
         self.watch.ticks_on(STEP_TIMEOUT).await?;
         self.cluster.node(home).power_off();
         let has_moved = async || Ok(self.watch.record().gap_at_move(mark));

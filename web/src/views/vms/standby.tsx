@@ -13,6 +13,7 @@ const milliseconds = (us: number) => `${(us / 1000).toFixed(1)} ms`;
 
 function detail({ state, node, reason, latency_us, bytes_per_s }: Schema<'Standby'>): string {
   if (state !== 'ready') return reason;
+  if (latency_us === 0) return node && `on ${node}`;
   return `${node && `on ${node}, `}adds ${milliseconds(latency_us)}, sends ${bytes(bytes_per_s)}/s`;
 }
 

@@ -92,7 +92,12 @@ impl State {
                     self.check_vm_quota(&Vm { profile: profile.clone(), ..vm.clone() })?;
                     unprotected = None;
                 }
-                format!("the settings of VM {name} were changed")
+                match profile.fault_tolerance {
+                    new if new == vm.profile.fault_tolerance => {
+                        format!("the settings of VM {name} were changed")
+                    }
+                    new => format!("the fault tolerance of VM {name} was set to {}", new.as_str()),
+                }
             }
             ProfileChange::NoteNoStandby { lost, why } => {
                 return Ok(self.note_no_standby(at, id, lost, why));
