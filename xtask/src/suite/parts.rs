@@ -83,7 +83,7 @@ const PARTS: &[Part] = &[
     Part("lab-own-disks", Any, Xtask(&["lab run --storage own --nodes 1 own-disks"])),
     Part("lab-13-own-disks", Any, Xtask(&["lab --hosts debian-13 run --storage own --nodes 1 own-disks"])),
     Part("lab-debian", Any, Xtask(&["lab run debian"])),
-    Part("lab-standby", Any, Xtask(&["lab run standby debian-standby"])),
+    Part("lab-standby", Any, Xtask(&["lab run standby"])),
     Part("lab-uefi", Any, Xtask(&["lab run uefi"])),
     Part("lab-first-vm", Any, Xtask(&["lab run first-vm"])),
     Part("lab-acceptance", Any, Xtask(&["lab run acceptance linux-grows"])),

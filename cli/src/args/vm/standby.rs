@@ -17,7 +17,7 @@ use clap::Args;
 pub struct ProtectArgs {
     /// VM name or ID
     pub vm: String,
-    /// What happens if the guest changes its memory faster than the link carries it [default: unchanged, or slow-down]
+    /// The policy if the guest changes its memory faster than the link carries it [default: unchanged, or slow-down]
     ///
     /// `slow-down` stops the guest until the link has caught up. `drop` gives the standby up with a warning, and tries
     /// a new one later. A change of the policy replaces the standby.
