@@ -1,4 +1,4 @@
-//! What a primary reports about its standby.
+//! A primary's report on its standby.
 
 /// The state of the syncs to a standby.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -150,7 +150,7 @@ pub struct Cost {
 
 /// Estimates the cost for a guest with this dirty rate. The constants are assumptions, not measurements of the cluster.
 pub fn estimate(bytes_per_s: u64) -> Cost {
-    /// What one encrypted stream carries, on a link of 10 Gbit/s.
+    /// The rate of one encrypted stream, on a link of 10 Gbit/s.
     const LINK_BYTES_PER_S: u64 = 600 << 20;
     /// The guest's first write to a page after a sync faults, and the page is copied while the guest is stopped.
     const NS_PER_PAGE: u64 = 10_000;

@@ -27,7 +27,7 @@ const DR_COMMANDS: &[&str] = &["vm list", "replication status", "dr switchover w
 ///
 /// Starts three nodes, each with a controller and an agent, on loopback addresses and in a directory below /tmp. It
 /// then creates a VM, migrates it, kills its node, kills the leader, restarts the node, saves and restores the VM,
-/// backs it up, deletes it and restores it from the backup.
+/// lets a standby take it over, backs it up, deletes it and restores it from the backup.
 /// The exit status is 0 only if every check passes. `bell demo` runs this program.
 ///
 /// It needs access to /dev/kvm, but not root; without root the VM is not jailed. The programs bell,

@@ -48,7 +48,7 @@ function Plan({ plan: { node, why, memory_mib, cost } }: { plan: Schema<'Standby
 
 function EditFaultTolerance({ seen }: { seen: Seen }) {
   const { vm } = seen;
-  const { values, bind } = useForm({ fault_tolerance: vm.fault_tolerance });
+  const { values, bind } = useForm({ fault_tolerance: vm.fault_tolerance || ('off' as const) });
   const load = () => ok(api.GET('/vms/{vm}/standby-plan', about(vm)));
   const plan = useQuery(can('vm.migrate', '') && !!vm.node && load, [vm.id], { live: false }).data;
   const save = () => api.PATCH('/vms/{vm}/profile', { ...unchanged(seen), body: values });
