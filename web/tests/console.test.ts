@@ -221,7 +221,7 @@ step('a stopped VM gets another machine type, room to grow and a monitor', async
 });
 
 step('fault tolerance is turned on for a stopped VM', async () => {
-  await bell('vm', 'create', 'steady', '--kernel', '/srv/guest.elf', '--memory', '64M');
+  await bell('vm', 'create', 'steady', '--disk', 'size=4M', '--memory', '64M');
   await visit(admin, '/vms/steady');
   await button(admin, 'Fault tolerance…').click();
   await field(admin, 'Standby').selectOption('drop');
@@ -230,7 +230,7 @@ step('fault tolerance is turned on for a stopped VM', async () => {
   await admin.locator('main').getByText('the VM is not running').waitFor();
   assert.equal((await rest<{ fault_tolerance: string }>(admin, 'GET', '/vms/steady')).fault_tolerance, 'drop');
   await visit(admin, '/vms');
-  await bell('vm', 'delete', 'steady', '--yes');
+  await bell('vm', 'delete', 'steady', '--delete-disks', '--yes');
 });
 
 step('views update live, and an edit does not overwrite a change that its user has not seen', async () => {

@@ -247,8 +247,8 @@ async fn a_standby_of_a_pc_continues_its_boot_loader() {
     config.request.claim_path = directory.path().join("claim").display().to_string();
     let spec = config.spec();
     (spec.kernel, spec.cmdline) = Default::default();
-    let (machine, display) = ("pc-1".into(), "vga".into());
-    spec.hardware = Some(bellwether_proto::v1::Hardware { machine, display, ..Default::default() });
+    let machine = "pc-1".into();
+    spec.hardware = Some(bellwether_proto::v1::Hardware { machine, ..Default::default() });
     spec.disks[0].bus = "sata".into();
     let vmm = Vmm::running(directory.path(), &config, 1).await;
     let mut busy = Busy { directory, config, vmm };
