@@ -21,6 +21,26 @@ pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of updates that are queued while the terminal is slow.
 const UPDATES_MAX: usize = 64;
 
+/// Repeats a query while no controller replies. If that lasts, `stopped_waiting` words the failure from its cause.
+pub async fn across_outage<T, F: Future<Output = Result<T, Failure>>>(
+    query: impl Fn() -> F,
+    stopped_waiting: impl Fn(&str) -> Failure,
+) -> Result<T, Failure> {
+    let since = Instant::now();
+    loop {
+        match query().await {
+            Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
+                if since.elapsed() > RECONNECT_TIMEOUT {
+                    let cause = failure.message.trim_end_matches(':');
+                    return Err(stopped_waiting(cause).details(failure.details));
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
 /// Whether a task has ended.
 pub fn has_ended(task: &v1::Task) -> bool {
     task.outcome != "running"

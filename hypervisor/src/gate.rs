@@ -16,7 +16,7 @@
 //! sees from a new count that it was paused. The gate is not persistent and is lost if the process crashes.
 //!
 //! A *freeze* stops the machine for a sync with its standby. It is no hold: the gate stays open, threads only wait to
-//! enter, and neither the guest nor its devices are told.
+//! enter, and neither the guest nor its devices are told. The *brake* does the same for the vCPUs alone.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -92,6 +92,7 @@ struct Inside {
     /// CLOCK_BOOTTIME when the first vCPU entered after the gate opened.
     first_entry_ns: Option<u64>,
     are_vcpus_frozen: bool,
+    is_braked: bool,
 }
 
 pub struct Gate {
@@ -249,6 +250,12 @@ impl Gate {
         Some(frozen)
     }
 
+    /// Stops the vCPUs without waiting for them, or lets them continue.
+    pub fn set_braked(&self, is_braked: bool) {
+        self.lock().is_braked = is_braked;
+        if is_braked { self.kick_vcpus() } else { self.changed.notify_all() }
+    }
+
     /// Whether a freeze waits for the devices. They must take no more requests, and leave.
     pub fn is_freezing(&self) -> bool {
         self.are_devices_frozen.load(Ordering::SeqCst)
@@ -294,7 +301,8 @@ impl Gate {
     /// Waits until the gate is open, then enters as a vCPU. `prepare` runs under the gate's lock. So any later `hold`
     /// kicks the vCPU only after `prepare` has run, and the kick is not lost.
     pub fn enter(&self, prepare: impl FnOnce()) -> Pass<'_> {
-        let mut inside = self.wait_while(|inside| !self.is_open() || inside.are_vcpus_frozen);
+        let mut inside = self
+            .wait_while(|inside| !self.is_open() || inside.are_vcpus_frozen || inside.is_braked);
         prepare();
         inside.vcpus += 1;
         IS_INSIDE.set(true);

@@ -4,10 +4,7 @@ use bellwether_proto::v1;
 
 use super::measures::mebibytes;
 use super::table::{Sheet, memory};
-
-fn milliseconds(us: u64) -> String {
-    format!("{}.{} ms", us / 1_000, us % 1_000 / 100)
-}
+use super::time::duration_us;
 
 pub fn state(standby: &v1::Standby) -> String {
     let node =
@@ -18,8 +15,11 @@ pub fn state(standby: &v1::Standby) -> String {
     if standby.latency_us == 0 {
         return format!("ready{node}");
     }
-    let (latency, rate) = (milliseconds(standby.latency_us), mebibytes(standby.bytes_per_s));
-    format!("ready{node}; output waits {latency}, and the link carries {rate}/s")
+    let (latency, rate) = (duration_us(standby.latency_us), mebibytes(standby.bytes_per_s));
+    format!(
+        "ready{node}; output waits {latency}, the link carries {rate}/s, and the guest is stopped {} % of the time",
+        standby.paused_percent
+    )
 }
 
 pub fn plan(plan: &v1::StandbyPlan) -> String {
@@ -42,7 +42,7 @@ pub fn plan(plan: &v1::StandbyPlan) -> String {
     );
     match cost.latency_us {
         Some(us) => sheet
-            .add("Added latency", format!("about {}", milliseconds(us)))
+            .add("Added latency", format!("about {}", duration_us(us)))
             .add("Slowdown", format!("about {} %", cost.slowdown_percent)),
         None => sheet
             .add("Warning", "the guest would outrun the link, so fault tolerance does not suit it"),

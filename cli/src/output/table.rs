@@ -159,6 +159,7 @@ pub fn node(node: &v1::Node) -> String {
         )
         .add("vCPUs", format!("{} of {} used", node.vcpus_used, node.vcpus))
         .add("VMs", or_dash(&node.vms.join(", ")))
+        .add("Standbys", node.standbys.join(", "))
         .add("Drained VMs", node.returning_vms.join(", "))
         .add("Boot ID", node.boot_id.clone())
         .add("CPU", cpu(node))

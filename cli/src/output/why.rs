@@ -31,6 +31,9 @@ pub fn forecast(reply: &v1::Forecast) -> String {
     if !down.is_empty() {
         parts.push(with_reasons("Would not run:", &down));
     }
+    if !reply.without_standby.is_empty() {
+        parts.push(with_reasons("Would have no standby:", &Vec::from_iter(&reply.without_standby)));
+    }
     parts.push(capacity(&reply.nodes));
     parts.join("\n\n")
 }
@@ -140,6 +143,7 @@ pub fn vm_explanation(reply: &v1::VmExplanation) -> String {
             .add("Placed", format!("{}: {by}", local(placed.at_ms)))
             .add("Reason", placed.why.clone());
     }
+    sheet.add("Standby", reply.standby.as_ref().map(super::standby::state).unwrap_or_default());
     sheet.add("Pending", reply.pending.clone()).add("Next placement", reply.next.clone());
     if let Some(known) = &reply.dirtying {
         let (changed, taken) = (known.bytes_per_s >> 20, known.bandwidth_bytes_per_s >> 20);

@@ -220,7 +220,7 @@ impl Discrepancies {
             if matches!(life(seen.state), Seen::Alive | Seen::Unsure) {
                 alive.push(vm.id);
             }
-            if vm.task.is_none() {
+            if state.blocking_task(vm).is_none() {
                 doubts.held.extend(held(seen, vm));
                 doubts.asked.extend(is_asked_otherwise(seen, vm).then_some(vm.id));
             }

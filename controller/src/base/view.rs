@@ -75,6 +75,7 @@ pub fn node(
             .into_iter()
             .map(|vm| state.vm_name(vm))
             .collect(),
+        standbys: state.standbys_on(node.id).map(|vm| vm.spec.name.clone()).collect(),
         not_returned: not_returned.map(|(vm, why)| (state.vm_name(vm), why)).collect(),
     }
 }

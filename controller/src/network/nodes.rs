@@ -189,6 +189,19 @@ pub async fn prepare_for(controller: &Controller, node: NodeId, vm: &Vm) -> Resu
     check_filtered(&controller.state(), vm, &status)
 }
 
+/// Like [`prepare_for`], for a VM's standby. The outer error means that the node has not replied.
+pub async fn confirm_for(
+    controller: &Controller,
+    node: NodeId,
+    vm: &Vm,
+) -> Result<Result<(), String>, Status> {
+    if filters(&controller.state(), vm).is_empty() {
+        return Ok(Ok(()));
+    }
+    let status = send(controller, node, Freshness::For(vm.id, node)).await?;
+    Ok(check_filtered(&controller.state(), vm, &status))
+}
+
 /// Checks whether a node could set up a VM's networks ([`prepare_for`]), judging by the node's last reported status.
 pub fn check_last_status(
     controller: &Controller,

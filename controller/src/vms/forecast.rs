@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bellwether_core::members::voters::{Quorum, controller_on};
 use bellwether_core::placement::explain;
-use bellwether_core::placement::forecast::{Forecast, Pace, Scenario, forecast, without_quorum};
+use bellwether_core::placement::forecast::{
+    Forecast, Pace, Scenario, Stuck, forecast, without_quorum,
+};
 use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
@@ -120,6 +122,7 @@ impl AdminApi {
             next: explain::next_place(&state, vm.id).unwrap_or_default(),
             nodes: verdicts.collect(),
             dirtying: vm.dirtying.as_ref().map(view::dirtying),
+            standby: super::standby::describe(&self.controller, &state, &vm),
         })
     }
 
@@ -170,12 +173,12 @@ fn to_message(state: &State, predicted: Forecast, quorum: Option<Quorum>) -> v1:
         why: one.why,
         on_standby: one.is_on_standby,
     });
-    let stuck = predicted.stuck.into_iter().map(|one| v1::ForecastStuck {
+    let stuck = |one: Stuck| v1::ForecastStuck {
         vm: one.vm,
         reason: one.reason,
         before: one.before,
         keeps_running: Some(one.keeps_running),
-    });
+    };
     let nodes = predicted.nodes.into_iter().map(|node| v1::ForecastNode {
         name: node.name,
         phase: node.phase.into(),
@@ -188,7 +191,8 @@ fn to_message(state: &State, predicted: Forecast, quorum: Option<Quorum>) -> v1:
     });
     v1::Forecast {
         moves: moves.collect(),
-        stuck: stuck.collect(),
+        stuck: predicted.stuck.into_iter().map(stuck).collect(),
+        without_standby: predicted.without_standby.into_iter().map(stuck).collect(),
         nodes: nodes.collect(),
         events: predicted
             .events

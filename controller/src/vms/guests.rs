@@ -116,7 +116,7 @@ fn too_small(state: &State, answers: &BTreeMap<String, v1::GuestInfo>) -> Vec<Vm
     let check = |(id, info): (&String, &v1::GuestInfo)| {
         let (vm, has) = (state.vms.get(&id.parse().ok()?)?, info.machine?);
         let is_small = has.vcpus < vm.spec.vcpus || has.memory_mib < vm.spec.memory_mib;
-        (is_small && vm.task.is_none()).then(|| vm.clone())
+        (is_small && state.blocking_task(vm).is_none()).then(|| vm.clone())
     };
     answers.iter().filter_map(check).collect()
 }
@@ -174,7 +174,7 @@ fn note(
             continue;
         };
         let lost = !vm.profile.heartbeat_lost;
-        if vm.task.is_none() && info.heartbeat == if lost { "lost" } else { "ok" } {
+        if state.blocking_task(vm).is_none() && info.heartbeat == if lost { "lost" } else { "ok" } {
             changes
                 .push(Change::Profile { vm: *id, change: ProfileChange::NoteHeartbeat { lost } });
         }

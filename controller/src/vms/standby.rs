@@ -8,6 +8,7 @@ use bellwether_proto::v1::standbys_server::Standbys;
 use tonic::Status;
 
 use crate::base::controller::Controller;
+use crate::network::nodes::check_last_status;
 use crate::scope::handler::{AdminApi, serve_scoped};
 
 serve_scoped! {
@@ -38,12 +39,16 @@ pub fn checked_setting(vm: &Vm, word: &str) -> Result<Option<FaultTolerance>, St
 }
 
 /// Why a standby that is in sync would not take over if the VM's host were lost. A takeover is a failover, so it needs
-/// a quorum and the storage too.
+/// a quorum, the storage and the VM's firewall too.
 pub fn why_blocked(controller: &Controller, state: &State, vm: &Vm) -> Option<String> {
     let runner = vm.place.runner()?;
     let host = Host::of(state, &controller.observed(), &controller.timing, runner.node);
     let on_ceph = || state.uses_ceph(vm).then(|| state.check_ceph_survives(runner.node).err())?;
-    readiness::obstacle(state, vm, runner, host, controller.clock.now_ms()).or_else(on_ceph)
+    let unfiltered =
+        || check_last_status(controller, state, vm.standby.as_ref()?.vmm.node, vm).err();
+    readiness::obstacle(state, vm, runner, host, controller.clock.now_ms())
+        .or_else(on_ceph)
+        .or_else(unfiltered)
 }
 
 pub fn describe(controller: &Controller, state: &State, vm: &Vm) -> Option<v1::Standby> {
@@ -59,6 +64,7 @@ pub fn describe(controller: &Controller, state: &State, vm: &Vm) -> Option<v1::S
             node: state.node_name(node),
             latency_us: report.latency_us,
             bytes_per_s: report.bytes_per_s,
+            paused_percent: report.paused_percent,
             ..why_blocked(controller, state, vm)
                 .map_or_else(|| without("ready", String::new()), |why| without("blocked", why))
         },

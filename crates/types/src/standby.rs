@@ -41,6 +41,8 @@ pub struct StandbyReport {
     /// The mean duration of a recent sync.
     pub latency_us: u64,
     pub bytes_per_s: u64,
+    /// For how much of the recent time the guest was stopped.
+    pub paused_percent: u32,
 }
 
 impl StandbyReport {

@@ -48,5 +48,7 @@ pub(super) fn to_status(view: &View) -> Option<StandbyStatus> {
         sync_us: took.as_micros() as u64,
         latency_us: recent.latency.as_micros() as u64,
         bytes_per_s: recent.bytes_per_s,
+        median_pause_us: recent.median_pause.as_micros() as u64,
+        paused_percent: recent.paused_percent,
     })
 }

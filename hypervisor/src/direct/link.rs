@@ -25,6 +25,9 @@ const WRITE_BYTES: usize = 64 << 10;
 /// The size of the socket's read buffer. rustls by itself reads only 4 KiB at a time.
 const READ_BYTES: usize = 128 << 10;
 
+/// The kind, version and payload of a state section. Postcard encodes a `ByteBuf` like a `Vec<u8>`, but in one copy.
+pub(super) type WireSection = (String, u32, serde_bytes::ByteBuf);
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Message {
     Hello {
@@ -35,10 +38,10 @@ pub(super) enum Message {
     Mark,
     /// The reply to `Hello`, `Mark` and `Sync`.
     Done,
-    /// The final message, with the kind, version and payload of each state section.
+    /// The final message.
     End {
         token: [u8; 32],
-        sections: Vec<(String, u32, Vec<u8>)>,
+        sections: Vec<WireSection>,
     },
     Failed(String),
     Sync(SyncHead),
@@ -47,7 +50,8 @@ pub(super) enum Message {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SyncHead {
     pub token: NonZeroU64,
-    pub sections: Vec<(String, u32, Vec<u8>)>,
+    /// `None` stands for the section at the same position in the previous sync.
+    pub sections: Vec<Option<WireSection>>,
     /// The size of the batches that follow the message. They are not frames.
     pub batch_bytes: u64,
 }
@@ -158,11 +162,13 @@ impl Link {
 
     /// Sends a message, and flushes all data that was queued before it.
     pub(super) fn send(&mut self, message: &Message) -> io::Result<()> {
+        self.queue(message).and_then(|()| self.flush())
+    }
+
+    pub(super) fn queue(&mut self, message: &Message) -> io::Result<()> {
         let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-        self.write(&[&[MESSAGE][..], &length.to_le_bytes()].concat())?;
-        self.write(&bytes)?;
-        self.flush()
+        self.write(&[&[MESSAGE][..], &length.to_le_bytes(), &bytes].concat())
     }
 
     /// Reads the next frame. A `Failed` message from the peer is returned as an error.

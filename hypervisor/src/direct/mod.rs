@@ -34,6 +34,15 @@ pub use tls::Ticket;
 /// The most memory in one sync. Primary and standby each keep a sync in a buffer.
 pub const SYNC_BYTES_MAX: u64 = 256 << 20;
 
+/// The largest sync that is handled at a raised priority.
+const PROMPT_SYNC_BYTES_MAX: usize = 2 << 20;
+
+/// Does a prompt thread's work on a sync. The guest's output waits for it, but a guest that keeps its link busy must not
+/// starve the hosts' other work.
+fn paced<T>(sync_bytes: usize, work: impl FnOnce() -> T) -> T {
+    if sync_bytes <= PROMPT_SYNC_BYTES_MAX { work() } else { bellwether_schedule::at_leisure(work) }
+}
+
 /// Where a source sends its memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {

@@ -16,9 +16,9 @@ use bellwether_types::VmId;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::{ServerConfig, ServerConnection};
 
-use super::link::{Frame, Link, Message, POLL_INTERVAL, SyncHead, Timeout};
+use super::link::{Frame, Link, Message, POLL_INTERVAL, SyncHead, Timeout, WireSection};
 use super::sender::PAUSED_STALL_MAX;
-use super::{DirectError, SYNC_BYTES_MAX, Ticket};
+use super::{DirectError, SYNC_BYTES_MAX, Ticket, paced};
 use crate::machine::Machine;
 
 /// The time limit for a connection's TLS handshake. Other connections wait meanwhile.
@@ -39,11 +39,8 @@ pub enum Token {
     Standby(NonZeroU64),
 }
 
-impl Received {
-    fn new(token: Token, sections: Vec<(String, u32, Vec<u8>)>) -> Self {
-        let section = |(kind, version, bytes)| Section { kind, version, bytes };
-        Self { token, sections: sections.into_iter().map(section).collect() }
-    }
+fn from_wire((kind, version, bytes): WireSection) -> Section {
+    Section { kind, version, bytes: bytes.into_vec() }
 }
 
 /// A VM that is being received. Dropping this ends the thread.
@@ -190,7 +187,8 @@ impl Session {
                 Frame::Message(Message::Mark) => link.send(&Message::Done)?,
                 Frame::Message(Message::End { token, sections }) => {
                     self.batches.finish();
-                    return Ok(Received::new(Token::Sealed(token), sections));
+                    let sections = sections.into_iter().map(from_wire).collect();
+                    return Ok(Received { token: Token::Sealed(token), sections });
                 }
                 Frame::Message(Message::Sync(first)) => return self.follow(link, first),
                 Frame::Message(_) => return refused("the source has sent an unexpected message"),
@@ -199,44 +197,94 @@ impl Session {
     }
 
     /// Applies syncs until the link ends. Each is applied only when it is whole, so the memory always matches the result.
-    fn follow(&mut self, link: &mut Link, mut sync: SyncHead) -> Result<Received, BatchError> {
-        let mut staged = Vec::new();
-        stage(link, &sync, &mut staged)?;
+    fn follow(&mut self, link: &mut Link, first: SyncHead) -> Result<Received, BatchError> {
+        let (token, mut staged) = (Token::Standby(first.token), Staged::default());
+        staged.read(first, link)?;
         // The first acknowledgement tells the primary that this standby could take over.
-        let first = Received::new(Token::Standby(sync.token), sync.sections.clone());
         let machine = self.machine.upgrade().ok_or_else(|| io::Error::other("it is stopping"))?;
-        machine.check_received(first.sections).map_err(|it| io::Error::other(it.to_string()))?;
+        machine
+            .check_received(staged.sections.clone())
+            .map_err(|it| io::Error::other(it.to_string()))?;
         drop(machine);
+        bellwether_schedule::be_prompt();
         let error = loop {
             // A reply that fails here may still have arrived.
             let replied = link.send(&Message::Done);
-            let mut batches = &staged[..];
-            while !batches.is_empty() {
-                self.batches.receive(&mut batches)?;
-            }
+            let mut batches = &staged.buffer[..staged.batch_bytes];
+            paced(batches.len(), || {
+                while !batches.is_empty() {
+                    self.batches.receive(&mut batches)?;
+                }
+                Ok::<_, BatchError>(())
+            })?;
             let next = replied.and_then(|()| match link.next()? {
                 Frame::Message(Message::Sync(next)) => {
-                    stage(link, &next, &mut staged).map(|()| next)
+                    paced(next.batch_bytes as usize, || staged.read(next, link))
                 }
                 _ => Err(io::Error::other("the primary has sent an unexpected message")),
             });
-            match next {
-                Ok(next) => sync = next,
-                Err(error) => break error,
+            if let Err(error) = next {
+                break error;
             }
         };
         tracing::info!(%error, "the syncs from the primary have ended");
         self.batches.finish();
-        Ok(Received::new(Token::Standby(sync.token), sync.sections))
+        Ok(Received { token, sections: staged.sections })
     }
 }
 
-/// Reads the batches of a sync.
-fn stage(link: &mut Link, sync: &SyncHead, into: &mut Vec<u8>) -> io::Result<()> {
-    // The head of a batch is far smaller than a sixteenth of one page.
-    if sync.batch_bytes > SYNC_BYTES_MAX + SYNC_BYTES_MAX / 16 {
-        return Err(io::Error::other("the primary has sent too large a sync"));
+/// The latest sync.
+#[derive(Default)]
+struct Staged {
+    sections: Vec<Section>,
+    /// It never shrinks, because growing it again would clear it each time.
+    buffer: Vec<u8>,
+    batch_bytes: usize,
+}
+
+impl Staged {
+    /// Reads the batches of the next sync. After an error, the sections are still those of the last one.
+    fn read(&mut self, sync: SyncHead, link: &mut impl Read) -> io::Result<()> {
+        // The head of a batch is far smaller than a sixteenth of one page.
+        let is_too_large = sync.batch_bytes > SYNC_BYTES_MAX + SYNC_BYTES_MAX / 16;
+        if is_too_large || sync.sections.iter().skip(self.sections.len()).any(Option::is_none) {
+            return Err(io::Error::other("the primary has sent a malformed sync"));
+        }
+        self.batch_bytes = sync.batch_bytes as usize;
+        self.buffer.resize(self.batch_bytes.max(self.buffer.len()), 0);
+        link.read_exact(&mut self.buffer[..self.batch_bytes])?;
+        let mut before = std::mem::take(&mut self.sections).into_iter();
+        let merged = sync.sections.into_iter().filter_map(|it| it.map(from_wire).or(before.next()));
+        self.sections = merged.collect();
+        Ok(())
     }
-    into.resize(sync.batch_bytes as usize, 0);
-    link.read_exact(into)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sync_keeps_the_sections_that_it_omits_and_a_partial_one_changes_none() {
+        let mut staged = Staged::default();
+        let mut read = |payloads: &[Option<u8>], mut batches: &[u8]| {
+            let section = |byte| (String::new(), 1, vec![byte].into());
+            let sections = payloads.iter().map(|it| it.map(section)).collect();
+            let head = SyncHead { token: NonZeroU64::MIN, sections, batch_bytes: 2 };
+            let is_whole = staged.read(head, &mut batches).is_ok();
+            (is_whole, Vec::from_iter(staged.sections.iter().map(|it| it.bytes[0])))
+        };
+        assert_eq!(read(&[Some(1), Some(2)], b"ab"), (true, vec![1, 2]));
+        assert_eq!(read(&[Some(3), None], b"ab"), (true, vec![3, 2]));
+        assert_eq!(read(&[None, Some(4)], b"a"), (false, vec![3, 2]));
+        assert_eq!(read(&[Some(5), None, None], b"ab"), (false, vec![3, 2]));
+    }
+
+    #[test]
+    fn a_section_is_encoded_as_in_earlier_releases() {
+        let (kind, payload) = ("vcpu".to_owned(), vec![0x80_u8; 300]);
+        let released = postcard::to_stdvec(&(&kind, 1_u32, &payload)).unwrap();
+        let section: WireSection = (kind, 1, payload.into());
+        assert_eq!(postcard::to_stdvec(&section).unwrap(), released);
+    }
 }

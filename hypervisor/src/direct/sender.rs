@@ -14,8 +14,8 @@ use bellwether_statefile::Section;
 use bellwether_types::VmId;
 use rustls::ClientConnection;
 
-use super::link::{Frame, Link, Message, SyncHead, Timeout};
-use super::{DirectError, Target};
+use super::link::{Frame, Link, Message, SyncHead, Timeout, WireSection};
+use super::{DirectError, Target, paced};
 
 /// How long the destination may stall before the transfer fails. The first limit applies while the guest runs, and the
 /// second while it is paused.
@@ -25,6 +25,8 @@ pub(super) const PAUSED_STALL_MAX: Duration = Duration::from_secs(3);
 pub struct Outgoing {
     address: SocketAddr,
     batches: BatchSender<Link>,
+    /// The sections of the last sync.
+    synced: Vec<Section>,
 }
 
 impl Outgoing {
@@ -37,7 +39,7 @@ impl Outgoing {
             Link::new(tls, tcp::connect(address)?, abort, Timeout::Stall(STALL_MAX))
         };
         let link = link().map_err(|source| DirectError::Connect { address, source })?;
-        Ok(Self { address, batches: BatchSender::new(link) })
+        Ok(Self { address, batches: BatchSender::new(link), synced: Vec::new() })
     }
 
     /// Waits until the destination has authenticated itself and accepted this VM.
@@ -72,7 +74,7 @@ impl Outgoing {
     /// Sends the final message with the device state. The destination does not acknowledge it. If the message is lost,
     /// loading the VM there fails.
     pub fn end(&mut self, token: [u8; 32], sections: Vec<Section>) -> Result<(), DirectError> {
-        let sections = to_wire(sections);
+        let sections = sections.into_iter().map(to_wire).collect();
         self.batches.sink.send(&Message::End { token, sections }).map_err(self.failed())
     }
 
@@ -81,25 +83,28 @@ impl Outgoing {
         self.batches.sink.set_stop(abort);
     }
 
-    /// Begins a sync, whose batches of `batch_bytes` the caller must send next. `timeout` limits each stall.
-    pub fn begin_sync(
+    /// Sends a sync, and waits for its acknowledgement. `timeout` limits each stall.
+    pub fn sync(
         &mut self,
         token: NonZeroU64,
         sections: Vec<Section>,
-        batch_bytes: usize,
+        batches: &[u8],
         timeout: Duration,
     ) -> Result<(), DirectError> {
-        let head = SyncHead { token, sections: to_wire(sections), batch_bytes: batch_bytes as u64 };
-        self.batches.sink.set_timeout(Timeout::Stall(timeout));
-        self.batches.sink.send(&Message::Sync(head)).map_err(self.failed())
-    }
-
-    pub fn send_pages(&mut self, batches: &[u8]) -> Result<(), DirectError> {
-        self.batches.sink.write(batches).map_err(self.failed())
+        let before = std::mem::replace(&mut self.synced, sections);
+        let changed =
+            |(at, it): (usize, &Section)| (before.get(at) != Some(it)).then(|| to_wire(it.clone()));
+        let sections = self.synced.iter().enumerate().map(changed).collect();
+        let head = SyncHead { token, sections, batch_bytes: batches.len() as u64 };
+        let link = &mut self.batches.sink;
+        link.set_timeout(Timeout::Stall(timeout));
+        let send = || link.queue(&Message::Sync(head)).and_then(|()| link.write(batches));
+        paced(batches.len(), send).map_err(self.failed())?;
+        self.await_done()
     }
 
     /// Waits for the reply to what was sent last.
-    pub fn await_done(&mut self) -> Result<(), DirectError> {
+    fn await_done(&mut self) -> Result<(), DirectError> {
         let link = &mut self.batches.sink;
         let reply = link.flush().and_then(|()| match link.next()? {
             Frame::Message(Message::Done) => Ok(()),
@@ -130,6 +135,6 @@ impl Outgoing {
     }
 }
 
-fn to_wire(sections: Vec<Section>) -> Vec<(String, u32, Vec<u8>)> {
-    sections.into_iter().map(|it| (it.kind, it.version, it.bytes)).collect()
+fn to_wire(section: Section) -> WireSection {
+    (section.kind, section.version, section.bytes.into())
 }

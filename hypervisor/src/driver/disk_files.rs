@@ -151,7 +151,6 @@ impl Driver {
     /// Switches a running guest to the file that a disk's path names now. The guest does not notice.
     pub(crate) fn reopen_disk(&mut self, path: &Path) -> Result<(), VmmError> {
         self.next(Verb::Plug)?;
-        self.unprotect()?;
         let machine = self.owned()?;
         let found = machine.plugs.disk_at(path).map_err(MachineError::from)?;
         let (old, spec) = found;
@@ -180,6 +179,7 @@ impl Driver {
             what: "flush the new disk file",
             source: error.into(),
         })?;
+        self.unprotect()?;
         self.abort_pre_copy();
         self.end_copies("a disk file was replaced");
         let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;

@@ -19,12 +19,8 @@ use crate::snapshot::LoadOptions;
 use crate::standby::{Options, Protection, Report, StandbyError};
 
 impl Driver {
-    /// Makes the destination of a pre-copy the VM's standby, and returns when it is ready. Idempotent. The
-    /// generation 0 changes nothing; it only shows that this VMM supports standbys.
+    /// Makes the destination of a pre-copy the VM's standby, and returns when it is ready. Idempotent.
     pub(crate) fn protect(&mut self, generation: u64, options: Options) -> Result<(), VmmError> {
-        if generation == 0 {
-            return Ok(());
-        }
         let report = self.status_cache.view().protection.clone();
         let epoch = self.save_identity(generation)?.epoch.0;
         let is_same = (report.epoch, report.generation) == (epoch, generation);

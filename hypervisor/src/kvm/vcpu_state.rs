@@ -30,6 +30,7 @@ pub struct VcpuStateV1 {
     pub sregs: kvm_sregs,
     /// The PAE page-directory pointers. `None` unless the host reports them and the guest uses them.
     pub pdptrs: Option<[u64; 4]>,
+    #[serde(with = "serde_bytes")]
     pub xsave: Vec<u8>,
     pub xcrs: kvm_xcrs,
     pub debug: kvm_debugregs,
@@ -308,7 +309,7 @@ fn name_xsave(words: &[u32]) -> String {
 }
 
 fn words_to_bytes(words: &[u32]) -> Vec<u8> {
-    words.iter().flat_map(|word| word.to_le_bytes()).collect()
+    Vec::from_iter(words.iter().map(|word| word.to_le_bytes())).into_flattened()
 }
 
 fn with_pdptrs(sregs: &kvm_sregs, pdptrs: [u64; 4]) -> kvm_sregs2 {

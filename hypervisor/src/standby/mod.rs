@@ -9,6 +9,8 @@
 //! Output waits at the [`crate::barrier`] from the first sync until the end. Only the driver writes the claim and opens the
 //! barrier. `direct/receiver.rs` is the standby's side.
 
+mod backlog;
+mod report;
 mod sync;
 
 use std::num::NonZeroU64;
@@ -20,7 +22,7 @@ use std::{io, thread};
 use bellwether_memory::{PreCopyError, StopSignal};
 use bellwether_schedule::{be_ordinary, be_prompt};
 
-use self::sync::Syncer;
+pub use self::report::Report;
 use crate::direct::DirectError;
 use crate::machine::Machine;
 use crate::precopy::UnsealedPreCopy;
@@ -57,39 +59,16 @@ pub enum StandbyError {
     Outrun { mib: u64, limit_mib: u64 },
     #[error("the standby is out of date, because the claim does not name it; boot the VM instead")]
     Stale,
-    #[error("an operation on the VM has ended the syncs")]
+    #[error("an operation such as a disk resize has suspended the protection")]
     Stopped,
+    #[error("start a thread for the syncs: {0}")]
+    Thread(io::Error),
     #[error(transparent)]
     Save(#[from] SaveError),
     #[error(transparent)]
     Copy(#[from] PreCopyError),
     #[error(transparent)]
     Link(#[from] DirectError),
-}
-
-/// The status of the latest protection, for the API.
-#[derive(Clone, Debug, Default)]
-pub struct Report {
-    pub epoch: u64,
-    pub generation: u64,
-    /// Whether the claim is known to name the standby.
-    pub is_named: bool,
-    /// Why the syncs have ended; empty while they continue.
-    pub end_reason: String,
-    pub syncs: u64,
-    pub bytes: u64,
-    /// The total time for which syncs have stopped the vCPUs.
-    pub paused: Duration,
-    /// The total time from the start of each sync to its acknowledgement.
-    pub took: Duration,
-    pub recent: Rates,
-}
-
-/// Averages over the latest syncs.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Rates {
-    pub latency: Duration,
-    pub bytes_per_s: u64,
 }
 
 /// A running protection. Dropping it ends its thread, but leaves the barrier closed.
@@ -109,7 +88,7 @@ impl Protection {
     /// Continues a pre-copy with syncs. If they end, `give_up` is called repeatedly until this is dropped.
     pub fn start(
         (machine, status_cache): (Arc<Machine>, Arc<StatusCache>),
-        (seeded, token): (UnsealedPreCopy, NonZeroU64),
+        (mut seeded, token): (UnsealedPreCopy, NonZeroU64),
         options: Options,
         give_up: impl Fn() + Send + 'static,
     ) -> io::Result<Self> {
@@ -119,22 +98,17 @@ impl Protection {
         let own_machine = Arc::clone(&machine);
         let work = move || {
             be_prompt();
-            let mut syncer =
-                Syncer::new(own_machine, seeded, token, options, Arc::clone(&own_stop));
-            let mut outcome = syncer.sync(&status_cache);
-            let _driver_gone = outcome.is_ok() && synced.send(()).is_ok();
-            let error = loop {
-                match outcome {
-                    Ok(()) => outcome = syncer.wait_and_sync(&status_cache),
-                    Err(_) if own_stop.is_set() => break StandbyError::Stopped,
-                    Err(error) => break error,
-                }
+            let on_first = || {
+                let _driver_gone = synced.send(());
             };
+            let host = (&*own_machine, &*status_cache);
+            let Err(error) = sync::run(host, (&mut seeded, token), options, &own_stop, on_first);
+            let error = if own_stop.is_set() { StandbyError::Stopped } else { error };
             tracing::warn!(%error, "the syncs with the standby have ended");
             status_cache.update(|view| view.protection.end_reason = error.to_string());
             be_ordinary();
             // The next pre-copy needs the dirty log.
-            drop(syncer);
+            drop((seeded, own_machine));
             drop(synced);
             while !own_is_over.is_set() {
                 give_up();

@@ -18,15 +18,30 @@ pub(super) async fn lock(
     command: &Command,
     at_most: Duration,
 ) -> Result<Done<Reply>, Failure> {
-    let mut client = host.connection()?.client();
     if let Details::TakeOver { shut_out: Some(terms), .. } = &command.details {
         let by_owner = host.node.owner_fencing.by_owner(terms.pause_ms);
+        // An earlier attempt may still wait for a stalled storage. If the owner changed during it, the standby would get
+        // the claim with disks that it cannot write. The VMM answers this attempt only after that one.
+        if !by_owner.is_empty()
+            && let held @ Done::Answer(_) = try_lock(host, command, Duration::ZERO, at_most).await?
+        {
+            return Ok(held);
+        }
         let disks = terms.disks.iter().map(PathBuf::from).collect();
         let terms = (Path::new(&terms.storage), terms.pause_ms);
         shut_out::if_quiet(host, &command.stamped, terms, &by_owner, disks).await?;
     }
-    let request =
-        v1::LockRequest { epoch: command.stamped.epoch.0, wait_ms: millis(command.lock_wait()) };
+    try_lock(host, command, command.lock_wait(), at_most).await
+}
+
+async fn try_lock(
+    host: &VmHost,
+    command: &Command,
+    wait: Duration,
+    at_most: Duration,
+) -> Result<Done<Reply>, Failure> {
+    let mut client = host.connection()?.client();
+    let request = v1::LockRequest { epoch: command.stamped.epoch.0, wait_ms: millis(wait) };
     // Read the claim's write counter in a separate task, so that a successful takeover does not wait for the read.
     let before = tokio::spawn(claim_serial(host));
     let locked = host.call(&command.stamped, at_most, client.lock(request)).await;

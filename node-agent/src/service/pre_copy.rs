@@ -27,6 +27,19 @@ const LOAD_MAX: Duration = Duration::from_secs(60);
 /// guest.
 const SAMPLE_MAX: Duration = Duration::from_secs(10);
 
+/// Refuses a VMM that lacks one of these capabilities, because it was started before its node's upgrade.
+async fn require(vmm: &Vmm, needs: &[String]) -> Result<(), Status> {
+    if needs.is_empty() {
+        return Ok(());
+    }
+    let has = vmm.status().await.map_err(status)?.0.capabilities;
+    needs.iter().find(|it| !has.contains(it)).map_or(Ok(()), |lacking| {
+        Err(Status::invalid_argument(format!(
+            "the VM's running VMM is too old, and lacks `{lacking}`; migrate or restart the VM"
+        )))
+    })
+}
+
 impl AgentService {
     pub(super) async fn start_pre_copy(
         &self,
@@ -63,6 +76,7 @@ impl AgentService {
         }
         let details = Details::PreCopy { storage: request.storage.into(), checkpoint, peer };
         let vmm = self.connection(request.order, AgentCommand::PreCopy, details).await?;
+        require(&vmm, &request.needs).await?;
         let asked = v1::PreCopyRequest {
             directory,
             generation,

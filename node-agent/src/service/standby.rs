@@ -14,9 +14,8 @@ impl HostStandbys for AgentService {
         &self,
         request: Request<v1::ProtectVmRequest>,
     ) -> Answered<v1::ProtectVmReply> {
-        let v1::ProtectVmRequest { order, timeout_ms, slow_down, only_check } =
-            request.into_inner();
-        let generation = order.as_ref().filter(|_| !only_check).map_or(0, |order| order.task);
+        let v1::ProtectVmRequest { order, timeout_ms, slow_down } = request.into_inner();
+        let generation = order.as_ref().map_or(0, |order| order.task);
         let details = Details::Protect(v1::ProtectRequest { generation, timeout_ms, slow_down });
         self.order(order, AgentCommand::Adjust, details).await?;
         Ok(Response::new(v1::ProtectVmReply {}))

@@ -16,6 +16,7 @@ impl From<&StandbyReport> for v1::StandbyStatus {
             generation: report.generation,
             latency_us: report.latency_us,
             bytes_per_s: report.bytes_per_s,
+            paused_percent: report.paused_percent,
             ..Self::default()
         }
     }
@@ -28,6 +29,7 @@ impl From<&v1::StandbyStatus> for StandbyReport {
         let reason = shorten(&status.reason, REASON_CHARS_MAX);
         let mut report = Self::new(status.generation, state, reason);
         (report.latency_us, report.bytes_per_s) = (status.latency_us, status.bytes_per_s);
+        report.paused_percent = status.paused_percent.min(100);
         report
     }
 }

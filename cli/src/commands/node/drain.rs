@@ -15,7 +15,7 @@ use crate::client::Cluster;
 use crate::commands::{task, vm};
 use crate::exit::{Exit, Failure};
 use crate::output::{Progress, ToJson};
-use crate::watch::{RECONNECT_TIMEOUT, before};
+use crate::watch::{across_outage, before};
 
 /// The interval between polls of the node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,20 +72,7 @@ pub(super) async fn poll_node(
     name: &str,
     stopped_waiting: fn(&str, &str) -> Failure,
 ) -> Result<v1::NodeReply, Failure> {
-    let since = Instant::now();
-    loop {
-        match query_node(cluster, name).await {
-            Err(failure) if !matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
-                return Err(failure);
-            }
-            Err(failure) if since.elapsed() > RECONNECT_TIMEOUT => {
-                return Err(stopped_waiting(failure.message.trim_end_matches(':'), name)
-                    .details(failure.details));
-            }
-            Err(_) => sleep(POLL_INTERVAL).await,
-            Ok(reply) => return Ok(reply),
-        }
-    }
+    across_outage(|| query_node(cluster, name), |why| stopped_waiting(why, name)).await
 }
 
 /// How many MiB of memory the running migrations have already copied, counting only VMs that are still on the node. A

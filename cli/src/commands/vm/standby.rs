@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bellwether_proto::v1;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::configure::edit_vm;
 use super::{Session, get, get_to, name_of};
@@ -13,7 +13,7 @@ use crate::args::ProtectArgs;
 use crate::client::{Cluster, Standbys};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{Progress, ToJson, escape, standby};
-use crate::watch::{RECONNECT_TIMEOUT, before};
+use crate::watch::{across_outage, before};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -97,22 +97,12 @@ async fn watch(
     mut vm: v1::Vm,
     progress: &mut Progress,
 ) -> Result<v1::Vm, Failure> {
-    let mut answered = Instant::now();
     while let Some(starting) = vm.standby.as_ref().filter(|it| it.state == "starting") {
         progress.show_text(&format!("VM {}: {}", name_of(&vm), starting.reason));
         sleep(POLL_INTERVAL).await;
         // Use the ID, because the VM may be renamed meanwhile.
-        match get(cluster, &vm.id).await {
-            Ok(now) => (vm, answered) = (now, Instant::now()),
-            Err(failure) if !matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
-                return Err(failure);
-            }
-            Err(failure) if answered.elapsed() > RECONNECT_TIMEOUT => {
-                return Err(stopped_waiting(failure.message.trim_end_matches(':'), name_of(&vm))
-                    .details(failure.details));
-            }
-            Err(_) => {}
-        }
+        vm = across_outage(|| get(cluster, &vm.id), |why| stopped_waiting(why, name_of(&vm)))
+            .await?;
     }
     Ok(vm)
 }

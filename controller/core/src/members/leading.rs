@@ -17,6 +17,9 @@ const STALL_MS: u64 = 500;
 /// on another node. Any other step is handled as if the node were lost, and the VM's locks decide which node may run
 /// it.
 const REPLY_TIMEOUT_MS: u64 = 30_000;
+/// The same for a standby's takeover. It blocks while the storage recovers from the host's loss, and giving up costs the
+/// guest its memory.
+const STANDBY_REPLY_TIMEOUT_MS: u64 = 300_000;
 /// The time allowed per MiB for loading a state file, which assumes 100 MiB/s. A storage with half that speed still
 /// succeeds, because the command is sent a second time before the task times out.
 const READ_MS_PER_MIB: u64 = 10;
@@ -81,7 +84,13 @@ impl StepTimer {
             *self = Self::default();
             return None;
         }
-        let is_over = self.waited_ms(task.step_no, now) > REPLY_TIMEOUT_MS;
+        let timeout_ms = match (&task.step, state.vms.get(&task.vm)) {
+            (Step::TakeOver(attempt), Some(vm)) if vm.is_standby(*attempt) => {
+                STANDBY_REPLY_TIMEOUT_MS
+            }
+            _ => REPLY_TIMEOUT_MS,
+        };
+        let is_over = self.waited_ms(task.step_no, now) > timeout_ms;
         is_over.then(|| saga::given_up(state, task, error)).flatten()
     }
 

@@ -92,7 +92,8 @@ fn begin(vm: &Vm, need: Need, node: Option<NodeId>) -> Change {
 /// now runs elsewhere.
 fn held(state: &State, node: NodeId, id: VmId, why: Option<&str>) -> Option<Change> {
     let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
-    let vm = state.vms.get(&id).filter(|vm| vm.task.is_none()).filter(runs_there)?;
+    let vm =
+        state.vms.get(&id).filter(|vm| state.blocking_task(vm).is_none()).filter(runs_there)?;
     (vm.held_for() != why).then(|| Change::GuestHeld { vm: id, node, why: why.map(str::to_owned) })
 }
 

@@ -25,6 +25,8 @@ impl Basis {
         // No VMM depends on these, and the leader sets the balloon again after a takeover.
         (spec.name, spec.possible_owners, spec.priority) = Default::default();
         spec.options.memory_target_mib = None;
+        // The leader copies these from the running VMM, and only a boot reads them.
+        (spec.ext.keeps_firmware, spec.ext.clock_offset_minutes) = Default::default();
         Some(Self(setting, spec))
     }
 }

@@ -166,7 +166,7 @@ impl State {
     }
 
     /// The VMs whose standby is on this node.
-    pub(crate) fn standbys_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+    pub fn standbys_on(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let vms = self.index.fault_tolerant().filter_map(|id| self.vms.get(&id));
         vms.filter(move |vm| vm.standby.as_ref().is_some_and(|it| it.vmm.node == node))
     }

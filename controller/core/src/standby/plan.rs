@@ -6,7 +6,7 @@ use std::time::Duration;
 use bellwether_types::backoff::Backoff;
 use bellwether_types::{NodeId, SyncState, VmmReason};
 
-use super::{FaultTolerance, Standby, is_supported, obstacle, room};
+use super::{FaultTolerance, Standby, Unprotected, is_supported, obstacle, room};
 use crate::command::Change;
 use crate::config::Timing;
 use crate::observe::Observed;
@@ -71,12 +71,16 @@ pub(crate) fn changes(
     others.into_iter().filter_map(change).chain(room::make(state, &stranded)).collect()
 }
 
-fn is_due(state: &State, vm: &Vm, now: u64) -> bool {
-    let has_waited = vm.unprotected.as_ref().is_none_or(|it| {
+impl Unprotected {
+    /// How long the next standby waits.
+    pub(crate) fn delay_ms(&self) -> u64 {
         let delay = |retries| Backoff::new(FIRST_DELAY, LONGEST_DELAY).after(retries);
-        let waited = Duration::from_millis(now.abs_diff(it.at));
-        it.failures.checked_sub(1).is_none_or(|retries| waited >= delay(retries))
-    });
+        self.failures.checked_sub(1).map_or(0, |retries| delay(retries).as_millis() as u64)
+    }
+}
+
+fn is_due(state: &State, vm: &Vm, now: u64) -> bool {
+    let has_waited = vm.unprotected.as_ref().is_none_or(|it| now.abs_diff(it.at) >= it.delay_ms());
     let has_settled_disks = vm.profile.disk_move.is_none() && vm.profile.restoring.is_none();
     let is_idle = vm.task.is_none() && vm.desired == Desired::Running;
     has_waited && has_settled_disks && is_idle && !state.is_shut_down()

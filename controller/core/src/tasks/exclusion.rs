@@ -119,7 +119,7 @@ impl State {
             Some(Obstacle { task: task.id, key: other.key.clone(), text })
         };
         let of_vm = |id| {
-            let task = self.tasks.get(&self.vms.get(&id)?.task?)?;
+            let task = self.tasks.get(&self.blocking_task(self.vms.get(&id)?)?)?;
             let text = self.busy_text(&self.vm_name(id), task.id);
             // A backup need not wait for a start that has no node yet. Such a start can wait for days, and touches no
             // disk meanwhile.

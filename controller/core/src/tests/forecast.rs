@@ -12,7 +12,7 @@ use crate::state::Dirtying;
 use crate::tasks::task::TaskRequest;
 use crate::{StepEvent, TaskKind, Timing};
 
-fn of(model: &Model, scenario: Scenario) -> Forecast {
+pub(super) fn of(model: &Model, scenario: Scenario) -> Forecast {
     forecast(&model.state, &Timing::default(), &Pace::default(), scenario, model.now)
 }
 

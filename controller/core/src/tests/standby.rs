@@ -1,15 +1,21 @@
 //! Tests where standbys go, when they are forgotten, and how they meet the placement of other VMs.
 
 use bellwether_types::capability::{FAULT_TOLERANCE, STANDBY};
+use bellwether_types::vm::{MachineType, Revision};
 use bellwether_types::{ClusterPatch, NodeId, Strength, VmId, VmPatch};
 
 use super::model::Model;
 use super::placement::{apart, begin_on, join, running_on};
+use super::work::work;
 use crate::command::Change;
+use crate::members::leading::StepTimer;
+use crate::placement::forecast::Scenario;
 use crate::standby::FaultTolerance;
 use crate::state::Liveness;
+use crate::tasks::exclusion::Rule;
+use crate::tasks::work::Operation;
 use crate::vm::profile::{Edit, ProfileChange};
-use crate::{Outcome, TaskKind, version};
+use crate::{Outcome, Step, Task, TaskKind, version};
 
 fn cluster(nodes: u64) -> Model {
     let mut model = Model::new(nodes);
@@ -25,12 +31,16 @@ fn cluster(nodes: u64) -> Model {
     model
 }
 
-fn protect(model: &mut Model, vm: VmId) -> Option<u64> {
+fn turn_on(model: &mut Model, vm: VmId) {
     let edit = Edit { fault_tolerance: Some(FaultTolerance::Drop), ..Edit::default() };
     assert_eq!(
         model.apply(Change::Profile { vm, change: ProfileChange::Edit(edit) }),
         Outcome::Done
     );
+}
+
+fn protect(model: &mut Model, vm: VmId) -> Option<u64> {
+    turn_on(model, vm);
     model.settle(3);
     standby_of(model, vm)
 }
@@ -113,4 +123,59 @@ fn a_failover_waits_for_a_standby_whose_node_is_briefly_unreachable() {
     model.hosts.get_mut(&node).unwrap().connected = true;
     model.settle(20);
     assert_eq!(model.place(vm).runner().map(|it| (it.node, it.epoch)), Some((node, epoch)));
+}
+
+#[test]
+fn a_takeover_outlasts_a_storage_that_stalls_for_minutes() {
+    let mut model = cluster(2);
+    let vm = running_on(&mut model, "db", 1);
+    protect(&mut model, vm);
+    let (state, mut timer) = (&model.state, StepTimer::default());
+    let standby = state.vms[&vm].standby.as_ref().unwrap();
+    let task =
+        Task { step: Step::TakeOver(standby.attempt()), ..state.tasks[&standby.task].clone() };
+    let gives_up =
+        |s: u64| timer.unanswered(state, &model.observed, &task, String::new(), s * 1000).is_some();
+    assert_eq!([0, 120, 301].map(gives_up), [false, false, true]);
+}
+
+#[test]
+fn the_copy_to_a_standby_delays_no_backup_and_hides_no_pause() {
+    let mut model = cluster(2);
+    let vm = running_on(&mut model, "db", 1);
+    turn_on(&mut model, vm);
+    model.plan();
+    assert!(model.state.is_making_standby(&model.state.vms[&vm]));
+    assert_eq!(model.state.obstacle((&work(Operation::Backup, vm), Rule::Waits), []), None);
+    let why = "disk-error: no space";
+    model.apply(Change::GuestHeld { vm, node: NodeId(1), why: Some(why.into()) });
+    assert_eq!(model.state.vms[&vm].held_for(), Some(why));
+}
+
+#[test]
+fn a_guest_that_changes_its_time_zone_keeps_its_standby() {
+    let mut model = cluster(2);
+    let vm = running_on(&mut model, "db", 1);
+    protect(&mut model, vm);
+    let spec = &mut model.state.vms.get_mut(&vm).unwrap().spec;
+    (spec.ext.revision, spec.options.hardware.machine) = (Revision::Second, MachineType::Pc1);
+    let epoch = model.place(vm).runner().unwrap().epoch;
+    let change =
+        ProfileChange::NoteMachine { epoch, keeps_firmware: false, clock_offset_minutes: 60 };
+    model.apply(Change::Profile { vm, change });
+    assert_eq!(model.state.vms[&vm].spec.ext.clock_offset_minutes, 60);
+    assert_eq!(standby_of(&model, vm), Some(2));
+}
+
+#[test]
+fn a_forecast_replaces_a_drained_standby_or_names_its_vm() {
+    for (nodes, without_standby, vmms) in [(3, vec![], 2), (2, vec!["db"], 1)] {
+        let mut model = cluster(nodes);
+        let vm = running_on(&mut model, "db", 1);
+        let drained = NodeId(protect(&mut model, vm).unwrap());
+        let forecast = super::forecast::of(&model, Scenario::Drain([drained].into()));
+        let named = Vec::from_iter(forecast.without_standby.iter().map(|it| it.vm.as_str()));
+        assert_eq!(named, without_standby);
+        assert_eq!(forecast.nodes.iter().map(|it| it.after.vms).sum::<usize>(), vmms);
+    }
 }

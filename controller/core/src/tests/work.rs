@@ -18,7 +18,7 @@ fn cluster() -> (Model, VmId) {
     (model, vm)
 }
 
-fn work(operation: Operation, vm: VmId) -> Work {
+pub(super) fn work(operation: Operation, vm: VmId) -> Work {
     let (key, targets) = (format!("{operation:?}"), [Target::Vm(vm)].into());
     Work { key, operation, targets, request: Some(StoredRequest::default()), ..Work::default() }
 }

@@ -178,10 +178,11 @@ impl State {
         why: Option<String>,
     ) -> Applied {
         let runs_there = |vm: &&mut Vm| vm.place.runner().is_some_and(|it| it.node == node);
+        let blocking = self.vms.get(&id).and_then(|vm| self.blocking_task(vm));
         let Some(vm) = self.vms.get_mut(&id).filter(runs_there) else {
             return Ok(Outcome::Unchanged);
         };
-        if vm.task.is_some() || vm.held_for() == why.as_deref() {
+        if blocking.is_some() || vm.held_for() == why.as_deref() {
             return Ok(Outcome::Unchanged);
         }
         let name = &vm.spec.name;

@@ -55,7 +55,7 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
     if is_lost {
         return Some(format!("the node of VM {name} is unreachable"));
     }
-    let task = state.tasks.get(&vm.task?)?;
+    let task = state.tasks.get(&state.blocking_task(vm)?)?;
     let is_busy = !allows_point(vm.place.runner().is_some(), &task.step);
     is_busy.then(|| state.busy_text(name, task.id))
 }

@@ -49,7 +49,8 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
         let runner = vm.place.runner();
         let fresh = usage.filter(|(_, last)| runner.is_some() && last.at_ms >= fresh_since_ms);
         let is_ready = |it| protections.status(state, vm, it).is_ready_if_configured();
-        let condition = state.standby_condition(&controller.observed(), vm);
+        let is_on = vm.profile.fault_tolerance.is_on();
+        let condition = is_on.then(|| state.standby_condition(&controller.observed(), vm));
         rows.push(Row {
             name: vm.spec.name.clone(),
             node: runner.map(|it| state.node_name(it.node)).unwrap_or_default(),
@@ -62,7 +63,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
             is_replica_ready: is_ready(Protection::Replication),
             is_standby_ready: is_ready(Protection::Standby),
             standby: match condition {
-                Condition::Ready(_, report) if report.latency_us > 0 => Some(report),
+                Some(Condition::Ready(_, report)) if report.latency_us > 0 => Some(report),
                 _ => None,
             },
             vcpus: vm.spec.vcpus.into(),
@@ -108,6 +109,9 @@ pub fn vms(page: &mut Page, controller: &Arc<Controller>, fresh_since_ms: u64) {
         })
         .gauge("vm_standby_bytes_per_second", "The rate on the link to its standby.", |it| {
             Some(it.standby.as_ref()?.bytes_per_s)
+        })
+        .gauge("vm_standby_paused_ratio", "The part of the time for which syncs stop it.", |it| {
+            Some(f64::from(it.standby.as_ref()?.paused_percent) / 100.0)
         })
         .gauge("vm_vcpus", "Its vCPUs.", |it| it.vcpus)
         .gauge("vm_memory_bytes", "Its configured memory.", |it| it.memory_bytes)

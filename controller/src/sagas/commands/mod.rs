@@ -221,6 +221,12 @@ impl Agents for Commands {
     }
 
     async fn take_over(&self, attempt: Attempt, terms: Option<Terms>) -> Result<Locks> {
+        let vm = self.vm()?;
+        // The firewall rules may have changed since the standby was prepared.
+        if vm.is_standby(attempt) {
+            let filtered = nodes::confirm_for(&self.controller, attempt.node, vm).await;
+            filtered.map_err(failure)?.map_err(refused)?;
+        }
         let request = v1::TakeOverRequest {
             order: self.order(attempt.node, attempt.epoch)?,
             wait_ms: self.controller.timing.lock_wait_ms,
@@ -248,9 +254,6 @@ impl Agents for Commands {
         load_at: Option<Attempt>,
         progress: &Progress,
     ) -> Result<(Measures, Option<Tail>)> {
-        if self.task.kind == TaskKind::Protect {
-            standby::check_primary(self, source).await?;
-        }
         let pre_copy = PreCopy::new(self, load_at, progress);
         match (self.task.via, load_at) {
             (Via::Network, Some(attempt)) => pre_copy.follow_network(source, attempt).await,

@@ -4,10 +4,9 @@ use bellwether_core::fencing::shut_out::Terms;
 use bellwether_core::saga::answer::Failure;
 use bellwether_core::standby::FaultTolerance;
 use bellwether_core::state::Runner;
-use bellwether_core::tasks::task::Retry;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_standbys_client::HostStandbysClient;
-use tonic::{Code, Status};
+use bellwether_types::capability::STANDBY;
 
 use super::{Agents, Commands, Result, SHORT, failure, within};
 use crate::base::links::Use;
@@ -25,6 +24,7 @@ pub(super) fn pre_copy(
         downtime_ms: FIRST_SYNC_MS,
         finish_anyway: true,
         slow_down,
+        needs: vec![STANDBY.into()],
         ..usual
     })
 }
@@ -33,35 +33,15 @@ fn slows_down(commands: &Commands) -> Result<bool> {
     Ok(commands.vm()?.profile.fault_tolerance == FaultTolerance::SlowDown)
 }
 
-/// The outer error means that nothing was sent.
-async fn send(
-    commands: &Commands,
-    primary: &Runner,
-    only_check: bool,
-) -> Result<std::result::Result<(), Status>> {
+pub(super) async fn protect(commands: &Commands, primary: &Runner) -> Result<()> {
     let request = v1::ProtectVmRequest {
         order: commands.order(primary.node, primary.epoch)?,
         timeout_ms: commands.controller.timing.standby_timeout_ms(),
         slow_down: slows_down(commands)?,
-        only_check,
     };
     let channel = commands.controller.links.host(commands.node(primary.node)?, Use::Commands);
     let mut agent = HostStandbysClient::new(channel.map_err(Failure::Unknown)?);
-    Ok(agent.protect_vm(within(SHORT, request)).await.map(drop))
-}
-
-/// Refuses a VMM that was started before its node's upgrade. It would copy all memory before it failed.
-pub(super) async fn check_primary(commands: &Commands, primary: &Runner) -> Result<()> {
-    if send(commands, primary, true).await?.is_err_and(|it| it.code() == Code::Unimplemented) {
-        let error =
-            "the VM's running VMM is too old for a standby; migrate or restart the VM".into();
-        return Err(Failure::Refused { error, retry: Retry::Never });
-    }
-    Ok(())
-}
-
-pub(super) async fn protect(commands: &Commands, primary: &Runner) -> Result<()> {
-    send(commands, primary, false).await?.map_err(failure)
+    agent.protect_vm(within(SHORT, request)).await.map(drop).map_err(failure)
 }
 
 pub(super) fn shut_out_terms(commands: &Commands, terms: Terms) -> Result<v1::ShutOutTerms> {

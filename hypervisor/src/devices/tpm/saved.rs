@@ -27,6 +27,7 @@ pub struct CrbV1 {
     /// restore.
     pub is_started: bool,
     pub has_failed: bool,
+    #[serde(with = "serde_bytes")]
     pub buffer: Vec<u8>,
 }
 
@@ -34,7 +35,9 @@ pub struct CrbV1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobsV1 {
     /// Seeds, NV indices and persistent keys.
+    #[serde(with = "serde_bytes")]
     pub permanent: Vec<u8>,
     /// PCRs, sessions and loaded objects.
+    #[serde(with = "serde_bytes")]
     pub volatile: Vec<u8>,
 }

@@ -28,6 +28,7 @@ pub struct QueueConfigV1 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VirtioPciV1 {
     /// The 256 bytes of the configuration space.
+    #[serde(with = "serde_bytes")]
     pub config: Vec<u8>,
     pub msix_control: u16,
     pub msix: Vec<MsixEntryV1>,

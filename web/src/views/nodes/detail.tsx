@@ -111,7 +111,9 @@ function Summary({ node }: { node: Node }) {
         <Stat label="vCPUs" value={[Math.max(0, node.vcpus - node.vcpus_used), <small> free</small>]}>
           <VcpuMeter node={node} />
         </Stat>
-        <Stat label="VMs" value={count(node.vms.length)} />
+        <Stat label="VMs" value={count(node.vms.length)}>
+          {node.standbys.length > 0 && <small>Standbys of {node.standbys.join(', ')}</small>}
+        </Stat>
       </div>
       <div class="columns">
         <Card

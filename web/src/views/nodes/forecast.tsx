@@ -88,6 +88,11 @@ export function ForecastView({ forecast }: { forecast: Forecast }) {
         />
       )}
       {stuck.pager}
+      {forecast.without_standby.length > 0 && (
+        <Notice tone="warn" title="These VMs would have no standby">
+          {forecast.without_standby.map((it) => it.vm).join(', ')}
+        </Notice>
+      )}
       {moves.rows.length > 0 && (
         <>
           <div class="stats">

@@ -11,10 +11,11 @@ const TONES = { ready: 'ok', starting: 'warn', failed: 'error', blocked: 'error'
 
 const milliseconds = (us: number) => `${(us / 1000).toFixed(1)} ms`;
 
-function detail({ state, node, reason, latency_us, bytes_per_s }: Schema<'Standby'>): string {
+function detail({ state, node, reason, latency_us, bytes_per_s, paused_percent }: Schema<'Standby'>): string {
   if (state !== 'ready') return reason;
   if (latency_us === 0) return node && `on ${node}`;
-  return `${node && `on ${node}, `}adds ${milliseconds(latency_us)}, sends ${bytes(bytes_per_s)}/s`;
+  const cost = `adds ${milliseconds(latency_us)}, sends ${bytes(bytes_per_s)}/s`;
+  return `${node && `on ${node}, `}${cost}, stops the guest ${paused_percent}% of the time`;
 }
 
 export function Standby({ seen }: { seen: Seen }) {

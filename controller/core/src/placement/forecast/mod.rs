@@ -45,6 +45,8 @@ pub struct Forecast {
     pub moves: Vec<Move>,
     /// VMs that should be running but are not running, and VMs that cannot leave a node that is being drained.
     pub stuck: Vec<Stuck>,
+    /// Running VMs that lose their standby, and get no new one.
+    pub without_standby: Vec<Stuck>,
     pub nodes: Vec<NodeAfter>,
     /// The events that the simulated cluster raised, in order.
     pub events: Vec<(u64, String)>,
@@ -112,6 +114,7 @@ pub fn forecast(
     let staying = drained.iter().flat_map(|node| staying(after, *node, run.last_change));
     Forecast {
         stuck: staying.chain(stuck(state, after)).collect(),
+        without_standby: without_standby(state, after),
         nodes: after.nodes.keys().filter_map(|id| node_after(state, after, *id)).collect(),
         events: new.map(|event| (event.at.saturating_sub(now), event.text.clone())).collect(),
         ends_ms: run.last_change - now,
@@ -174,6 +177,18 @@ fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
         .collect();
     staying.sort_by(|a, b| a.vm.cmp(&b.vm));
     staying
+}
+
+fn without_standby(before: &State, after: &State) -> Vec<Stuck> {
+    let lost = |id| {
+        before.vms.get(&id)?.standby.as_ref()?;
+        let vm = after.vms.get(&id).filter(|vm| vm.standby.is_none())?;
+        let reason = vm.unprotected.as_ref()?.why.clone();
+        Some(Stuck { vm: vm.spec.name.clone(), reason, before: false, keeps_running: true })
+    };
+    let mut vms = Vec::from_iter(before.index.fault_tolerant().filter_map(lost));
+    vms.sort_by(|a, b| a.vm.cmp(&b.vm));
+    vms
 }
 
 fn stuck(before: &State, after: &State) -> Vec<Stuck> {

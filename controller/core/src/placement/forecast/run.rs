@@ -360,7 +360,10 @@ impl<'a> Run<'a> {
             self.state.nodes.get(id)?.is_online().then_some(suspected.max(self.now + 1))
         });
         let fenced = self.fenced_at().filter(|at| *at > self.now);
-        answers.chain(pauses).chain(silent).chain(fenced).min()
+        let lost = self.state.vms.values().filter_map(|vm| vm.unprotected.as_ref());
+        let standbys = lost.filter(|it| it.at >= self.start).map(|it| it.at + it.delay_ms());
+        let standbys = standbys.filter(|at| *at > self.now);
+        answers.chain(pauses).chain(silent).chain(fenced).chain(standbys).min()
     }
 }
 

@@ -345,6 +345,7 @@ impl Commands {
             checkpoint: self.task.kind == TaskKind::Checkpoint,
             distant: false,
             destination: None,
+            needs: Vec::new(),
         };
         match self.task.kind {
             TaskKind::Protect => super::standby::pre_copy(self, request),
