@@ -28,6 +28,10 @@ pub enum Line {
     Stats {
         ns: u64,
         written: u64,
+        /// The number of pages that it has checked.
+        verified: u64,
+        /// The last journal record.
+        journal: u64,
         /// The number of completed random disk writes, whose rate the guest's `load_iops` option sets.
         load_writes: u64,
     },
@@ -78,6 +82,8 @@ impl Line {
             "stats" => Self::Stats {
                 ns: value(rest, "ns")?.parse().ok()?,
                 written: value(rest, "written")?.parse().ok()?,
+                verified: value(rest, "verified")?.parse().ok()?,
+                journal: value(rest, "journal")?.parse().ok()?,
                 load_writes: value(rest, "load_writes")?.parse().ok()?,
             },
             "frozen" => Self::Frozen,
@@ -119,8 +125,8 @@ mod tests {
             ("tick 12 3456", Line::Other("tick 12 3456".into())),
             ("pause 12 3456", Line::Pause { from_ns: 12, to_ns: 3456 }),
             (
-                "stats ns=5 late_ns_max=1 written=7 load_writes=2",
-                Line::Stats { ns: 5, written: 7, load_writes: 2 },
+                "stats ns=5 late_ns_max=1 written=7 verified=3 journal=4 load_writes=2",
+                Line::Stats { ns: 5, written: 7, verified: 3, journal: 4, load_writes: 2 },
             ),
             ("changed bytes=8", Line::Changed(8)),
             ("journal 9", Line::Journal(9)),

@@ -10,6 +10,7 @@ use crate::ram::Ram;
 use crate::slots::Slots;
 use crate::stats::Stats;
 use crate::virtio::balloon::Balloon;
+use crate::virtio::echo::Responder;
 use crate::virtio::net::Net;
 use crate::virtio::vsock::Vsock;
 use crate::watchdog::Watchdog;
@@ -49,6 +50,7 @@ pub struct Machine {
     watchdog: Option<Watchdog>,
     balloon: Option<Balloon>,
     net: Option<Net>,
+    responder: Option<Responder>,
     vsock: Option<Vsock>,
     input: LineReader,
     button: Option<PowerButton>,
@@ -106,6 +108,11 @@ impl Machine {
             },
             balloon: if params.balloon > 0 { make_balloon(&mut ram, &params) } else { None },
             net: if params.net == 1 { Net::start(params.device as usize) } else { None },
+            responder: if params.net == 2 {
+                Responder::start(params.device as usize)
+            } else {
+                None
+            },
             vsock: if params.vsock > 0 { Vsock::start(params.vsock as u32) } else { None },
             input: LineReader::default(),
             button: PowerButton::find(),
@@ -137,6 +144,9 @@ impl Machine {
             }
             if let Some(disk) = &mut self.disk {
                 disk.drive(now);
+            }
+            if let Some(responder) = &mut self.responder {
+                responder.drive();
             }
             self.output_pending = !console::drain();
             if !self.work(now) {

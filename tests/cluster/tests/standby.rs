@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bellwether_cluster_tests::backup::{Site, Subject};
-use bellwether_cluster_tests::migration::{runs_once, verifies_all};
+use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
+use bellwether_cluster_tests::migration::{Victim, runs_once, verifies_all};
+use bellwether_cluster_tests::torture::Fault;
 use bellwether_cluster_tests::torture::standby::protect;
-use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, wait_for};
+use bellwether_cluster_tests::wan::Shape;
+use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, vmm, wait_for};
 
 const SOON: Duration = Duration::from_secs(60);
 const VM: &str = "web";
@@ -75,6 +78,8 @@ async fn made(cluster: &Cluster) -> Result<()> {
     ensure!(protect(cluster, VM).await?.to == first.to);
     ensure!(cluster.admin().vm(VM).await?.epoch == epoch, "the repeat has made another standby");
     ensure!(bell(cluster, "vm show web").await?.contains(&format!("ready on {node}")));
+    ensure!(bell(cluster, "explain vm web").await?.contains(&format!("ready on {node}")));
+    ensure!(cluster.admin().node(&node).await?.standbys == [VM]);
     let is_measured = async || {
         Ok(bell(cluster, "protection").await?.contains(&format!("on {node}, adds")).then_some(()))
     };
@@ -99,11 +104,13 @@ async fn replaced(cluster: &Cluster, watch: &Watch) -> Result<()> {
 }
 
 async fn suspended(cluster: &Cluster, watch: &Watch) -> Result<()> {
+    let resize = format!("vm disk resize web {}/web.raw 8M", cluster.storage().display());
     for lines in [
         &["vm migrate web"][..],
         &["vm migrate web --via network"],
         &["vm checkpoint create web --name before"],
         &["vm disk add web size=1M"],
+        &[&resize],
         &["vm save web", "vm restore web"],
         &["vm set web --name shop", "vm set shop --name web"],
     ] {
@@ -169,4 +176,60 @@ async fn backups_stay_exact_across_a_takeover() -> Result<()> {
     subject.noticed_nothing()?;
     drop(subject);
     site.finish().await
+}
+
+#[tokio::test]
+async fn a_replicated_vm_is_taken_over_at_both_sites() -> Result<()> {
+    let pair = Pair::start([Options::patient(2), Options::patient(2)], Shape::NEAR).await?;
+    let web = pair.protected(VM).await?;
+    protect(pair.cluster(EAST), VM).await?;
+    for (site, leave) in
+        [(EAST, "dr switchover web --to west"), (WEST, "dr switchover web --to east")]
+    {
+        standby(pair.cluster(site)).await?;
+        web.change(&pair.sites[site], 5).await?;
+        take_over(pair.cluster(site), web.watch.vm_id(), "running").await?;
+        pair.is_replicated(site, VM).await?;
+        pair.sites[site].bell(leave).await?;
+        pair.runs_at(1 - site, &web).await?;
+    }
+    ensure!(web.watch.record().boots() == 1, "the guest has booted again");
+    drop(web);
+    pair.finish()
+}
+
+/// While the standby is stopped, the guest tries to change more memory than a sync can hold.
+#[tokio::test]
+async fn a_guest_that_outruns_its_standby_is_slowed_or_loses_it_loudly() -> Result<()> {
+    // This lease gives a silent standby 5 s.
+    let timing = vec![("lease_ms", 30_000), ("suspect_after_ms", 15_000)];
+    let mut cluster = Cluster::start(Options { timing, ..Options::patient(2) }).await?;
+    let cmdline = "tick_ms=10 mem_mib=280 dirty_mib_s=0 verify_mib_s=500 journal_ms=0";
+    let watch = cluster.run(&cluster.guest(VM)?.memory_mib(320).cmdline(cmdline)).await?;
+    watch.verifies_again(SOON).await?;
+    let socket = cluster.running_instances(watch.vm_id()).await.remove(0).socket;
+    let status = async || anyhow::Ok(vmm::status(&socket).await?.standby.unwrap_or_default());
+    let outrun = async |cluster: &mut Cluster| {
+        let at = protect(cluster, VM).await?;
+        let stopped = Fault::Stop(Victim::DestinationVmm).strike(cluster, &at, None).await?;
+        let _typed = vmm::type_line(&socket, "rate dirty_mib_s=100000").await?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        stopped.heal(cluster, None).await
+    };
+    outrun(&mut cluster).await?;
+    let first = status().await?;
+    let has_gone_on = async || {
+        Ok(Some(status().await?).filter(|it| it.state != "ready" || it.syncs > first.syncs + 3))
+    };
+    let then = wait_for("more syncs", SOON, has_gone_on).await?;
+    ensure!(then.state == "ready" && then.paused_us > 1_000_000, "{then:?}");
+
+    let _typed = vmm::type_line(&socket, "rate dirty_mib_s=0").await?;
+    bell(&cluster, "vm protect web --when-outrun drop").await?;
+    outrun(&mut cluster).await?;
+    has_event(&cluster, "the limit is 256 MiB").await?;
+    runs_once(&cluster, &watch, SOON).await?;
+    ensure!(watch.record().boots() == 1, "the guest has booted again");
+    drop(watch);
+    cluster.finish()
 }

@@ -156,7 +156,10 @@ async fn a_cluster_is_upgraded_with_one_rollback_and_no_reboot() -> Result<()> {
     for node in [3, 1] {
         install_agent(&mut site, node).await?;
     }
+    our_bell(&site)?.refused(&["vm", "protect", "web"], 1, &["migrate or restart the VM"]).await?;
     everyday_work(&site, &web, 1).await?;
+    ensure!(ours(&site, "vm protect web").await?["standby"]["state"] == "ready");
+    ours(&site, "vm unprotect web").await?;
     web.is_in(&site, &first, &before).await?;
     what_the_release_stored_works(&site, idle).await?;
     ensure!(web.watch.record().boots() == 1, "the guest has rebooted");

@@ -48,6 +48,8 @@ const SLOW_TESTS: &str = "\
     | test(incremental_comparison_of_prefetched_memory_matches_the_full_comparison) \
     | test(tasks::recoveries_survive_the_loss_of_their_leader_at_every_step) \
     | test(every_injected_flaw_in_fault_tolerance_is_detected) \
+    | test(standby::a_guest_that_outruns_its_standby_is_slowed_or_loses_it_loudly) \
+    | test(standby::a_replicated_vm_is_taken_over_at_both_sites) \
     | test(torture::no_single_fault_reboots_a_guest_with_a_standby) \
     | test(torture::migration_torture_passes_for_thirty_seconds)";
 

@@ -25,7 +25,7 @@ pub struct Params {
     pub watchdog_ms: u64,
     /// The balloon driver's mode: 1 returns memory on request, and 2 sends free page hints during a pre-copy.
     pub balloon: u64,
-    /// Whether to start the NIC driver.
+    /// The NIC driver's mode: 1 acknowledges announce requests, and 2 answers echo requests.
     pub net: u64,
     /// The index of the disk and of the NIC to use, from 0.
     pub device: u64,
@@ -115,7 +115,7 @@ impl Params {
             "agent" => (&mut self.agent, 0..=1),
             "watchdog_ms" => (&mut self.watchdog_ms, 0..=MINUTE_MS),
             "balloon" => (&mut self.balloon, 0..=2),
-            "net" => (&mut self.net, 0..=1),
+            "net" => (&mut self.net, 0..=2),
             "device" => (&mut self.device, 0..=31),
             "vsock" => (&mut self.vsock, 0..=0xffff),
             "bench" => (&mut self.bench, 0..=1),

@@ -6,6 +6,7 @@ pub mod bench;
 pub mod budget;
 pub mod cmdline;
 pub mod command;
+pub mod echo;
 pub mod journal;
 pub mod journal_format;
 pub mod load;

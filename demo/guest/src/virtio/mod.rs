@@ -2,6 +2,7 @@
 
 pub mod balloon;
 pub mod blk;
+pub mod echo;
 mod hints;
 mod lane;
 mod msix;

@@ -17,6 +17,10 @@ const ANNOUNCED: [u8; 2] = [3, 0];
 
 static PLACE: Place = Place::new();
 
+pub fn find(index: usize) -> Option<pci::Function> {
+    pci::functions().filter(|f| f.vendor_device() == VENDOR_DEVICE).nth(index)
+}
+
 pub struct Net {
     transport: Transport,
     control: Lane,
@@ -25,9 +29,7 @@ pub struct Net {
 impl Net {
     /// Starts the driver. Returns `None` if there is no such NIC. Call it only once.
     pub fn start(index: usize) -> Option<Self> {
-        let function =
-            pci::functions().filter(|f| f.vendor_device() == VENDOR_DEVICE).nth(index)?;
-        Self::begin(function).inspect_err(|reason| println!("warn net {reason}")).ok()
+        Self::begin(find(index)?).inspect_err(|reason| println!("warn net {reason}")).ok()
     }
 
     fn begin(function: pci::Function) -> Result<Self, Reason> {

@@ -6,8 +6,8 @@
 use std::num::NonZero;
 use std::time::Duration;
 
-use anyhow::Result;
-use bellwether_cluster_tests::torture;
+use anyhow::{Result, ensure};
+use bellwether_cluster_tests::{own_network, torture};
 use clap::Parser;
 
 /// Migrate and save a VM while injecting faults at random moments.
@@ -35,6 +35,7 @@ fn main() -> Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
     let seed = cli.seed.unwrap_or(now.as_secs());
     if let Some(rounds) = cli.standby {
+        ensure!(own_network::enter(None)?, "cannot make a network namespace; run this as root");
         return tokio::runtime::Runtime::new()?.block_on(torture::standby::run(seed, rounds));
     }
     torture::run(seed, Duration::from_secs(cli.minutes * 60), cli.clusters).map(drop)

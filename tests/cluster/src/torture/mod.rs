@@ -19,6 +19,7 @@ mod plan;
 mod rng;
 pub mod standby;
 
+use std::convert::identity;
 use std::num::NonZero;
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -75,7 +76,7 @@ impl Torture {
         // Slow enough for a fault to hit the pre-copy rounds, and fast enough for many runs.
         let limit = ["cluster", "set", "--pre-copy-mib-s", "256"];
         cluster.bell().text(&limit).await?;
-        let (guest, watch) = start_guest(&cluster).await?;
+        let (guest, watch) = start_guest(&cluster, identity).await?;
         Ok(Self { files, cluster, guest, watch })
     }
 
@@ -100,7 +101,7 @@ impl Torture {
         if has_booted {
             // Replace the VM: after repeated crashes it waits up to a minute for its restart, and a new one does not.
             self.cluster.remove(VM).await?;
-            (self.guest, self.watch) = start_guest(&self.cluster).await?;
+            (self.guest, self.watch) = start_guest(&self.cluster, identity).await?;
         }
         Ok(format!("{} {}", task.outcome, task.error))
     }
@@ -171,11 +172,12 @@ impl Torture {
     }
 }
 
-async fn start_guest(cluster: &Cluster) -> Result<(Guest, Watch)> {
+async fn start_guest(cluster: &Cluster, adapt: fn(Guest) -> Guest) -> Result<(Guest, Watch)> {
     let guest = cluster
         .guest(VM)?
         .memory_mib(MEMORY_MIB)
         .cmdline("tick_ms=10 mem_mib=12 dirty_mib_s=16 verify_mib_s=96 journal_ms=20 fill=100");
+    let guest = adapt(guest);
     let watch = cluster.run(&guest).await?;
     let is_filled = |line: &Line| *line == Line::Filled;
     watch.await_line_since(0, "the guest to fill its memory", STEP_TIMEOUT, is_filled).await?;

@@ -1,13 +1,16 @@
 //! Strikes a fault-tolerant VM with one fault after another, each at a random instant while its standby is ready.
 //!
-//! The guest must never reboot, repeat a line of its output, or lose its memory or a record of its journal.
+//! The guest must never reboot, repeat a line of its output, forget a frame that it has sent, or lose its memory or a
+//! record of its journal. The program must be in its [own network](crate::own_network).
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::{Fault, Rng, STEP_TIMEOUT, Torture, VM, start_guest};
+use crate::echo::{self, Peer};
 use crate::migration::{Move, Victim};
 use crate::{Cluster, Options, wait_for};
 
@@ -19,12 +22,14 @@ enum Strike {
     StandbyHost,
     /// The leader dies during the takeover.
     PrimaryThenLeader,
+    /// The link loses the packets that match `tcp dport` (the syncs) or `tcp sport` (their acknowledgements).
+    Link(&'static str),
 }
 
-const STRIKES: [Strike; 10] = [
+const STRIKES: [Strike; 12] = [
     Strike::Process(Fault::Kill(Victim::SourceVmm)),
     Strike::Process(Fault::Kill(Victim::DestinationVmm)),
-    // To the primary, this is a link that carries nothing.
+    Strike::Link("dport"),
     Strike::Process(Fault::Stop(Victim::DestinationVmm)),
     Strike::PrimaryThenLeader,
     Strike::PrimaryHost,
@@ -33,6 +38,7 @@ const STRIKES: [Strike; 10] = [
     Strike::Process(Fault::Kill(Victim::DestinationAgent)),
     Strike::Process(Fault::Stop(Victim::SourceVmm)),
     Strike::StandbyHost,
+    Strike::Link("sport"),
 ];
 
 /// Runs `bell vm protect`, which also ends the pause after a lost standby. Returns the nodes of both VMMs.
@@ -41,6 +47,12 @@ pub async fn protect(cluster: &Cluster, vm: &str) -> Result<Move> {
     let node = |name: &serde_json::Value| cluster.number_of(name.as_str().unwrap_or_default());
     let vm_id = shown["id"].as_str().context("the VM has no ID")?.to_owned();
     Ok(Move { home: node(&shown["node"])?, to: node(&shown["standby"]["node"])?, vm_id })
+}
+
+async fn nft(command: &str) -> Result<()> {
+    let status = Command::new("/usr/sbin/nft").arg(command).status().await;
+    ensure!(status.context("start nft; install nftables")?.success(), "`nft {command}` has failed");
+    Ok(())
 }
 
 impl Torture {
@@ -60,6 +72,13 @@ impl Torture {
                 at.kill(&mut self.cluster, Victim::SourceVmm).await?;
                 sleep(random_ms(200)).await;
                 at.kill(&mut self.cluster, Victim::Leader).await?
+            }
+            Strike::Link(port) => {
+                let rule = format!("type filter hook input priority 0; tcp {port} 7420-7483 drop");
+                nft(&format!("table inet cut {{ chain cut {{ {rule}; }}; }}")).await?;
+                sleep(random_ms(1_500)).await;
+                nft("delete table inet cut").await?;
+                false
             }
             Strike::PrimaryHost => {
                 self.cluster.node(at.home).power_off();
@@ -88,14 +107,19 @@ impl Torture {
 /// Runs the rounds, which take the faults in turn. Each round prints a line on standard error.
 pub async fn run(seed: u64, rounds: usize) -> Result<()> {
     eprintln!("seed {seed}");
-    let cluster = Cluster::start(Options::default()).await?;
+    let cluster = Cluster::start(Options { manage_networks: false, ..Options::default() }).await?;
     cluster.bell().text(&["cluster", "set", "--quarantine-after", "0"]).await?;
-    let (guest, watch) = start_guest(&cluster).await?;
+    let (guest, watch) = start_guest(&cluster, echo::answering).await?;
+    let peer = Peer::start()?;
     let (mut torture, mut rng) = (Torture { files: None, cluster, guest, watch }, Rng::new(seed));
     for (number, strike) in (1..=rounds).zip(STRIKES.into_iter().cycle()) {
         let (started, mark) = (Instant::now(), torture.watch.mark());
-        let outcome = torture.strike_standby(strike, &mut rng).await;
-        outcome.with_context(|| format!("round {number} of seed {seed}: {strike:?}"))?;
+        let outcome = async {
+            torture.strike_standby(strike, &mut rng).await?;
+            peer.replies(Instant::now(), 2).await?;
+            peer.check()
+        };
+        outcome.await.with_context(|| format!("round {number} of seed {seed}: {strike:?}"))?;
         let ticks = Vec::from_iter(torture.watch.record().ticks(mark));
         let silence = ticks.windows(2).map(|it| it[1].at - it[0].at).max().unwrap_or_default();
         eprintln!("{number:4}  {strike:?}: silent for {silence:.2?} ({:.1?})", started.elapsed());

@@ -86,7 +86,7 @@ type Successes = BTreeMap<&'static str, u32>;
 #[tokio::main]
 async fn main() -> Result<()> {
     let cli = Cli::parse();
-    let has_bridge = setup::enter_own_network(cli.programs.as_deref())?;
+    let has_bridge = bellwether_cluster_tests::own_network::enter(cli.programs.as_deref())?;
     let first_seed = cli.seed.unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
     let length = Duration::from_secs(cli.minutes * 60);
     let end = Instant::now() + length;

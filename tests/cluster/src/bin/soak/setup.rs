@@ -1,14 +1,11 @@
 //! Starts the two sites.
 
 use std::fs;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bellwether_cluster_tests::Options;
-use bellwether_cluster_tests::binaries::BIN_DIR_ENV;
 use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
 use bellwether_cluster_tests::file_server::serve;
 use bellwether_cluster_tests::torture::Rng;
@@ -29,38 +26,8 @@ pub const RECOVERY_KEY: &str = "recovery.key";
 /// The directory whose files the nodes can import by URL.
 pub const SERVED: &str = "served";
 
-/// The environment variable that is set when this program re-executes itself. Its value says whether the new process
-/// has its own network namespace with the bridge `br0`.
-const INSIDE: &str = "BELLWETHER_SOAK_HAS_BRIDGE";
-/// The script that sets up the network namespace. Agents look for the bridge in /sys, so /sys must show this namespace.
-/// Only the network directories of /sys are replaced, because the jail needs the cgroups in /sys/fs.
-const OWN_NETWORK: &str = "PATH=$PATH:/usr/sbin; mount -t sysfs none /mnt; \
-    mount --bind /mnt/class/net /sys/class/net; \
-    mount --bind /mnt/devices/virtual/net /sys/devices/virtual/net; umount /mnt; \
-    ip link set lo up; ip link add br0 up type bridge; exec \"$@\"";
 /// The offset of the first volume descriptor in an ISO 9660 file system.
 const ISO_DESCRIPTOR_AT: usize = 32 << 10;
-
-/// Re-executes this program, and passes the directory of the programs under test in the environment. If permitted, the
-/// new process runs in a network namespace with the bridge `br0`. In that process, this function returns whether the
-/// bridge exists.
-pub fn enter_own_network(programs: Option<&Path>) -> Result<bool> {
-    if let Ok(has_bridge) = std::env::var(INSIDE) {
-        return Ok(has_bridge.parse()?);
-    }
-    let in_namespace = |program: &Path| {
-        let mut command = Command::new("unshare");
-        command.args(["--net", "--mount", "sh", "-ec", OWN_NETWORK, "sh"]).arg(program);
-        command
-    };
-    let has_bridge = in_namespace(Path::new("true")).output().is_ok_and(|it| it.status.success());
-    let own = std::env::current_exe()?;
-    let mut again = if has_bridge { in_namespace(&own) } else { Command::new(&own) };
-    again.args(std::env::args_os().skip(1)).env(INSIDE, has_bridge.to_string());
-    // Most errors only mean that a wait is not over yet, and capturing a backtrace for each would be slow.
-    again.env("RUST_LIB_BACKTRACE", "0");
-    Err(again.envs(programs.map(|it| (BIN_DIR_ENV, it))).exec()).context("start the soak again")
-}
 
 impl Soak {
     /// Starts both sites. East has three hosts. West has one, so that losing its leader means losing its whole control
