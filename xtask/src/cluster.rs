@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use crate::command::{Profile, build_programs, forwarded, guest_cargo, is_installed, run};
-use crate::{apt, bench_vmm, lab, scale, setup};
+use crate::{apt, bench_ft, bench_vmm, lab, scale, setup};
 
 /// Run, live-migrate and fail over a real VM on a three-node cluster on this machine.
 ///
@@ -219,7 +219,7 @@ pub enum Torture {
     Backup(TortureBackup),
     Dr(TortureDr),
     Migrate(TortureMigrate),
-    /// Kill or stop the primary, the standby, their hosts and the leader of a fault-tolerant VM at random instants
+    /// Kill or stop the primary, the standby, their link, their hosts and the leader of a fault-tolerant VM at random instants
     Standby {
         /// Number of faults
         #[arg(long, value_name = "N", default_value = "300")]
@@ -248,6 +248,7 @@ pub enum Bench {
         #[arg(long, value_name = "ROW,..")]
         only: Option<String>,
     },
+    Ft(bench_ft::Args),
     Migrate(BenchMigrate),
     Scale(scale::Args),
     Vmm(bench_vmm::Args),
@@ -260,6 +261,7 @@ pub fn torture(args: &TortureMigrate) -> Result<()> {
 }
 
 pub fn torture_standby(rounds: &str, seed: Option<&str>) -> Result<()> {
+    setup::ensure_test_packages()?;
     let options = [("standby", &Some(rounds.to_owned())), ("seed", &seed.map(str::to_owned))];
     launch("bellwether-torture-migrate", Profile::Lab, &forwarded(&[], &options))
 }
@@ -339,6 +341,7 @@ pub fn bench(which: &Bench) -> Result<()> {
                 &forwarded(&[("json", *json)], &[("load-minutes", load_minutes), ("only", only)]),
             );
         }
+        Bench::Ft(args) => return bench_ft::bench(args),
         Bench::Scale(args) => return scale::bench(args),
         Bench::Vmm(args) => return bench_vmm::bench(args),
         Bench::Migrate(args) => args,
@@ -366,14 +369,14 @@ pub fn bench(which: &Bench) -> Result<()> {
 }
 
 /// Builds the programs of a cluster, and runs one of them.
-fn launch(program: &str, profile: Profile, arguments: &[String]) -> Result<()> {
+pub fn launch(program: &str, profile: Profile, arguments: &[String]) -> Result<()> {
     setup::ensure_packages()?;
     setup::check_kvm()?;
     build_programs(profile, &[&CLUSTER_PROGRAMS[..], &[program]].concat())?;
     run(std::process::Command::new(profile.directory().join(program)).args(arguments))
 }
 
-const CLUSTER_PROGRAMS: [&str; 5] =
+pub const CLUSTER_PROGRAMS: [&str; 5] =
     ["bell", "bellwether-agent", "bellwether-controller", "bellwether-demo", "bellwether-vmm"];
 
 /// Builds the guest for the VMM's tests and the lab. Clusters use the copy in `bellwether-demo`.

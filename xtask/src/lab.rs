@@ -13,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::cluster::build_guest;
 use crate::command::{Profile, cargo, root, run};
@@ -43,6 +43,7 @@ Commands:
              [--share 2/4]  only the second quarter of the modules
   clusters   Run the cluster tests inside a host, minutes for each; takes modules, tests
              or `--share` in the same way
+  exec       Run a command of this machine inside such a host: `exec PROGRAM ARGUMENT..`
   image      Only build the hosts' boot image
 
 With a lab that is up (another terminal, or `up --keep`):
@@ -71,7 +72,8 @@ Debian packages; LAB_MIRROR names another mirror. docs/dev/lab.md explains steps
 /// The directory with the files from which the hosts' boot image is built.
 const RECIPE: &str = "tests/lab/hosts";
 /// The lab commands that boot hosts.
-const BOOTING: [&str; 5] = ["up", "run", "image", TESTS, CLUSTERS];
+const BOOTING: [&str; 6] = ["up", "run", "image", TESTS, CLUSTERS, EXEC];
+const EXEC: &str = "exec";
 const TESTS: &str = "tests";
 const CLUSTERS: &str = "clusters";
 /// The programs that `--storage ceph` needs on this machine, with their Debian packages.
@@ -172,6 +174,10 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
             setup::ensure_test_packages()?;
             let kind = if command == TESTS { Kind::Vms } else { Kind::Clusters(profile, released) };
             words = vec![TESTS.into(), lab_tests::list(&place, kind, names)?];
+        } else if let [EXEC, line @ ..] = arguments {
+            ensure!(!line.is_empty(), "`exec` needs a command");
+            words = vec![TESTS.into(), lab_tests::list(&place, Kind::None, &[])?, "--".into()];
+            words.extend(line.iter().map(PathBuf::from));
         }
     } else {
         build_lab(profile)?

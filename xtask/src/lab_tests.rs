@@ -22,6 +22,8 @@ pub enum Kind<'a> {
     /// The clusters of processes, built with this profile. Their timeouts hold only if the host's clock counts
     /// instructions. With the directory of a release's programs, the tests of an upgrade from it can run too.
     Clusters(Profile, Option<&'a Path>),
+    /// No tests: the host of `Clusters` runs another command.
+    None,
 }
 
 /// The modules that do not run, and why.
@@ -38,6 +40,7 @@ pub fn list(place: &Path, kind: Kind<'_>, names: &[&str]) -> Result<PathBuf> {
     let mut environment = vec![format!("PATH={path}")];
     let (clock, modules) = match kind {
         Kind::Vms => ("real", modules_of(&build(&["hypervisor", "node-agent"])?, false)?),
+        Kind::None => ("instructions", Vec::new()),
         Kind::Clusters(profile, released) => {
             environment.push(format!("BELLWETHER_BIN_DIR={}", profile.directory().display()));
             environment.extend(released.map(|it| format!("{RELEASED_DIR}={}", it.display())));

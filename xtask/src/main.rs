@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod apt;
+mod bench_ft;
 mod bench_vmm;
 mod check_deps;
 mod cluster;

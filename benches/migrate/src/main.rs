@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod compare;
+mod ft;
 mod series;
 mod statistics;
 mod task;
@@ -69,6 +70,14 @@ struct Cli {
     only_comparison: bool,
     #[command(flatten)]
     comparison: compare::Plan,
+    #[command(subcommand)]
+    other: Option<Other>,
+}
+
+#[derive(clap::Subcommand)]
+enum Other {
+    /// Measure fault tolerance instead, which is a migration that never ends
+    Ft(ft::Args),
 }
 
 const SERIES_SIZES_MIB: [u64; 4] = [256, 1024, 4096, 12288];
@@ -92,6 +101,9 @@ impl Cli {
 #[tokio::main]
 async fn main() -> Result<()> {
     let mut cli = Cli::parse();
+    if let Some(Other::Ft(args)) = &cli.other {
+        return ft::run(args).await;
+    }
     if cli.quick {
         (cli.sizes, cli.dirty) = (Some(vec![128, 256]), vec![0.0, 0.1]);
         (cli.moves, cli.saves, cli.comparison.turns) = (4, 2, cli.comparison.turns.min(1));

@@ -74,6 +74,9 @@ enum Command {
         /// Provide the image for the step `vm NAME from a uefi image`.
         #[arg(long)]
         uefi: bool,
+        /// Provide the image for the step `vm NAME from a lean image`.
+        #[arg(long)]
+        lean: bool,
         #[arg(long, hide = true, conflicts_with = "keep")]
         background: bool,
     },
@@ -112,6 +115,9 @@ enum Command {
     Tests {
         /// A JSON file that describes the programs and their host.
         list: PathBuf,
+        /// Run this command on that host instead.
+        #[arg(last = true)]
+        command: Vec<String>,
     },
     /// List the hosts of the running lab, with their power state and cut links.
     List {
@@ -181,12 +187,13 @@ fn run(arguments: &Arguments) -> Result<i32> {
             println!("the lab is running in the background; `cargo xtask lab down` stops it");
             Ok(0)
         }
-        Command::Up { shape, debian, cloud, database, uefi, background, .. } => {
+        Command::Up { shape, debian, cloud, database, uefi, lean, background, .. } => {
             let images = [
                 debian.then_some(Variant::Workload),
                 cloud.then_some(Variant::Cloud),
                 database.then_some(Variant::Database),
                 uefi.then_some(Variant::Uefi),
+                lean.then_some(Variant::Lean),
             ];
             let needs = Needs { images: images.into_iter().flatten().collect(), network: *cloud };
             keep_up(up(arguments, *shape, &needs)?, *background)
@@ -195,7 +202,7 @@ fn run(arguments: &Arguments) -> Result<i32> {
             library(arguments)?.print(&mut std::io::stdout())?;
             Ok(0)
         }
-        Command::Tests { list } => run_tests(arguments, list),
+        Command::Tests { list, command } => run_tests(arguments, list, command),
         Command::Run { .. } => run_scenarios(arguments),
         Command::List { json } => {
             client::command(directory, if *json { "list --json" } else { "list" })
@@ -266,10 +273,19 @@ fn plan(arguments: &Arguments, nodes: u8) -> Plan {
 
 /// Runs the test programs, and retries each failure once, as `cargo xtask test` does on a machine with KVM. The retry
 /// is needed because slow hosts miss deadlines, and an emulated host can stall indefinitely.
-fn run_tests(arguments: &Arguments, list: &Path) -> Result<i32> {
+fn run_tests(arguments: &Arguments, list: &Path, command: &[String]) -> Result<i32> {
     let text = fs::read(list).with_context(|| format!("read {}", list.display()))?;
     let suite: Suite = serde_json::from_slice(&text)?;
     let plan = plan(arguments, 1);
+    if !command.is_empty() {
+        eprintln!("its progress is in the timeline in {}", plan.directory.display());
+        let host = TestHost::boot(&plan, &suite)?;
+        let outcome = host.run_command(command)?;
+        host.end();
+        eprint!("{}", outcome.stderr);
+        print!("{}", outcome.stdout);
+        return Ok(outcome.code);
+    }
     let failed = run_programs(&plan, &suite, &suite.programs)?;
     if failed.is_empty() {
         return Ok(0);

@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use crate::lab::{Lab, Plan};
 use crate::machine::Clock;
+use crate::wire::Outcome;
 
 const HOST: &str = "tests";
 /// A script that mounts this machine's whole file system at `/tests`, because tests find their files and tools by
@@ -34,8 +35,9 @@ const PREPARE: &str = r#"
 "#;
 /// A script that runs a command with `/tests` as its root, in the directory that is its first argument. It cannot use
 /// `chroot`, which forbids user namespaces.
-const ENTER: &str =
-    r#"cd /tests && busybox pivot_root . mnt && cd "$1" && shift && exec "$@" 2>&1"#;
+const ENTER: &str = r#"cd /tests && busybox pivot_root . mnt && cd "$1" && shift && exec "$@""#;
+/// A script that runs a command, and copies its standard error to the timeline while it runs.
+const TEE: &str = r#"set -o pipefail; { "$@" 2>&1 >&3 | tee /dev/console >&2; } 3>&1"#;
 const PREPARATION: Duration = Duration::from_secs(300);
 /// The timeout for a test program with all its tests, meant only to catch a hang. It is long because emulated CPUs are
 /// slow.
@@ -98,16 +100,28 @@ impl TestHost {
             bail!("the path {} is not valid UTF-8", program.path.display());
         };
         let started = self.lab.timeline.now();
-        let mut argv = vec!["unshare", "--mount", "sh", "-c", ENTER, "sh", directory, "env"];
-        argv.extend(self.environment.iter().map(String::as_str));
-        argv.extend([path, "--test-threads=1", "--include-ignored", "--exact"]);
+        let mut argv = vec![path, "--test-threads=1", "--include-ignored", "--exact"];
         argv.extend(program.tests.iter().map(String::as_str));
-        let outcome = self.lab.exec(HOST, &argv, "", LONGEST)?;
+        let outcome = self.exec(directory, &argv, LONGEST)?;
         Ok(Ended {
             passed: outcome.code == 0,
             seconds: (self.lab.timeline.now() - started).as_secs_f64(),
             text: outcome.stdout + &outcome.stderr,
         })
+    }
+
+    /// Runs any command of this machine, such as a benchmark.
+    pub fn run_command(&self, command: &[String]) -> Result<Outcome> {
+        let mut argv = vec!["bash", "-c", TEE, "bash"];
+        argv.extend(command.iter().map(String::as_str));
+        self.exec("/", &argv, 4 * LONGEST)
+    }
+
+    fn exec(&self, directory: &str, command: &[&str], timeout: Duration) -> Result<Outcome> {
+        let mut argv = vec!["unshare", "--mount", "sh", "-c", ENTER, "sh", directory, "env"];
+        argv.extend(self.environment.iter().map(String::as_str));
+        argv.extend(command);
+        self.lab.exec(HOST, &argv, "", timeout)
     }
 
     /// Powers the host off, and removes all its files.

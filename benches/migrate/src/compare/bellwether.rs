@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::migration::nothing_left;
 use bellwether_cluster_tests::process::{JAILER, processes_of};
-use bellwether_cluster_tests::{Cluster, vmm, wait_for};
+use bellwether_cluster_tests::{Cluster, Guest, vmm, wait_for};
 use bellwether_proto::v1;
 
 use super::serial::{Channel, Serial};
@@ -28,12 +28,7 @@ impl<'a> BellwetherVm<'a> {
     pub async fn start(cluster: &'a Cluster, workload: &Workload) -> Result<Self> {
         let guest =
             cluster.guest(NAME)?.memory_mib(workload.memory_mib).cmdline(workload.cmdline(0));
-        let reply = cluster.admin().create_vm(&guest.spec(), true).await?;
-        let id = reply.vm.context("the reply has no VM")?.id;
-        cluster.admin().task_done(reply.task, ANSWER_TIME).await?;
-        let socket = socket_on(cluster, &id, cluster.home_of(NAME).await?, &[]).await?;
-        let serial = Serial::attach(Channel::Vmm(socket)).await?;
-        serial.ready(workload).await?;
+        let (id, serial) = boot(cluster, &guest, workload).await?;
         Ok(Self { cluster, id, serial })
     }
 
@@ -108,8 +103,23 @@ impl Vm for BellwetherVm<'_> {
     }
 }
 
+/// Creates a VM, and waits until its guest has filled its memory. Returns its ID and its serial port.
+pub async fn boot(
+    cluster: &Cluster,
+    guest: &Guest,
+    workload: &Workload,
+) -> Result<(String, Serial)> {
+    let reply = cluster.admin().create_vm(&guest.spec(), true).await?;
+    let id = reply.vm.context("the reply has no VM")?.id;
+    cluster.admin().task_done(reply.task, ANSWER_TIME).await?;
+    let socket = socket_on(cluster, &id, cluster.home_of(&guest.name).await?, &[]).await?;
+    let serial = Serial::attach(Channel::Vmm(socket)).await?;
+    serial.ready(workload).await?;
+    Ok((id, serial))
+}
+
 /// Finds the API socket of a new VMM on this node: one whose socket is not in `earlier`.
-async fn socket_on(
+pub async fn socket_on(
     cluster: &Cluster,
     vm_id: &str,
     node: usize,

@@ -3,11 +3,11 @@
 //! Each memory size has one guest in the cluster and one under QEMU. A guest is paused except during its own
 //! migrations.
 
-mod bellwether;
+pub mod bellwether;
 mod certificates;
-mod qemu;
+pub mod qemu;
 mod report;
-mod serial;
+pub mod serial;
 mod silence;
 
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ const ADDRESS: &str = "127.0.0.1";
 const TUNED_DOWNTIME_LIMIT_MS: u64 = 10;
 /// QEMU's migration bandwidth limit with `Settings::Tuned` and `Settings::Tls`. It is far above what a loopback
 /// connection carries.
-const TUNED_BYTES_PER_S: u64 = 1 << 40;
+pub const TUNED_BYTES_PER_S: u64 = 1 << 40;
 /// The cipher that Bellwether uses for migrations over the network. It is faster than GnuTLS's default, AES-256-GCM.
 const TLS_PRIORITY: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
 /// QEMU never abandons a migration by itself. This timeout allows about five passes over memory at QEMU's default
@@ -42,10 +42,10 @@ pub struct QemuVm {
     started: usize,
 }
 
-struct Process {
+pub struct Process {
     qemu: Qemu,
-    qmp: Qmp,
-    serial: Serial,
+    pub qmp: Qmp,
+    pub serial: Serial,
 }
 
 impl QemuVm {
@@ -69,11 +69,8 @@ impl QemuVm {
         if settings == Settings::Tls {
             process.use_tls(&self.directory, "server")?;
         }
-        process.qmp.execute("migrate-incoming", json!({ "uri": format!("tcp:{ADDRESS}:0") }))?;
-        let status = process.qmp.execute("query-migrate", json!({}))?;
-        let port = status["socket-address"][0]["port"].as_str();
-        let port = port.with_context(|| format!("QEMU names no port: {status}"))?;
-        Ok((process, format!("tcp:{ADDRESS}:{port}")))
+        let uri = process.listen()?;
+        Ok((process, uri))
     }
 
     /// Sets the migration parameters on the source. It sets all of them each time, because a cancelled migration leaves
@@ -147,7 +144,7 @@ impl Vm for QemuVm {
 }
 
 impl Process {
-    async fn start(guest: &Guest, files: &Path, arguments: &[&str]) -> Result<Self> {
+    pub async fn start(guest: &Guest, files: &Path, arguments: &[&str]) -> Result<Self> {
         let Guest { kernel, memory_mib, cmdline, disk, .. } = guest;
         let boot = Boot { machine: Machine::Pc, guest: kernel, memory_mib: *memory_mib, cmdline };
         let mut command = boot.command()?;
@@ -160,6 +157,15 @@ impl Process {
         let (input, output) = qemu.take_serial().context("QEMU has no serial port")?;
         let serial = Serial::attach(Channel::Qemu(input, output)).await?;
         Ok(Self { qmp: qemu.qmp()?, qemu, serial })
+    }
+
+    /// Listens for a migration, and returns its URI.
+    pub fn listen(&mut self) -> Result<String> {
+        self.qmp.execute("migrate-incoming", json!({ "uri": format!("tcp:{ADDRESS}:0") }))?;
+        let status = self.qmp.execute("query-migrate", json!({}))?;
+        let port = status["socket-address"][0]["port"].as_str();
+        let port = port.with_context(|| format!("QEMU names no port: {status}"))?;
+        Ok(format!("tcp:{ADDRESS}:{port}"))
     }
 
     /// `endpoint` is "server" or "client". Each verifies the other's certificate.
@@ -180,7 +186,7 @@ impl Process {
         Ok(())
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         format!("QEMU's log: `{}`", self.qemu.log())
     }
 }

@@ -145,7 +145,11 @@ impl Serial {
 
     /// The guest's time in seconds, and the MiB that it has rewritten so far. See [`rewritten`].
     pub async fn rewritten(&self) -> Result<(f64, f64)> {
-        rewritten(self.ask("stats", ANSWER_TIME, |line| matches!(line, Line::Stats { .. })).await?)
+        rewritten(self.stats().await?)
+    }
+
+    pub async fn stats(&self) -> Result<Line> {
+        self.ask("stats", ANSWER_TIME, |line| matches!(line, Line::Stats { .. })).await
     }
 
     /// Has the guest check every page that it has written.

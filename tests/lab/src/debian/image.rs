@@ -15,6 +15,8 @@ pub enum Variant {
     Workload,
     /// Like `Workload`, but boots only through UEFI. After its first boot it needs the boot entry that it created.
     Uefi,
+    /// Like `Workload`, but with two vCPUs, without systemd, and with a timer that its host can slow down.
+    Lean,
     /// Has cloud-init, an SSH server and the guest agent.
     Cloud,
     /// Runs PostgreSQL under load, and the guest agent with a freeze hook.
@@ -26,6 +28,7 @@ impl Variant {
         match self {
             Self::Workload => "workload",
             Self::Uefi => "uefi",
+            Self::Lean => "lean",
             Self::Cloud => "cloud",
             Self::Database => "database",
         }
@@ -36,6 +39,7 @@ impl Variant {
         match self {
             Self::Workload => "--debian",
             Self::Uefi => "--uefi",
+            Self::Lean => "--lean",
             Self::Cloud => "--cloud",
             Self::Database => "--database",
         }

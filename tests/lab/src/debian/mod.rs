@@ -53,6 +53,7 @@ pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> 
         Variant::Uefi => {
             &["--memory", "416M", "--firmware", "uefi", "--display", "vga", "--tpm"][..]
         }
+        Variant::Lean => &["--memory", "256M", "--vcpus", "2"],
         _ => &["--memory", "256M"],
     });
     let made =

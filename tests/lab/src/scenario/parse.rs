@@ -304,6 +304,9 @@ impl Step {
             ["vm", vm, "from", "a", "uefi", "image"] => {
                 Self::DebianVm { vm: host(vm), variant: Variant::Uefi }
             }
+            ["vm", vm, "from", "a", "lean", "image"] => {
+                Self::DebianVm { vm: host(vm), variant: Variant::Lean }
+            }
             ["vm", vm, "from", "a", "database", "image"] => Self::DatabaseVm { vm: host(vm) },
             ["back", "up", vm, "as", level, "by", method] => {
                 Self::BackUp { vm: host(vm), consistency: host(level), method: host(method) }
