@@ -85,6 +85,10 @@ enum Unrestorable {
         "the last run of policy {policy} has not copied its backup; see `bell backup policy show {policy}`"
     )]
     NotCopied { policy: String },
+    #[error(
+        "the last run of policy {policy} could not test its restore; see `bell backup policy show {policy}`"
+    )]
+    NotTested { policy: String },
     #[error("its last restore test failed: {error}; repeat it with `bell backup test`")]
     TestFailed { error: String },
     #[error("repository {repository} is unreachable: {error}")]
@@ -257,17 +261,24 @@ impl Probes {
 }
 
 fn check_copies_and_test(policies: &[(&String, &Policy)], vm: &Vm) -> Result<(), Unrestorable> {
-    let last = &vm.profile.last_backups;
+    let (last, test) = (&vm.profile.last_backups, vm.profile.restore_test.as_ref());
+    let last_in = |repository: &String| last.get(repository).map_or(0, |it| it.at);
     for (name, policy @ Policy { settings, backups: runs, .. }) in policies {
-        let Some(copy) = &settings.copy else { continue };
-        let is_pending = runs.is_running && !is_overdue(policy);
-        if last.get(&copy.repository).map_or(0, |it| it.at) < runs.last_at && !is_pending {
-            return Err(Unrestorable::NotCopied { policy: (*name).clone() });
+        if let Some(copied_at) = settings.copy.as_ref().map(|it| last_in(&it.repository)) {
+            let has_failed = runs.last_error.is_some() && copied_at < last_in(&settings.repository);
+            let is_pending = runs.is_running && !is_overdue(policy) && !has_failed;
+            if copied_at < runs.last_at && !is_pending {
+                return Err(Unrestorable::NotCopied { policy: (*name).clone() });
+            }
+        }
+        let tests = policy.runs(PolicyJob::Test);
+        let has_failed = !settings.test_schedule.is_empty() && tests.last_error.is_some();
+        if has_failed && test.is_none_or(|it| it.at < tests.last_at && it.error.is_none()) {
+            return Err(Unrestorable::NotTested { policy: (*name).clone() });
         }
     }
     // Unless a policy repeats the test, a failure counts only until the next backup.
     let is_repeated = policies.iter().any(|(_, it)| !it.settings.test_schedule.is_empty());
-    let test = vm.profile.restore_test.as_ref();
     let test = test.filter(|test| is_repeated || last.values().all(|it| it.at <= test.backup_at));
     test.and_then(|it| it.error.clone())
         .map_or(Ok(()), |error| Err(Unrestorable::TestFailed { error }))
@@ -430,10 +441,41 @@ pub async fn note_verification(controller: &Controller, access: &Access, failure
 
 #[cfg(test)]
 mod tests {
-    use bellwether_core::backup::{LastBackup, PolicySettings};
+    use bellwether_core::backup::{LastBackup, PolicySettings, RestoreTest, Runs, SecondCopy};
 
     use super::super::choice::tests::{cluster, id};
     use super::*;
+
+    #[test]
+    fn a_failed_copy_or_test_counts_until_one_succeeds() {
+        let (mut vm, name) = (Vm::clone(&cluster(&[(1, "db")]).vms[&id(1)]), "nightly".to_owned());
+        let runs = Runs {
+            is_running: true,
+            last_at: 20,
+            last_error: Some("no room".into()),
+            ..Default::default()
+        };
+        let settings = PolicySettings {
+            repository: "nas".into(),
+            copy: Some(SecondCopy { repository: "vault".into(), keep: <_>::default() }),
+            test_schedule: "daily".into(),
+            ..Default::default()
+        };
+        let policy =
+            Policy { settings, backups: runs.clone(), tests: Some(runs), ..Default::default() };
+        let found = |vm: &Vm| check_copies_and_test(&[(&name, &policy)], vm);
+        let last = LastBackup { id: "b".into(), at: 10, consistency: String::new() };
+        vm.profile.last_backups.insert("nas".into(), last.clone());
+        assert_eq!(found(&vm), Err(Unrestorable::NotCopied { policy: name.clone() }));
+        vm.profile.last_backups.insert("vault".into(), last);
+        for (at, expected) in
+            [(15, Err(Unrestorable::NotTested { policy: name.clone() })), (25, Ok(()))]
+        {
+            vm.profile.restore_test =
+                Some(RestoreTest { backup: "b".into(), backup_at: 10, at, error: None });
+            assert_eq!(found(&vm), expected);
+        }
+    }
 
     #[test]
     fn a_vm_is_restorable_only_from_a_recent_sound_backup_in_a_reachable_repository() {

@@ -159,9 +159,20 @@ impl Run {
                 problems.push(format!("{names}: {}", status.message()));
             }
         }
+        let mut repositories = Vec::from_iter(settings.repositories());
         // The copy comes before the retention, which may delete the last backup that both repositories have.
-        problems.extend(problem_of("the copy", self.copy().await));
-        for name in settings.repositories() {
+        match self.copy().await {
+            Err(status) => {
+                problems.push(format!(
+                    "the copy: {}; the originals are not pruned until a copy succeeds",
+                    status.message()
+                ));
+                // A full target may need its own retention before a copy can succeed.
+                repositories.retain(|name| **name != settings.repository);
+            }
+            copied => problems.extend(problem_of("the copy", copied)),
+        }
+        for name in repositories {
             if let Err(status) = self.apply_retention(name).await {
                 problems.push(format!("cannot apply the retention: {}", status.message()));
             }

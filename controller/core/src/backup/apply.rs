@@ -149,6 +149,17 @@ impl State {
 
     fn note_test(&mut self, at: u64, id: VmId, mut test: RestoreTest) -> Applied {
         test.error = test.error.map(|error| shorten(&error, ERROR_CHARS_MAX));
+        // A restored VM relies on the same backup until it has one of its own.
+        let vms = self.vms.values().filter(|vm| {
+            vm.id == id || vm.profile.last_backups.values().any(|it| it.id == test.backup)
+        });
+        for id in Vec::from_iter(vms.map(|vm| vm.id)) {
+            self.note_test_of(at, id, test.clone())?;
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn note_test_of(&mut self, at: u64, id: VmId, test: RestoreTest) -> Applied {
         self.note(at, id, |name, profile| {
             // The test of an older backup says nothing about a newer one.
             if profile.restore_test.as_ref().is_none_or(|it| it.backup_at <= test.backup_at) {

@@ -244,10 +244,10 @@ impl Trial<'_> {
             error,
         };
         match self.backup.vm_id.parse() {
-            Ok(vm) if self.backup.vm_exists => {
+            Ok(vm) => {
                 self.task.commit(step, Change::Backup(BackupChange::NoteTest { vm, test })).await?;
             }
-            _ => self.task.note(step).await?,
+            Err(_) => self.task.note(step).await?,
         }
         Ok(text)
     }

@@ -63,11 +63,14 @@ impl AdminApi {
         let (mut access, nodes) =
             (Access { name, repository }, mover::nodes(&self.controller.state()));
         let (first, others) = nodes.split_first().ok_or_else(no_worker)?;
-        // Without an ID, opening checks the server's locks anyway.
-        let check_writes = lock_s > 0 && !access.repository.id.is_empty();
-        let opened = self.open_repository(first, &access, check_writes).await?;
+        let was_known = !access.repository.id.is_empty();
+        let opened = self.open_repository(first, &access, false).await?;
         access.repository.id = opened.id;
         access.repository.location.lock_s = opened.location.map_or(0, |it| it.lock_s);
+        // Only an opening with a lock period and without an ID has checked the server's locks.
+        if access.repository.location.lock_s > 0 && (was_known || lock_s == 0) {
+            self.open_repository(first, &access, true).await?;
+        }
         let checks = join_all(others.iter().map(|node| self.open_repository(node, &access, false)));
         if let Some(status) = checks.await.into_iter().find_map(Result::err) {
             return Err(Status::failed_precondition(format!(
