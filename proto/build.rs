@@ -41,6 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "transfer.proto",
         "diagnostics.proto",
         "managed_ceph.proto",
+        "encryption.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");
@@ -58,6 +59,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "MirrorJob",
         "ReceiveJob",
         "CephConfig",
+        "DiskKey",
+        "CreateRecoveryKeyRequest",
     ]
     .map(|name| format!(".bellwether.v1.{name}"));
     let mut config = tonic_prost_build::Config::new();

@@ -75,6 +75,7 @@ const LOOPS: &[Loop] = &[
     ("ceph", |it| Box::pin(storage::ceph::reconcile_ceph(it))),
     ("ownership-probes", |it| Box::pin(owner_probe::run_probes(it))),
     ("volume-clean-up", |it| Box::pin(storage::clean_up::clean_up(it))),
+    ("disk-keys", |it| Box::pin(storage::keys::rewrap_keys(it))),
     ("export-expiry", |it| Box::pin(transfer::export::expire(it))),
     ("clone-clean-up", |it| Box::pin(vms::clone::clean_up(it))),
     ("storage-space", |it| Box::pin(monitor::space::watch_space(it))),

@@ -15,6 +15,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::certificates::{self, cluster_ca};
 use crate::recovery::cli::{Recover, Restore};
+use crate::recovery::disk::DiskCommand;
 use crate::serve::{Removed, run};
 
 /// openraft logs an unreachable controller ten times a second. The default filter hides those lines, because our
@@ -126,6 +127,12 @@ enum Verb {
         --name n1 --address 192.0.2.11 --data-dir /var/lib/bellwether/controller"
     )]
     Restore(Restore),
+    /// Open or repair an encrypted disk without a running cluster.
+    #[command(
+        subcommand,
+        after_help = "Example:\n  bellwether-controller disk key DISK.luks --recovery-key-file recovery.key"
+    )]
+    Disk(DiskCommand),
 }
 
 /// Prints the secret and nothing else, so that it can be sent to a file.
@@ -238,6 +245,7 @@ async fn carry_out(command: Verb) -> anyhow::Result<()> {
         Verb::Join(args) => join(args).await,
         Verb::Recover(args) => args.run(),
         Verb::Restore(args) => args.run(),
+        Verb::Disk(command) => command.run(),
     }
 }
 

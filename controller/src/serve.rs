@@ -118,7 +118,9 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
 /// The services of the API port, wrapped in the layers for forwarding and authorisation. The web port calls the same
 /// stack.
 fn api_stack(controller: &Arc<Controller>) -> web::Api {
-    let routes = api::admin_routes(controller).add_service(api::nodes_server(controller));
+    let routes = api::admin_routes(controller)
+        .add_service(api::nodes_server(controller))
+        .add_service(api::node_keys_server(controller));
     let guarded = GuardLayer::new(Arc::clone(controller)).layer(routes.prepare());
     web::Api::new(ForwardLayer::new(Arc::clone(controller)).layer(guarded))
 }

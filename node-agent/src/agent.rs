@@ -17,6 +17,7 @@ use bellwether_proto::v1::host_commands_server::HostCommandsServer;
 use bellwether_proto::v1::host_faults_server::HostFaultsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
+use bellwether_proto::v1::host_keys_server::HostKeysServer;
 use bellwether_proto::v1::host_managed_ceph_server::HostManagedCephServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
 use bellwether_proto::v1::host_screens_server::HostScreensServer;
@@ -43,6 +44,7 @@ use crate::guests_group::GuestsGroup;
 use crate::heartbeat::HeartbeatTask;
 use crate::host_commands::CommandsService;
 use crate::jail::Jail;
+use crate::keys::Keys;
 use crate::launch::Launcher;
 use crate::networks::{self, NetworksService};
 use crate::node::Node;
@@ -174,6 +176,7 @@ fn services(
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostScreensServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostStandbysServer::new(AgentService::new(Arc::clone(registry)))))
+        .add_service(guarded(HostKeysServer::new(host_files.clone())))
         .add_service(guarded(HostFilesServer::new(host_files)))
         .add_service(guarded(
             HostBackupsServer::new(backups)
@@ -197,6 +200,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::BACKUP_RECOVERY,
         capability::REPLICATION,
         capability::IMPORTS,
+        capability::DISK_KEYS,
         capability::IDENTITY,
         capability::HANDOVER_HOLD,
         capability::HOST_COMMANDS,
@@ -260,6 +264,7 @@ fn make_node(
         jail,
         // A VMM that supports the jail also supports the pause promise, because both came in the same release.
         can_promise: vmm_capabilities.iter().any(|name| name == capability::JAIL),
+        keys: Arc::new(Keys::new(tokio::runtime::Handle::current())),
         own_files: OwnFiles { data_dir: data_dir.into(), runtime_dir: config.runtime_dir.clone() },
         guests: GuestsGroup::new(config.guests_group.clone()),
         numa: if config.numa { Numa::read(Path::new(numa::NODES)) } else { Numa::default() },

@@ -3,6 +3,7 @@
 //! `bellwether-volume` does the work, in [`threads`] that a hung mount may block. A call first checks its
 //! storage, which fails within seconds if the mount hangs. Dropping a call's future or stream cancels the work.
 
+mod keys;
 mod storages;
 mod streams;
 mod threads;
@@ -23,6 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::storages::Storage;
 use self::threads::{Lane, Threads};
+use crate::keys::Keys;
 use crate::node::Node;
 use crate::recovery::relocation;
 
@@ -39,6 +41,7 @@ pub struct FilesService {
     /// The node, which provides the path of the default storage.
     node: Option<Arc<Node>>,
     threads: Arc<Threads>,
+    keys: Arc<Keys>,
 }
 
 /// The validated form of a request's `v1::FileRef`.
@@ -60,11 +63,12 @@ impl FileRef {
 impl FilesService {
     pub fn new(node: Arc<Node>) -> Self {
         let cluster = node.cluster;
-        Self { node: Some(node), ..Self::for_cluster(cluster) }
+        Self { keys: Arc::clone(&node.keys), node: Some(node), ..Self::for_cluster(cluster) }
     }
 
     pub fn for_cluster(cluster: ClusterId) -> Self {
-        Self { cluster, node: None, threads: Arc::default() }
+        let keys = Arc::new(Keys::new(tokio::runtime::Handle::current()));
+        Self { cluster, node: None, threads: Arc::default(), keys }
     }
 
     /// Runs a check of a path. Only one runs at a time, so a hung mount holds only one thread.
@@ -180,13 +184,16 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CreateFileRequest>,
     ) -> Answered<Self::CreateFileStream> {
-        let v1::CreateFileRequest { file, source, bytes, bytes_per_s, resumable } =
+        let v1::CreateFileRequest { file, source, bytes, bytes_per_s, resumable, key_from } =
             request.into_inner();
         let options = volume::CreateOptions { bytes, bytes_per_s, resumable };
         let (file, source) = (FileRef::parse(file)?, parse_optional_path(&source)?);
         let (this, (progress, reports)) = (self.clone(), streams::progress_channel());
-        let read = source.clone();
+        let (read, keys) = (source.clone(), Arc::clone(&self.keys));
+        let key_from = parse_optional_path(&key_from)?.or_else(|| source.clone());
         let create = move |target: &Target, _: Report| {
+            key_from.as_deref().map(|path| keys.load(path)).transpose()?;
+            keys.provide(target, key_from.as_deref())?;
             volume::create_with(target, source.as_deref(), options, &progress)
         };
         let work = async move { this.on_file_from(file, read, create).await };
@@ -201,7 +208,9 @@ impl HostFiles for FilesService {
         let v1::WriteFileFrame { file, bytes, resumable, offset, .. } =
             streams::upload_header(&mut messages).await?;
         let (sender, mut frames) = mpsc::channel(QUEUED_FRAMES_MAX);
+        let keys = Arc::clone(&self.keys);
         let write = self.on_file(FileRef::parse(file)?, move |target, report| {
+            keys.provide(target, None)?;
             let frames = std::iter::from_fn(|| frames.blocking_recv());
             volume::upload_from(target, bytes, resumable.then_some(offset), frames, report)
         });
@@ -242,7 +251,9 @@ impl HostFiles for FilesService {
             };
             sender.blocking_send(frame).map_err(|_| VolumeError::Cancelled)
         };
+        let keys = Arc::clone(&self.keys);
         let read = move |target: &Target, report: Report| {
+            keys.load(target.path())?;
             volume::download_from(target.path(), offset, &version, send, report)
         };
         let source = Some(file.target.path().to_owned());

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use bellwether_claim::DiskLock;
 use bellwether_image::{Qcow2, is_cd};
+use bellwether_luks::Codec;
 use bellwether_proto::v1;
 use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::shell_word;
@@ -15,6 +16,7 @@ use bellwether_types::vm::{
 };
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
 
+use crate::keys::Keys;
 use crate::own_files::OwnFiles;
 use crate::storage;
 
@@ -29,6 +31,7 @@ pub fn problems(
     storage_root: &Path,
     cluster: ClusterId,
     own: &OwnFiles,
+    keys: &Keys,
 ) -> Vec<v1::InspectProblem> {
     let mut problems = own.problems(spec, storage_root);
     if !problems.is_empty() {
@@ -37,7 +40,8 @@ pub fn problems(
         return problems;
     }
     let of_storage = storage::require_dirs(storage_root, cluster).map_err(|it| it.to_string());
-    let of_disks = spec.disks.iter().map(|it| (Some(it.path.as_path()), disk_problem(spec, it)));
+    let of_disks =
+        spec.disks.iter().map(|it| (Some(it.path.as_path()), disk_problem(spec, it, keys)));
     let checks = [
         (None, of_storage),
         (spec.kernel.as_deref(), kernel_problem(spec)),
@@ -152,7 +156,7 @@ fn bridge_problem(spec: &Spec, nic: &NicSpec) -> Option<String> {
     None
 }
 
-fn disk_problem(spec: &Spec, disk: &DiskSpec) -> Result<(), String> {
+fn disk_problem(spec: &Spec, disk: &DiskSpec, keys: &Keys) -> Result<(), String> {
     let (name, path) = (&spec.name, disk.path.display());
     let problem = |what: String| format!("VM {name}: disk `{path}`: {what}");
     let is_device = std::fs::metadata(&disk.path).is_ok_and(|it| it.file_type().is_block_device());
@@ -166,6 +170,9 @@ fn disk_problem(spec: &Spec, disk: &DiskSpec) -> Result<(), String> {
             .map_err(|error| problem(format!("cannot be written: {error}")))?;
     }
     let bytes = file.seek(SeekFrom::End(0)).map_err(|error| problem(error.to_string()))?;
+    keys.load(&disk.path).map_err(|error| format!("VM {name}: {error}"))?;
+    let codec = Codec::open(&disk.path, &file).map_err(|error| problem(error.to_string()))?;
+    let bytes = bytes.saturating_sub(codec.start());
     bus_problem(disk.options.bus, &file, bytes).map_err(problem)?;
     let sector = if spec.has_large_sectors(&disk.path) { LARGE_SECTOR_BYTES } else { SECTOR_BYTES };
     if bytes == 0 || !bytes.is_multiple_of(sector) {

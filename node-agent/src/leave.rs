@@ -11,6 +11,7 @@ use anyhow::{Context, bail};
 use bellwether_member::KnownController;
 use bellwether_pki::{client_config, refusal_by_peer};
 use bellwether_proto::v1;
+use bellwether_proto::v1::nodes_client::NodesClient;
 use bellwether_types::BootId;
 use rustls::ClientConfig;
 use tokio::time::{Instant, sleep, timeout};
@@ -81,7 +82,8 @@ async fn ask(
     tls: &Arc<ClientConfig>,
     request: v1::LeaveRequest,
 ) -> Result<v1::LeaveReply, Status> {
-    let reply = timeout(ANSWER_TIMEOUT, connect(controller, tls).leave(request)).await;
+    let reply =
+        timeout(ANSWER_TIMEOUT, NodesClient::new(connect(controller, tls)).leave(request)).await;
     let reply = reply.map_err(|_| Status::deadline_exceeded("no controller answers"))?;
     Ok(reply?.into_inner())
 }

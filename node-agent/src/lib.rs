@@ -45,6 +45,7 @@ pub mod heartbeat;
 pub mod host_commands;
 pub mod inspect;
 pub mod jail;
+pub mod keys;
 pub mod launch;
 pub mod leave;
 mod lookups;

@@ -9,6 +9,7 @@ use bellwether_types::{BootId, ClusterId, NodeId};
 use crate::fencing::Fencing;
 use crate::guests_group::GuestsGroup;
 use crate::jail::Jail;
+use crate::keys::Keys;
 use crate::launch::Launcher;
 use crate::own_files::OwnFiles;
 use crate::owner_fencing::OwnerFencing;
@@ -31,6 +32,7 @@ pub struct Node {
     /// Whether the installed VMM can promise to pause its guest.
     pub can_promise: bool,
     pub own_files: OwnFiles,
+    pub keys: Arc<Keys>,
     pub guests: GuestsGroup,
     pub numa: crate::numa::Numa,
     pub session: NodeSession,

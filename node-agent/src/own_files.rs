@@ -13,6 +13,7 @@ use bellwether_ceph::CephDir;
 use bellwether_member::{MEMBER_FILE, STORAGE_MARK};
 use bellwether_proto::v1;
 use bellwether_types::BIOS_PATHS;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::Spec;
 use rustix::fs::{major, minor};
 
@@ -122,13 +123,15 @@ impl OwnFiles {
     }
 }
 
-/// Whether `path` is `state/<vm>.checkpoint.<task>/disk-<slot>.raw` on the storage, and is not a symbolic link.
+/// Whether `path` is a disk's copy in `state/<vm>.checkpoint.<task>` on the storage, and is not a symbolic link.
 fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
     let states = storage::state_dir(storage);
     let Ok(below) = path.strip_prefix(&states) else { return false };
     let names = below.to_str().and_then(|below| below.split_once('/'));
     let is_named = names.is_some_and(|(directory, file)| {
-        directory.contains(".checkpoint.") && file.starts_with("disk-") && file.ends_with(".raw")
+        directory.contains(".checkpoint.")
+            && file.starts_with("disk-")
+            && (file.ends_with(".raw") || is_encrypted(file))
     });
     let Ok(states) = fs::canonicalize(states) else { return false };
     // Accept a missing file here; the copy reports it.

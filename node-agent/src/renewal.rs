@@ -54,13 +54,9 @@ const REASONS_MAX: usize = 8;
 /// asking.
 const REGISTER_PAUSE: Duration = Duration::from_millis(50);
 
-/// A client that connects at its first call.
-pub(crate) fn connect(
-    controller: &KnownController,
-    tls: &Arc<ClientConfig>,
-) -> NodesClient<Channel> {
-    let server = ServerIdentity::AnyController;
-    NodesClient::new(connect_channel(controller.api_addr(), Arc::clone(tls), server))
+/// A channel that connects at its first call.
+pub(crate) fn connect(controller: &KnownController, tls: &Arc<ClientConfig>) -> Channel {
+    connect_channel(controller.api_addr(), Arc::clone(tls), ServerIdentity::AnyController)
 }
 
 /// The task that registers this node and renews its lease.
@@ -81,7 +77,7 @@ pub struct Renewal {
     /// The list of controllers that a leader has sent to this agent's port.
     reported: watch::Receiver<Vec<KnownController>>,
     /// The client, with the TLS configuration that was current when it was created.
-    client: Option<(NodesClient<Channel>, Arc<ClientConfig>)>,
+    client: Option<(Channel, Arc<ClientConfig>)>,
     lease_ms: u64,
     /// The boot ID that the cluster has recorded for this node. A registration must name it.
     replaces: String,
@@ -227,6 +223,9 @@ impl Renewal {
 
     fn succeeded(&mut self) {
         self.rotation.succeeded();
+        if let Some((channel, _)) = &self.client {
+            self.node.keys.note_controller(channel.clone());
+        }
         self.reasons.clear();
         if !std::mem::replace(&mut self.in_touch, true) {
             let controller = self.rotation.current().map(|controller| controller.api_addr());
@@ -271,7 +270,7 @@ impl Renewal {
         self.rotation.learn(all);
     }
 
-    fn client(&mut self) -> Result<NodesClient<Channel>, Status> {
+    fn client(&mut self) -> Result<Channel, Status> {
         // Reconnect after the certificate has changed: a connection with the old one would be closed when the old CA is
         // retired.
         let current = self.tls.current();
@@ -302,7 +301,7 @@ impl Renewal {
     /// Registers this node. Returns false if the cluster knows the node under another boot ID. The registration must
     /// then be repeated, and names that ID as the boot that it replaces.
     async fn register(&mut self) -> Result<bool, Status> {
-        let mut client = self.client()?;
+        let mut client = NodesClient::new(self.client()?);
         self.registered_mib = self.offered_mib();
         let request = v1::RegisterRequest {
             boot_id: self.node.boot_id.to_string(),
@@ -346,7 +345,7 @@ impl Renewal {
 
     async fn ask_for_renewal(
         &self,
-        mut client: NodesClient<Channel>,
+        client: Channel,
         at_most: Duration,
     ) -> Result<(LeaseRequest, v1::RenewReply), Status> {
         let vms = self.observations();
@@ -365,7 +364,7 @@ impl Renewal {
             capabilities: self.capabilities(),
         };
         self.ceph.report(&mut request);
-        let reply = answered(at_most, client.renew(request)).await?;
+        let reply = answered(at_most, NodesClient::new(client).renew(request)).await?;
         if reply.term < self.node.terms.recovery_term() {
             return Err(Status::failed_precondition(crate::recovery::notice::REPLACED));
         }

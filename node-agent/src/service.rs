@@ -132,12 +132,13 @@ impl Agent for AgentService {
             turn => turn,
         };
         let vmm = is_readiness_test.then(|| self.registry.node().launcher.vmm.clone());
+        let keys = self.registry.node().keys.clone();
         let look = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             let of_host = vmm.and_then(|vmm| inspect::host_problem(&vmm).err());
             let of_host = of_host.map(|text| inspect::file_problem(None, text));
             Vec::from_iter(
-                of_host.into_iter().chain(inspect::problems(&spec, &root, cluster, &own)),
+                of_host.into_iter().chain(inspect::problems(&spec, &root, cluster, &own, &keys)),
             )
         });
         let problems = match tokio::time::timeout(INSPECT_MAX, look).await {

@@ -9,6 +9,7 @@ use bellwether_agent_core::VmmReport;
 use bellwether_agent_steps::{Failure, VmmError};
 use bellwether_proto::v1;
 use bellwether_proto::v1::vmm_client::VmmClient;
+use bellwether_proto::v1::vmm_keys_client::VmmKeysClient;
 use bellwether_proto::v1::vmm_standby_client::VmmStandbyClient;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
@@ -127,6 +128,10 @@ impl Vmm {
 
     pub fn standby_client(&self) -> VmmStandbyClient<Channel> {
         VmmStandbyClient::new(channel(&self.socket))
+    }
+
+    pub fn keys_client(&self) -> VmmKeysClient<Channel> {
+        VmmKeysClient::new(channel(&self.socket))
     }
 
     pub fn client(&self) -> VmmClient<Channel> {

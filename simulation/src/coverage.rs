@@ -106,6 +106,8 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "delete-volume",
             "forget-volume",
             "forward",
+            "recovery-key",
+            "encrypt",
             "provision",
             "delete-vm",
             "checkpoint",

@@ -4,8 +4,10 @@
 //! no effect, that no address is assigned twice, and that no VM refers to an unfinished or deleted volume. When the
 //! faults have ended, every network must have a gateway on an online node.
 
+use bellwether_core::access::auth::Secret;
 use bellwether_core::command::Change;
 use bellwether_core::network::{Network, Overlay, PortForward};
+use bellwether_core::recovery::RecoveryChange;
 use bellwether_core::storage::catalog::{
     CatalogChange, CopiedAt, Finished, Volume, VolumeKind, VolumeState,
 };
@@ -87,7 +89,8 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
     let name = NETWORKS[index].to_owned();
     let (path, vm) = (any_volume(state, rng), any_vm(state, rng));
     let catalog = |name, change| Some((name, Change::Catalog(change)));
-    match rng.below(12) {
+    let can_encrypt = state.version >= version::ENCRYPTION;
+    match rng.below(14) {
         0 => catalog(
             "create-network",
             CatalogChange::CreateNetwork { name, network: network(index)? },
@@ -111,6 +114,17 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
             }
             let disks = vm?.spec.disks.iter().map(|it| it.path.display().to_string()).collect();
             Some(("delete-vm", Change::Purge { request, disks }))
+        }
+        10 if can_encrypt => {
+            let key = Secret(rng.below(3).to_le_bytes().repeat(4));
+            Some((
+                "recovery-key",
+                Change::Recovery(RecoveryChange::SetKey { key, by: "admin".into() }),
+            ))
+        }
+        11 if can_encrypt => {
+            let encrypt = state.catalog.encrypting.is_empty();
+            catalog("encrypt", CatalogChange::SetEncryption { name: "default".into(), encrypt })
         }
         _ => checkpoint(rng, vm?, path?),
     }

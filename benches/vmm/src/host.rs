@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bellwether_jail::Groups;
+use bellwether_luks::DiskKey;
+use bellwether_types::encryption::KeyId;
 use tokio::runtime::Runtime;
 
 const BUILT_GUEST: &str =
@@ -19,6 +21,8 @@ pub struct Host {
     pub storage: Scratch,
     /// Holds sockets and logs. Like an agent's runtime directory, it is in memory if the host allows that.
     pub run: Scratch,
+    /// The key of the disk, if that is encrypted.
+    pub key: DiskKey,
     pub groups: Option<Groups>,
     pub runtime: Runtime,
 }
@@ -50,6 +54,7 @@ impl Host {
                 if in_memory.is_dir() { in_memory } else { "/tmp".as_ref() },
                 "run",
             )?,
+            key: DiskKey::generate(KeyId::new(1))?,
             groups: Groups::find(None).inspect_err(warn).ok(),
             runtime: tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)

@@ -2,11 +2,12 @@
 //! is under load while the other is idle.
 
 use std::fs::File;
-use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_guest_logic::bench::{BLOCK_BYTES, FRAME_BYTES_MAX, FRAME_BYTES_MIN};
+use bellwether_luks::Codec;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 
 use crate::host::Host;
@@ -164,7 +165,11 @@ impl Side {
 }
 
 pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<Row>> {
-    let disk = host.storage.0.join("disk.raw");
+    let mut disk = host.storage.0.join("disk.raw");
+    if args.encrypt {
+        host.key.add_to_keyring();
+        disk.set_file_name(host.key.id().name("disk"));
+    }
     let mib = if workloads.iter().any(|it| it.uses_disk()) { args.size } else { 1 };
     write_disk(&disk, mib).with_context(|| format!("write {}", disk.display()))?;
     let mut sides = [
@@ -197,17 +202,18 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
 /// Allocates and writes all of the disk, so that no request allocates or reads a hole. Each block begins with a number,
 /// which the guest checks when it reads the block.
 fn write_disk(path: &Path, mib: u64) -> Result<()> {
-    let mut file = File::create(path)?;
+    let (file, codec) = (File::create(path)?, Codec::of(path)?);
     // Preallocation keeps the file in few extents. Not every file system supports it.
-    let _best_effort = fallocate(&file, FallocateFlags::empty(), 0, mib * MIB);
+    let _best_effort = fallocate(&file, FallocateFlags::empty(), 0, codec.file_bytes(mib * MIB));
+    codec.write_header(&file)?;
     let mut chunk: Vec<u8> =
         (0..MIB / 16).flat_map(|_| uuid::Uuid::new_v4().into_bytes()).collect();
     let mut numbers = 0u64..;
-    for _ in 0..mib {
+    for at in 0..mib {
         for (block, number) in chunk.chunks_mut(BLOCK_BYTES as usize).zip(&mut numbers) {
             block[..8].copy_from_slice(&number.to_le_bytes());
         }
-        file.write_all(&chunk)?;
+        codec.content(&file).write_all_at(&chunk, at * MIB)?;
     }
     file.sync_all()?;
     // Drop the file from the page cache now. Otherwise direct I/O would have to evict the pages during the measurement.

@@ -46,6 +46,9 @@ struct Args {
     /// The disk's size
     #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u64).range(8..))]
     size: u64,
+    /// Encrypt the disk; QEMU opens the same file with its LUKS driver
+    #[arg(long)]
+    encrypt: bool,
     /// The directory in which the disk is created; it must support direct I/O
     #[arg(long, value_name = "DIR", default_value = "/tmp")]
     storage: PathBuf,
@@ -91,6 +94,7 @@ fn main() -> Result<()> {
             "turns": args.turns,
             "turn_ms": args.turn_ms,
             "disk_mib": args.size,
+            "encrypted": args.encrypt,
             "rows": rows.iter().map(report::Row::json).collect::<Vec<_>>(),
         });
         println!("{result}");

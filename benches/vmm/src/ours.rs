@@ -14,8 +14,11 @@ use bellwether_claim::{claim_path, console_log};
 use bellwether_jail::{Cpu, Limits};
 use bellwether_jailer::Plan;
 use bellwether_lease::LeasePage;
+use bellwether_luks::DiskKey;
+use bellwether_proto::v1::vmm_keys_client::VmmKeysClient;
 use bellwether_proto::v1::{self, vmm_client::VmmClient};
 use bellwether_test_support::wait::retry_every;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{DiskSpec, NicOptions, NicSpec, Spec, VmSpec};
 use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -101,7 +104,7 @@ impl Prepared {
         let mut note = |step| steps.push((step, began.elapsed()));
         let socket = self.home.join("api.sock");
         let (input, lines) = await_socket(&socket)
-            .and_then(|()| host.runtime.block_on(boot(&socket, self.request, &mut note)))
+            .and_then(|()| host.runtime.block_on(boot(&socket, &host.key, self.request, &mut note)))
             .with_context(|| format!("start the VM; the VMM's log says: {}", processes.log()))?;
         Ok((Vm { processes, input, lines }, steps))
     }
@@ -163,11 +166,19 @@ fn await_socket(socket: &Path) -> Result<()> {
 /// Creates the machine, starts it, and attaches to its console.
 async fn boot(
     socket: &Path,
+    key: &DiskKey,
     request: v1::CreateRequest,
     note: &mut impl FnMut(&'static str),
 ) -> Result<(Input, Receiver<String>)> {
-    let mut client = VmmClient::connect(format!("unix://{}", socket.display())).await?;
+    let address = format!("unix://{}", socket.display());
+    let mut client = VmmClient::connect(address.clone()).await?;
     note("connected");
+    if request.spec.iter().flat_map(|it| &it.disks).any(|it| is_encrypted(&it.path)) {
+        VmmKeysClient::connect(address)
+            .await?
+            .add_key(v1::DiskKey { key: key.passphrase() })
+            .await?;
+    }
     client.create(request).await?;
     note("created");
     client.start(v1::StartRequest { epoch: EPOCH, ..Default::default() }).await?;

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use bellwether_test_support::qemu::{Boot, Machine};
+use bellwether_types::encryption::is_encrypted;
 
 use crate::host::Host;
 use crate::vm::{CMDLINE, Devices, MEMORY_MIB, Vm};
@@ -40,10 +41,12 @@ pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
     let mut command = command(host, Machine::Q35)?;
     // Thread names distinguish the vCPU's thread from the others.
     command.args(["-name", "bench,debug-threads=on", "-object", "iothread,id=io"]);
+    command.arg("-object").arg(format!("secret,id=key,data={}", host.key.passphrase()));
+    let format = if is_encrypted(&disk) { "luks,key-secret=key" } else { "raw" };
     // Turn QEMU's file locking off, because Bellwether's VMM holds the lock on the same disk file. Both VMs keep
     // running, but only one at a time is under load.
     command.arg("-drive").arg(format!(
-        "file={disk},file.locking=off,format=raw,if=none,id=disk,cache=none,aio=io_uring"
+        "file={disk},file.locking=off,format={format},if=none,id=disk,cache=none,aio=io_uring"
     ));
     command.args(["-device", "virtio-blk-pci,drive=disk,iothread=io,disable-legacy=on"]);
     command.arg("-netdev");

@@ -72,6 +72,23 @@ pub enum DisksCommand {
         --to /srv/bellwether/web-1.raw --size 20G\n  \
         bell disk import db.vmdk --format vmdk --with db-flat.vmdk --name db-root")]
     Import(ImportArgs),
+    /// Check the key file of every encrypted disk, NVRAM and replica
+    ///
+    /// `current` means that the cluster's recovery key opens it. `former` means that a replaced key still does; the
+    /// cluster changes that by itself. The command fails unless all are `current`.
+    #[command(after_help = "Example:\n  bell disk keys")]
+    Keys,
+    /// Save the LUKS passphrase of an encrypted disk, for qemu-img or cryptsetup
+    ///
+    /// It opens this disk and its checkpoints for ever, even after the recovery key was replaced.
+    #[command(after_help = "Example:\n  bell disk export-key web-0 --to web-0.key")]
+    ExportKey {
+        /// The disk's name, or a path from `bell disk keys`
+        name: String,
+        /// The file to create; only you can read it
+        #[arg(long, value_name = "FILE")]
+        to: PathBuf,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -88,6 +105,9 @@ pub struct NewDiskArgs {
     /// Fill it with a copy of this image
     #[arg(long, value_name = "NAME")]
     pub image: Option<String>,
+    /// Encrypt it; the cluster needs a recovery key [default: as its storage does]
+    #[arg(long)]
+    pub encrypt: bool,
     /// The pool to create it in [default: none, or the only pool in which you may create disks]
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     pub pool: Option<String>,

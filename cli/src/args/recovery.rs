@@ -9,7 +9,7 @@ use crate::parse;
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterRecoveryCommand {
-    /// Create the key that encrypts the backups of the cluster's configuration
+    /// Create the key that protects configuration backups and encrypted disks
     ///
     /// The key is shown only once, as the only line on standard output. Keep it outside the cluster: a backup cannot
     /// be restored without it, and anyone who has both controls the cluster. `bell setup` creates the first key.
@@ -20,8 +20,13 @@ pub enum ClusterRecoveryCommand {
         bell cluster recovery-key --replace")]
     RecoveryKey {
         /// Replace the existing key; earlier backups still need the old one
+        ///
+        /// The keys of encrypted disks are then wrapped again; `bell disk keys` shows when that is done.
         #[arg(long)]
         replace: bool,
+        /// Use the key in this file instead of a new one, such as a key that is newer than a restored configuration
+        #[arg(long, value_name = "FILE")]
+        from_file: Option<PathBuf>,
     },
     /// Back up the cluster's configuration now
     ///

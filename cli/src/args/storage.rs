@@ -27,6 +27,18 @@ pub enum StorageCommand {
         /// The storage's name
         name: String,
     },
+    /// Set whether new disks on a storage are encrypted
+    ///
+    /// This covers created, cloned, imported, restored and moved disks, and new replicas. Existing disks do not change;
+    /// see `bell vm disk move --encrypt`. The cluster needs a recovery key.
+    #[command(after_help = "Example:\n  bell storage set default --encrypt on")]
+    Set {
+        /// The storage's name
+        name: String,
+        /// Encrypt new disks: on or off
+        #[arg(long, value_name = "on|off", value_parser = ["on", "off"], hide_possible_values = true)]
+        encrypt: String,
+    },
     /// Remove a storage that holds no managed disk or image; no file is deleted
     #[command(after_help = "Example:\n  bell storage remove fast")]
     Remove {

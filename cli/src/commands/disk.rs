@@ -1,6 +1,7 @@
 //! `bell disk …`.
 
 mod import;
+pub(super) mod keys;
 mod remedy;
 pub(super) mod volume;
 
@@ -23,6 +24,8 @@ pub async fn run(session: &Session<'_>, command: DisksCommand) -> Result<(), Fai
         DisksCommand::Resize { name, size } => resize(session, name, size.bytes()).await,
         DisksCommand::Rename { name, new_name } => rename(session, name, new_name).await,
         DisksCommand::Delete(args) => volume::delete(session, Kind::Disk, &args).await,
+        DisksCommand::Keys => keys::check(session).await,
+        DisksCommand::ExportKey { name, to } => keys::export(session, name, &to).await,
         DisksCommand::Import(args) => {
             session.refuse_detached_transfer()?;
             match &args.to {
@@ -41,11 +44,13 @@ async fn create(session: &Session<'_>, args: NewDiskArgs) -> Result<(), Failure>
         bytes: args.size.unwrap_or(0) << 20,
         image: args.image.unwrap_or_default(),
         pool: args.pool.unwrap_or_default(),
+        encrypt: args.encrypt,
         keep_running: true,
         detach: session.global.detach,
     };
     let call = async |mut client: Storages| client.create_disk(request.clone()).await;
     let cluster = session.cluster()?;
+    keys::require_encryption(&cluster, request.encrypt).await?;
     let stream = cluster.change(&what, &Subject::Cluster, call).await?;
     let last = work::follow(session, &cluster, &what, &Subject::Cluster, stream).await?;
     volume::report_new(session, Kind::Disk, &last.volume.unwrap_or_default())

@@ -15,6 +15,7 @@ use super::setup::require_program;
 use super::{Session, check_path};
 use crate::args::{ClusterRecoveryCommand, ClusterRestoreArgs};
 use crate::client::{Cluster, ConfigurationBackups};
+use crate::commands::disk::keys::require_encryption;
 use crate::exit::{Exit, Failure, Subject};
 
 pub const KEY_ADVICE: &str = "Keep the recovery key outside the cluster. It is shown only once, and \
@@ -22,7 +23,16 @@ pub const KEY_ADVICE: &str = "Keep the recovery key outside the cluster. It is s
 
 pub async fn run(session: &Session<'_>, command: ClusterRecoveryCommand) -> Result<(), Failure> {
     match command {
-        ClusterRecoveryCommand::RecoveryKey { replace } => {
+        ClusterRecoveryCommand::RecoveryKey { replace, from_file: Some(file) } => {
+            let (cluster, key) =
+                (session.cluster()?, read_secret(session, "recovery key", Some(&file))?);
+            require_encryption(&cluster, true).await?;
+            set_key(&cluster, v1::CreateRecoveryKeyRequest { replace, key }).await?;
+            session.output.result(&json!({ "from_file": file }), || {
+                "The cluster now uses that recovery key.".into()
+            })
+        }
+        ClusterRecoveryCommand::RecoveryKey { replace, from_file: None } => {
             let key = create_key(&session.cluster()?, replace).await?;
             session.output.result(&json!({ "recovery_key": key }), || key.clone())?;
             session.output.note(KEY_ADVICE);
@@ -34,8 +44,15 @@ pub async fn run(session: &Session<'_>, command: ClusterRecoveryCommand) -> Resu
 }
 
 pub async fn create_key(cluster: &Cluster, replace: bool) -> Result<String, Failure> {
-    let request = v1::CreateRecoveryKeyRequest { replace };
-    let call = async |mut client: ConfigurationBackups| client.create_recovery_key(request).await;
+    set_key(cluster, v1::CreateRecoveryKeyRequest { replace, key: String::new() }).await
+}
+
+async fn set_key(
+    cluster: &Cluster,
+    request: v1::CreateRecoveryKeyRequest,
+) -> Result<String, Failure> {
+    let call =
+        async |mut client: ConfigurationBackups| client.create_recovery_key(request.clone()).await;
     Ok(cluster.change("create a recovery key", &Subject::Cluster, call).await?.key)
 }
 

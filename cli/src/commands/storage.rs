@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{Session, work};
 use crate::args::StorageCommand;
-use crate::client::{Cluster, Storages};
+use crate::client::{Cluster, Encryption, Storages};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{Sheet, Table, ToJson, escape};
 
@@ -24,6 +24,13 @@ pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), F
         StorageCommand::Ceph(command) => super::ceph::run(session, &cluster, command).await,
         StorageCommand::List => list(session, &find(&cluster, "").await?),
         StorageCommand::Show { name } => show(session, &get(&cluster, &name).await?),
+        StorageCommand::Set { name, encrypt } => {
+            let what = format!("change storage {name}");
+            let request = v1::StorageEncryptionRequest { name, encrypt: encrypt == "on" };
+            let call =
+                async |mut client: Encryption| client.set_storage_encryption(request.clone()).await;
+            show(session, &cluster.change(&what, &Subject::Cluster, call).await?)
+        }
         StorageCommand::Remove { name } => {
             let request = v1::StorageRequest { name: name.clone() };
             let call = async |mut client: Storages| client.remove_storage(request.clone()).await;
@@ -115,7 +122,8 @@ fn show(session: &Session<'_>, storage: &v1::Storage) -> Result<(), Failure> {
             .add("Path", &storage.path)
             .add("Size", measured(storage, storage.total_bytes))
             .add("Free", measured(storage, storage.free_bytes))
-            .add("Provisioned", describe(storage.provisioned_bytes));
+            .add("Provisioned", describe(storage.provisioned_bytes))
+            .add("New disks", if storage.encrypt { "encrypted" } else { "plain" });
         for v1::StorageCheck { node, problem } in &storage.checks {
             sheet.add(
                 "Node",

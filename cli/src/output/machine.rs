@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::{escape, shorten};
 use bellwether_types::{Mac, VmId};
 
@@ -377,6 +378,7 @@ fn disk_notes(disk: &v1::Disk) -> String {
     let limit = |most: u32, unit| note(most > 0, format!("{most} {unit}"));
     let notes = [
         Some(disk.format.clone()),
+        note(is_encrypted(&disk.path), "encrypted".into()),
         note(disk.bus == "sata", "SATA".into()),
         note(disk.sector_bytes > 512, format!("{}-byte sectors", disk.sector_bytes)),
         note(disk.read_only, "read-only".into()),

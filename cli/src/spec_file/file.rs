@@ -71,6 +71,7 @@ pub struct SpecFile {
     pub monitor: MonitorEntry,
     pub hardware: Option<HardwareEntry>,
     pub storage: Option<String>,
+    pub encrypt: bool,
     pub pool: Option<String>,
     pub cloud_init: CloudInitEntry,
     pub tags: BTreeMap<String, String>,

@@ -54,6 +54,7 @@ pub struct Draft {
     pub rules: v1::VmChanges,
     pub arbiter: Option<Arbiter>,
     pub pool: Option<String>,
+    pub encrypt: bool,
     pub cloud_init: Option<v1::CloudInit>,
     /// The VM's tags, description and heartbeat policy, or `None` if none of them is set.
     pub edit: Option<v1::EditVmRequest>,
@@ -150,6 +151,7 @@ pub fn draft_from(
         rules: rules(&args.rules, &file)?,
         arbiter: args.arbiter.or(word(file.arbiter.as_deref(), parse::arbiter)?),
         pool: args.pool.clone().or(word(file.pool.as_deref(), parse::name)?),
+        encrypt: args.encrypt || file.encrypt,
         cloud_init: cloud_init::settings(&first_boot, has_image)?,
         edit: edit(args, &file)?,
     };
@@ -233,9 +235,9 @@ fn disks(
     }
     let storage = args.storage.clone().or(word(file.storage.as_deref(), parse::name)?);
     for disk in &mut disks {
-        if let DiskSource::New(new) = &mut disk.source
-            && new.storage.is_empty()
-        {
+        let DiskSource::New(new) = &mut disk.source else { continue };
+        new.encrypt = args.encrypt || file.encrypt;
+        if new.storage.is_empty() {
             new.storage = storage.clone().unwrap_or_default();
         }
     }

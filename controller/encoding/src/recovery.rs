@@ -7,7 +7,7 @@ use crate::{Convert, DecodeError, pb};
 
 message!(Recovery => RecoveryState {
     key, backup_at, backup_error, term, began_at, is_under_way, members_below, unsurveyed, spared,
-    kept_checkpoints, summary, lost,
+    kept_checkpoints, summary, lost, former_keys,
 });
 pair!((u64, String) => LostController { id, address });
 pair!((VmId, TaskId) => KeptCheckpoint { vm, task });

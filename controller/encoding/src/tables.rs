@@ -165,7 +165,9 @@ oneof!(BackupChange => BackupChange in backup_change {
 
 // catalog.proto
 
-message!(Catalog => Catalog { storages, low_on_space, volumes, networks, last_network, quarantined, purged_by });
+message!(Catalog => Catalog {
+    storages, low_on_space, volumes, networks, last_network, quarantined, purged_by, encrypting,
+});
 message!(Storage => Storage { path, marker });
 enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel, Nvram, Upload, Export });
 enumeration!(VolumeState { Creating, Ready, Deleting });
@@ -181,6 +183,7 @@ message!(PortForward => PortForward { is_udp, port, vm, to_port });
 oneof!(CatalogChange => CatalogChange in catalog_change {
     AddStorage { name, storage },
     RemoveStorage { name },
+    SetEncryption { name, encrypt },
     NoteSpace { name, free_bytes, total_bytes },
     MoveDefaultStorage { to, since_event },
     AddVolume { path, volume },

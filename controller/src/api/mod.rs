@@ -12,11 +12,13 @@ use bellwether_proto::v1::availability_server::AvailabilityServer;
 use bellwether_proto::v1::backup_recovery_server::BackupRecoveryServer;
 use bellwether_proto::v1::backups_server::BackupsServer;
 use bellwether_proto::v1::diagnostics_server::DiagnosticsServer;
+use bellwether_proto::v1::encryption_server::EncryptionServer;
 use bellwether_proto::v1::join_server::JoinServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::maintenance_server::MaintenanceServer;
 use bellwether_proto::v1::managed_ceph_server::ManagedCephServer;
 use bellwether_proto::v1::networks_server::NetworksServer;
+use bellwether_proto::v1::node_keys_server::NodeKeysServer;
 use bellwether_proto::v1::nodes_server::NodesServer;
 use bellwether_proto::v1::recovery_plans_server::RecoveryPlansServer;
 use bellwether_proto::v1::recovery_server::RecoveryServer;
@@ -37,6 +39,7 @@ use crate::consoles::screen;
 use crate::dr::service::site_link;
 use crate::members::{join, leases};
 use crate::scope::handler;
+use crate::storage::keys::NodeKeysApi;
 
 /// The size limit of a join request: a certificate request, a secret and a few short strings. The limit is needed
 /// because the request is read before the caller is authenticated.
@@ -52,6 +55,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(BackupRecoveryServer::new(api.clone()))
         .add_service(BackupsServer::new(api.clone()))
         .add_service(DiagnosticsServer::new(api.clone()))
+        .add_service(EncryptionServer::new(api.clone()))
         .add_service(MachinesServer::new(api.clone()))
         .add_service(MaintenanceServer::new(api.clone()))
         .add_service(ManagedCephServer::new(api.clone()))
@@ -80,6 +84,13 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
 pub fn nodes_server(controller: &Arc<Controller>) -> Guarded<NodesServer<leases::NodesApi>> {
     let service = leases::NodesApi::new(Arc::clone(controller));
     NodesServer::with_interceptor(service, RequireRole::any_of(&[Role::Agent]))
+}
+
+pub fn node_keys_server(controller: &Arc<Controller>) -> Guarded<NodeKeysServer<NodeKeysApi>> {
+    NodeKeysServer::with_interceptor(
+        NodeKeysApi(Arc::clone(controller)),
+        RequireRole::any_of(&[Role::Agent]),
+    )
 }
 
 pub fn join_server(controller: &Arc<Controller>) -> JoinServer<join::JoinApi> {

@@ -221,7 +221,12 @@ pub fn can_run(node: &Node) -> bool {
 
 /// The online nodes that run movers. Those that are being drained, and may go down soon, come last.
 pub fn nodes(state: &State) -> Vec<Node> {
-    let mut nodes: Vec<Node> = state.nodes.values().filter(|node| can_run(node)).cloned().collect();
+    let mut nodes: Vec<Node> = state
+        .nodes
+        .values()
+        .filter(|node| can_run(node) && state.trusts_with_files(node))
+        .cloned()
+        .collect();
     nodes.sort_by_key(|node| node.cordoned);
     nodes
 }

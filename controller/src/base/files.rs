@@ -9,6 +9,7 @@ use bellwether_core::{Node, Outcome, State};
 use bellwether_member::reason_of;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_files_client::HostFilesClient;
+use bellwether_proto::v1::host_keys_client::HostKeysClient;
 use bellwether_types::capability::{RESUMABLE_FILES, VOLUMES};
 use bellwether_types::vm::Spec;
 use tonic::transport::Channel;
@@ -32,13 +33,18 @@ pub const NODES_TRIED_MAX: usize = 3;
 pub struct Worker {
     pub node: String,
     pub client: HostFilesClient<Channel>,
+    pub keys: HostKeysClient<Channel>,
 }
 
 impl Worker {
     pub fn on(controller: &Controller, node: &Node) -> Result<Self, Status> {
         let channel =
             controller.links.host(node, Use::Bulk).map_err(Status::failed_precondition)?;
-        Ok(Self { node: node.name.clone(), client: HostFilesClient::new(channel) })
+        Ok(Self {
+            node: node.name.clone(),
+            client: HostFilesClient::new(channel.clone()),
+            keys: HostKeysClient::new(channel),
+        })
     }
 
     /// A node that sees the storage now, and that may run the VM if one is given.
@@ -78,7 +84,9 @@ impl Worker {
 
 /// The online nodes that can work on files.
 pub fn workers(state: &State) -> Vec<Node> {
-    let can = |node: &&Node| node.is_online() && node.capabilities.contains(VOLUMES);
+    let can = |node: &&Node| {
+        node.is_online() && node.capabilities.contains(VOLUMES) && state.trusts_with_files(node)
+    };
     state.nodes.values().filter(can).cloned().collect()
 }
 

@@ -67,6 +67,11 @@ const BACKUP_RECOVERY: Feature = Feature {
     version: version::BACKUP_RECOVERY,
     instead: "leave it out",
 };
+const ENCRYPTION: Feature = Feature {
+    what: "encryption, or a given recovery key,",
+    version: version::ENCRYPTION,
+    instead: "leave it out",
+};
 const RESUMPTION: Feature = Feature {
     what: "continuing an upload",
     version: version::TASKS,
@@ -91,8 +96,19 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         }
         "/bellwether.v1.Machines/EditVm" => |it| of_edit(&Message::decode(it).ok()?),
         "/bellwether.v1.Machines/ProvisionVm" => |it| {
-            let v1::ProvisionRequest { vm, edit, .. } = Message::decode(it).ok()?;
-            of_new_vm(&vm?).or_else(|| of_edit(&edit?))
+            let v1::ProvisionRequest { vm, edit, new_disks, encrypt, .. } =
+                Message::decode(it).ok()?;
+            let encrypts = encrypt || new_disks.iter().any(|disk| disk.encrypt);
+            of_new_vm(&vm?).or_else(|| of_edit(&edit?)).or(encrypts.then_some(ENCRYPTION))
+        },
+        "/bellwether.v1.Machines/MoveDisk" => {
+            |it| v1::MoveDiskRequest::decode(it).ok()?.encrypt.then_some(ENCRYPTION)
+        }
+        "/bellwether.v1.Storages/CreateDisk" => {
+            |it| v1::NewDisk::decode(it).ok()?.encrypt.then_some(ENCRYPTION)
+        }
+        "/bellwether.v1.ConfigurationBackups/CreateRecoveryKey" => |it| {
+            (!v1::CreateRecoveryKeyRequest::decode(it).ok()?.key.is_empty()).then_some(ENCRYPTION)
         },
         "/bellwether.v1.Backups/AddRepository" => |it| {
             (v1::AddRepositoryRequest::decode(it).ok()?.location?.lock_s > 0)

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bellwether_pki::{ConnectInfo, RequireRole, Role};
-use bellwether_proto::v1::{nodes_server, peers_server};
+use bellwether_proto::v1::{node_keys_server, nodes_server, peers_server};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -92,7 +92,7 @@ impl Service<Request<Body>> for Guard {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let role = match request.uri().path().split('/').nth(1) {
-            Some(nodes_server::SERVICE_NAME) => Role::Agent,
+            Some(nodes_server::SERVICE_NAME | node_keys_server::SERVICE_NAME) => Role::Agent,
             Some(peers_server::SERVICE_NAME) => Role::Controller,
             _ => Role::Admin,
         };

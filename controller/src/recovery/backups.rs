@@ -65,7 +65,11 @@ impl BackupsApi {
                 "the cluster has a recovery key; to replace it, run `bell cluster recovery-key --replace`",
             ));
         }
-        let key = file::new_key().map_err(|error| Status::internal(error.to_string()))?;
+        let key = match request.key.as_str() {
+            "" => file::new_key().map_err(|error| Status::internal(error.to_string()))?,
+            given => file::parse_key(given)
+                .map_err(|error| Status::invalid_argument(error.to_string()))?,
+        };
         let shown = file::show_key(&key);
         commit(controller, Change::Recovery(RecoveryChange::SetKey { key, by })).await?;
         Ok(v1::RecoveryKey { key: shown })

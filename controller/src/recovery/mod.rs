@@ -8,6 +8,7 @@
 
 mod backups;
 pub mod cli;
+pub mod disk;
 mod file;
 mod offline;
 mod reconcile;

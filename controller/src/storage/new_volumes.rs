@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use bellwether_core::State;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{
     CatalogChange, DEFAULT_STORAGE, Finished, Volume, VolumeKind, VolumeState,
@@ -11,6 +12,7 @@ use bellwether_core::tasks::work;
 use bellwether_core::{Outcome, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
+use bellwether_types::encryption::KeyId;
 use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::vm::Spec;
 use tonic::{Response, Status, Streaming};
@@ -38,6 +40,41 @@ pub struct NewVolumes {
 pub struct Target {
     pub file: v1::FileRef,
     pub worker: Worker,
+}
+
+/// Whether a new file is encrypted, and with which key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Keying {
+    /// A disk gets a new key if its storage encrypts by default.
+    ByStorage,
+    NewKey,
+    /// The file is a verbatim copy of one with this key, or of a plain one.
+    Same(Option<KeyId>),
+}
+
+impl Keying {
+    pub fn new_if(is_wanted: bool) -> Self {
+        if is_wanted { Self::NewKey } else { Self::ByStorage }
+    }
+
+    pub fn key(
+        self,
+        state: &State,
+        storage: &str,
+        kind: VolumeKind,
+    ) -> Result<Option<KeyId>, Status> {
+        let is_default = matches!(kind, VolumeKind::Disk | VolumeKind::Nvram)
+            && state.catalog.encrypting.contains(storage);
+        match self {
+            Self::Same(key) => Ok(key),
+            Self::ByStorage if !is_default => Ok(None),
+            Self::ByStorage | Self::NewKey => {
+                state.check_can_encrypt().map_err(refusal)?;
+                let (high, low) = Uuid::new_v4().as_u64_pair();
+                Ok(Some(KeyId::new(high ^ low)))
+            }
+        }
+    }
 }
 
 /// A volume to add. An empty storage name means the default storage.
@@ -103,14 +140,24 @@ impl NewVolumes {
         volume: Volume,
         vm: Option<&Spec>,
     ) -> Result<Target, Status> {
-        self.add_as((role, &volume.name.clone()), volume, vm).await
+        self.add_with(role, (volume, Keying::ByStorage), vm).await
     }
 
-    /// Records a volume like `add`, but derives its file name from `stem`.
+    /// Like `add`, for a volume whose encryption does not only depend on its storage.
+    pub async fn add_with(
+        &mut self,
+        role: &str,
+        (volume, keying): (Volume, Keying),
+        vm: Option<&Spec>,
+    ) -> Result<Target, Status> {
+        self.add_as((role, &volume.name.clone()), (volume, keying), vm).await
+    }
+
+    /// Records a volume like `add_with`, but derives its file name from `stem`.
     pub async fn add_as(
         &mut self,
         (role, stem): (&str, &str),
-        volume: Volume,
+        (volume, keying): (Volume, Keying),
         vm: Option<&Spec>,
     ) -> Result<Target, Status> {
         let known = self.task.as_ref().and_then(|task| Self::recall(task, role));
@@ -121,8 +168,9 @@ impl NewVolumes {
         let worker = Worker::find(&self.controller, &storage, vm).await?;
         let plural = if volume.kind == VolumeKind::Nvram { "" } else { "s" };
         let extension = if volume.kind == VolumeKind::Export { "ova" } else { "raw" };
-        let file =
-            format!("{}{plural}/{stem}-{}.{extension}", volume.kind.as_str(), random_suffix());
+        let file = format!("{}{plural}/{stem}-{}", volume.kind.as_str(), random_suffix());
+        let key = keying.key(&self.controller.state(), &name, volume.kind)?;
+        let file = key.map_or_else(|| format!("{file}.{extension}"), |key| key.name(&file));
         let path = known.clone().unwrap_or_else(|| storage.path.join(file).display().to_string());
         self.added.extend(self.controller.inventory.hold(&path).map(|hold| (path.clone(), hold)));
         if known.is_none() {
@@ -165,6 +213,17 @@ impl NewVolumes {
     /// Creates the file as a copy of `source`, or empty. `bytes` is its size, or 0 for the source's.
     pub async fn fill(
         &mut self,
+        target: Target,
+        content: (&str, u64),
+        step: &str,
+    ) -> Result<String, Status> {
+        self.fill_for("", target, content, step).await
+    }
+
+    /// Like `fill`, where the source is a checkpoint of `disk`, or the file will replace it. Both use that disk's key.
+    pub async fn fill_for(
+        &mut self,
+        disk: &str,
         Target { file, worker }: Target,
         (source, bytes): (&str, u64),
         step: &str,
@@ -173,6 +232,7 @@ impl NewVolumes {
         let request = v1::CreateFileRequest {
             file: Some(file),
             source: source.into(),
+            key_from: disk.into(),
             bytes,
             bytes_per_s: self.bytes_per_s,
             resumable: match &self.task {

@@ -48,6 +48,7 @@ impl AdminApi {
             provisioned_bytes: volumes.map(|volume| volume.bytes).sum(),
             low_on_space: is_low(false, space.free_bytes, space.total_bytes),
             checks: checks.collect(),
+            encrypt: state.catalog.encrypting.contains(name),
         }
     }
 

@@ -9,13 +9,14 @@ use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, CopiedAt, Volume, VolumeKind, VolumeState};
 use bellwether_core::{Place, State, Vm, check_size};
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::Spec;
 use prost::Message;
 use tonic::Status;
 
-use super::new_volumes::{self, NewVolumes};
+use super::new_volumes::{self, Keying, NewVolumes};
 use crate::base::agents;
 use crate::base::agents::{outcome_unknown, within};
 use crate::base::commit::{commit, refusal};
@@ -54,6 +55,7 @@ pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Vo
         source: if is_export || scope.sees("") { volume.source.clone() } else { String::new() },
         pool: volume.pool.clone(),
         task: 0,
+        encrypted: is_encrypted(path),
         expires_ms: if is_export { volume.created_at.saturating_add(EXPORT_KEPT_MS) } else { 0 },
     }
 }
@@ -195,8 +197,8 @@ impl AdminApi {
         };
         let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, &origin);
         let role = format!("disk {place} from {source}");
-        let target =
-            new.add(&role, Volume { bytes, pool: disk.pool.clone(), ..volume }, vm).await?;
+        let volume = Volume { bytes, pool: disk.pool.clone(), ..volume };
+        let target = new.add_with(&role, (volume, Keying::new_if(disk.encrypt)), vm).await?;
         new.fill(target, (&source, disk.bytes), &step).await
     }
 

@@ -47,6 +47,13 @@ impl AdminApi {
         self.require_conversions()?;
         let vm = self.find_vm(&request.vm)?;
         request.vm = vm.id.to_string();
+        if vm.has_encrypted_disk() {
+            return Err(Status::failed_precondition(format!(
+                "VM {0} is encrypted, and an OVA would put its plaintext on a storage; download its disks, or use \
+                 `bell backup export`",
+                vm.spec.name
+            )));
+        }
         at_rest(&vm)?;
         let copied = CopiedAt { vm: vm.id, epoch: Epoch(task.once("epoch", vm.epoch.0).await?) };
         self.controller.state().check_unchanged(copied).map_err(refusal)?;

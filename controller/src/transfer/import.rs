@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bellwether_core::access::auth::Permission;
+use bellwether_core::storage::catalog::DEFAULT_STORAGE;
 use bellwether_core::storage::catalog::{Volume, VolumeKind};
 use bellwether_core::tasks::work;
 use bellwether_import::{Checksum, Format, Location};
@@ -167,6 +168,15 @@ impl Import<'_> {
         upload: Option<&v1::UploadHeader>,
     ) -> Result<v1::WorkProgress, Status> {
         let v1::ImportRequest { name, storage, .. } = &self.request;
+        let on = if storage.is_empty() { DEFAULT_STORAGE } else { storage };
+        if product != Product::Volume(VolumeKind::Image)
+            && self.api.controller.state().catalog.encrypting.contains(on)
+        {
+            return Err(Status::failed_precondition(format!(
+                "storage {on} encrypts its disks, and a conversion would put plaintext there; convert the file on your \
+                 machine with `bell disk import --name`, or import it to another storage and move it"
+            )));
+        }
         // If the import produces a volume, record that volume before the file arrives, to reserve its name.
         let target = match product {
             Product::Volume(kind) => {

@@ -16,6 +16,7 @@ use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::Epoch;
 use bellwether_types::VmId;
+use bellwether_types::encryption::{KeyId, checkpoint_name, is_encrypted};
 use prost::Message;
 use tonic::Status;
 
@@ -28,7 +29,7 @@ use crate::base::controller::Controller;
 use crate::base::pace::Changes;
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
-use crate::storage::new_volumes::{self, NewVolumes};
+use crate::storage::new_volumes::{self, Keying, NewVolumes};
 use crate::storage::volumes::at_rest;
 use crate::tasks::Running;
 use crate::tasks::{Begin, Job, Step, Task, job};
@@ -236,7 +237,7 @@ impl AdminApi {
                 let known = self.controller.state().volume_at(&disk.path).cloned();
                 let file = match &from {
                     Source::Checkpoint(directory) if !disk.read_only => {
-                        directory.join(format!("disk-{}.raw", disk.slot_at(index)))
+                        directory.join(checkpoint_name(disk.slot_at(index), KeyId::of(&disk.path)))
                     }
                     _ => disk.path.clone(),
                 };
@@ -250,7 +251,8 @@ impl AdminApi {
                     let volume = new_volumes::volume(kind, &name, storage, &origin);
                     let bytes = known.as_ref().map_or(0, |known| known.bytes);
                     let volume = new_volumes::for_vm(volume, &clone, bytes);
-                    let target = new.add(&file, volume, Some(&clone.spec)).await?;
+                    let keying = Keying::new_if(is_encrypted(&disk.path));
+                    let target = new.add_with(&file, (volume, keying), Some(&clone.spec)).await?;
                     let name = self
                         .controller
                         .state()
@@ -258,8 +260,8 @@ impl AdminApi {
                         .volumes
                         .get(&target.file.path)
                         .map_or(name, |it| it.name.clone());
-                    new.fill(target, (&file, 0), &format!("copying to {} {name}", kind.as_str()))
-                        .await?
+                    let step = format!("copying to {} {name}", kind.as_str());
+                    new.fill_for(&disk.path.to_string_lossy(), target, (&file, 0), &step).await?
                 } else if known.is_some_and(|volume| volume.kind == VolumeKind::Seed) {
                     let network = request.network.clone().unwrap_or_default();
                     let network =

@@ -15,6 +15,7 @@ use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::vm::profile::{DiskCheckpoint, ProfileChange};
 use bellwether_proto::v1;
 use bellwether_types::Epoch;
+use bellwether_types::encryption::KeyId;
 use prost::Message;
 use tonic::Status;
 
@@ -23,7 +24,7 @@ use crate::base::commit::{confirm, refusal};
 use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
-use crate::storage::new_volumes::{self, NewVolumes, copying, follow_copy};
+use crate::storage::new_volumes::{self, Keying, NewVolumes, copying, follow_copy};
 use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
 pub const DISK_CHECKPOINT: Job = job!(DiskCheckpoint, AdminApi::copy_to_checkpoint);
@@ -99,8 +100,8 @@ impl AdminApi {
             let storage = self.controller.state().storage_of(&disk.path).to_owned();
             let volume = new_volumes::volume(VolumeKind::Snapshot, &vm.spec.name, &storage, "");
             let bytes = self.controller.state().volume_at(&disk.path).map_or(0, |it| it.bytes);
-            let target =
-                new.add(&path, new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?;
+            let volume = (new_volumes::for_vm(volume, vm, bytes), Keying::Same(KeyId::of(&path)));
+            let target = new.add_with(&path, volume, Some(&vm.spec)).await?;
             let copy = new.fill(target, (&path, 0), &copying(&self.controller, &path)).await?;
             copies.insert(path, copy);
         }

@@ -3,6 +3,7 @@
 //! The target files are created here and not by the VM's task, because the task's commands can be repeated. A repeated
 //! `CreateFile` would replace the target file, which may already have become the VM's disk.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,7 +15,9 @@ use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::capability::DISK_MOVE;
+use bellwether_types::encryption::{KeyId, is_encrypted};
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::LARGE_SECTOR_BYTES;
 use prost::Message;
 use tonic::Status;
 
@@ -22,12 +25,12 @@ use crate::base::commit::refusal;
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::move_records;
-use crate::storage::new_volumes::{self, NewVolumes, Target};
+use crate::storage::new_volumes::{self, Keying, NewVolumes, Target};
 use crate::tasks::{Begin, Job, Step, Task, job};
 
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// The initial size of a target file. A VMM refuses to open an empty file, and sets the real length itself.
-const PLACEHOLDER_BYTES: u64 = 512;
+const PLACEHOLDER_BYTES: u64 = LARGE_SECTOR_BYTES;
 /// The length limit for the base of a volume's name. It leaves room for a suffix.
 const STEM_LEN_MAX: usize = 64;
 
@@ -38,6 +41,28 @@ struct Plan {
     vm: Vm,
     sources: Vec<String>,
     request: v1::MoveDiskRequest,
+}
+
+impl Plan {
+    fn storage_for(&self, state: &State, source: &str) -> String {
+        match self.request.storage.as_str() {
+            "" => state.storage_of(Path::new(source)),
+            wanted => wanted,
+        }
+        .to_owned()
+    }
+
+    fn plain_copies(&self, state: &State) -> Vec<String> {
+        let plain =
+            Vec::from_iter(self.sources.iter().map(String::as_str).filter(|it| !is_encrypted(it)));
+        let encrypts =
+            self.request.encrypt || state.catalog.encrypting.contains(&self.request.storage);
+        if plain.is_empty() || !encrypts {
+            return Vec::new();
+        }
+        let copies = state.plain_copies(&self.vm, &plain, self.request.keep_source);
+        copies.iter().map(|copy| format!("stays plain: {copy}")).collect()
+    }
 }
 
 impl AdminApi {
@@ -70,6 +95,7 @@ impl AdminApi {
         request.vm = vm.id.to_string();
         done.move_notes.extend(self.controller.state().ceph_warning(&request.storage));
         let plan = Plan { vm, sources, request };
+        done.move_notes.extend(plan.plain_copies(&self.controller.state()));
         self.check_move(&plan).await?;
         let mut new = NewVolumes::of_task(task);
         let moved = match plan.vm.place.runner() {
@@ -83,8 +109,9 @@ impl AdminApi {
         new.settle(moved).await.map(|()| done)
     }
 
-    async fn check_move(&self, Plan { vm, sources, request }: &Plan) -> Result<(), Status> {
-        let (storage, owners) = {
+    async fn check_move(&self, plan: &Plan) -> Result<(), Status> {
+        let Plan { vm, sources, request } = plan;
+        let storages = {
             let state = self.controller.state();
             let paths = Vec::from_iter(sources.iter().map(String::as_str));
             state.check_disk_move(vm, &paths, request.keep_source).map_err(refusal)?;
@@ -99,22 +126,33 @@ impl AdminApi {
                 Some(_) => {}
                 None => state.check_stopped(vm).map_err(refusal)?,
             }
-            let owners = vm.spec.possible_owners.iter().map(|node| state.node_name(*node));
-            (state.storage(&request.storage).map_err(refusal)?, Vec::from_iter(owners))
+            BTreeSet::from_iter(sources.iter().map(|source| plan.storage_for(&state, source)))
         };
-        let checks = self.checked(&request.storage, &storage).await.checks;
+        for storage in &storages {
+            self.check_reachable(vm, storage).await?;
+        }
+        for source in sources {
+            self.check_disk_unshared(vm, Path::new(source)).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_reachable(&self, vm: &Vm, name: &str) -> Result<(), Status> {
+        let (storage, owners) = {
+            let state = self.controller.state();
+            let owners = vm.spec.possible_owners.iter().map(|node| state.node_name(*node));
+            (state.storage(name).map_err(refusal)?, Vec::from_iter(owners))
+        };
+        let checks = self.checked(name, &storage).await.checks;
         let mut relevant =
             checks.iter().filter(|it| owners.is_empty() || owners.contains(&it.node));
         if let Some(v1::StorageCheck { node, problem }) = relevant.find(|it| !it.problem.is_empty())
         {
             return Err(Status::failed_precondition(format!(
-                "node {node} may have to run VM {}, but cannot use storage {}: {problem}. Mount the storage \
+                "node {node} may have to run VM {}, but cannot use storage {name}: {problem}. Mount the storage \
                  there, or restrict the VM's possible owners with `bell vm set`",
-                vm.spec.name, request.storage
+                vm.spec.name
             )));
-        }
-        for source in sources {
-            self.check_disk_unshared(vm, Path::new(source)).await?;
         }
         Ok(())
     }
@@ -123,7 +161,7 @@ impl AdminApi {
     async fn add_target(
         &self,
         new: &mut NewVolumes,
-        Plan { vm, request, .. }: &Plan,
+        plan @ Plan { vm, request, .. }: &Plan,
         (source, role): (&str, &str),
     ) -> Result<Target, Status> {
         let managed = self.controller.state().volume_at(Path::new(source)).cloned();
@@ -132,9 +170,12 @@ impl AdminApi {
         let name = managed.as_ref().map_or(&vm.spec.name, |it| &it.name);
         let stem = String::from_iter(name.chars().take(STEM_LEN_MAX));
         let name = format!("{stem}-{}", new_volumes::random_suffix());
-        let volume =
-            new_volumes::volume(kind.unwrap_or(VolumeKind::Disk), &name, &request.storage, "");
-        new.add_as((role, &stem), volume, Some(&vm.spec)).await
+        let storage = plan.storage_for(&self.controller.state(), source);
+        let volume = new_volumes::volume(kind.unwrap_or(VolumeKind::Disk), &name, &storage, "");
+        // An encrypted disk keeps its key, which its checkpoints need.
+        let keying = KeyId::of(source)
+            .map_or(Keying::new_if(request.encrypt), |key| Keying::Same(Some(key)));
+        new.add_as((role, &stem), (volume, keying), Some(&vm.spec)).await
     }
 
     async fn begin_move(
@@ -147,10 +188,8 @@ impl AdminApi {
         for from in plan.sources.iter().cloned() {
             let target =
                 self.add_target(new, plan, (&from, &format!("the mirror of {from}"))).await?;
-            disks.push(Relocation {
-                from,
-                to: new.fill(target, ("", PLACEHOLDER_BYTES), "").await?,
-            });
+            let to = new.fill_for(&from, target, ("", PLACEHOLDER_BYTES), "").await?;
+            disks.push(Relocation { from, to });
         }
         for disk in &disks {
             done.move_notes.extend(move_records::begin(&self.controller, plan.vm.id, disk).await?);
@@ -220,14 +259,15 @@ fn select(
     vm: &Vm,
     request: &v1::MoveDiskRequest,
 ) -> Result<(Vec<String>, Vec<String>), Status> {
-    let v1::MoveDiskRequest { disk: wanted, all, storage, bytes_per_s, .. } = request;
+    let v1::MoveDiskRequest { disk: wanted, all, storage, bytes_per_s, encrypt, .. } = request;
     if *all != wanted.is_empty() {
         return Err(Status::invalid_argument("give either one disk or `all`"));
     }
     if (1..BYTES_PER_S_MIN).contains(bytes_per_s) {
         return Err(Status::invalid_argument("the bandwidth limit must be at least 1M (1 MiB/s)"));
     }
-    let root = state.storage(storage).map_err(refusal)?.path;
+    let stays = *encrypt && storage.is_empty();
+    let root = if stays { None } else { Some(state.storage(storage).map_err(refusal)?.path) };
     let (mut sources, mut notes) = (Vec::new(), Vec::new());
     for disk in &vm.spec.disks {
         let volume = state.volume_at(&disk.path).filter(|volume| volume.kind != VolumeKind::Nvram);
@@ -236,8 +276,10 @@ fn select(
             continue;
         }
         let path = disk.path.display().to_string();
+        let is_kept = !*encrypt || is_encrypted(&path);
         match why_immovable(disk).filter(|_| *all) {
-            _ if disk.path.starts_with(&root) => {
+            _ if is_kept && stays => notes.push(format!("disk {path} is already encrypted")),
+            _ if is_kept && root.as_ref().is_some_and(|root| disk.path.starts_with(root)) => {
                 notes.push(format!("disk {path} is already on storage {storage}"));
             }
             Some(why) => notes.push(format!("disk {path} stays where it is: {why}")),

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::provision::placeholder;
 use crate::scope::handler::AdminApi;
-use crate::storage::new_volumes::{self, NewVolumes};
+use crate::storage::new_volumes::{self, Keying, NewVolumes};
 
 /// Adds an NVRAM disk with a placeholder for its path if the VM lacks one, and returns its position.
 pub fn plan_nvram(spec: &mut Spec) -> Option<usize> {
@@ -45,8 +45,13 @@ impl AdminApi {
             first.map(|volume| volume.storage.clone()).unwrap_or_default()
         };
         let volume = new_volumes::volume(VolumeKind::Nvram, &vm.spec.name, &storage, "");
+        let keying = Keying::new_if(vm.has_encrypted_disk());
         let target = new
-            .add("the NVRAM", new_volumes::for_vm(volume, vm, NVRAM_BYTES), Some(&vm.spec))
+            .add_with(
+                "the NVRAM",
+                (new_volumes::for_vm(volume, vm, NVRAM_BYTES), keying),
+                Some(&vm.spec),
+            )
             .await?;
         Ok(new.fill(target, ("", NVRAM_BYTES), "").await?.into())
     }

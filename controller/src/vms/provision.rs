@@ -11,6 +11,7 @@ use bellwether_core::tasks::work;
 use bellwether_core::vm::hardware::drives::{disk_on, is_hard_disk};
 use bellwether_core::vm::profile::Profile;
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{DiskSpec, Spec};
 use bellwether_types::{Arbiter, VmId};
 use prost::Message;
@@ -55,6 +56,23 @@ pub fn make_room(
         Ok(places)
     } else {
         Err(Status::invalid_argument("each disk without a path needs one entry in new_disks"))
+    }
+}
+
+/// Checks that a VM has writable disks, and that those which already exist are encrypted.
+fn require_encrypted(spec: &Spec, new_places: &[usize]) -> Result<(), Status> {
+    let mut writable = spec.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only).peekable();
+    if writable.peek().is_none() {
+        return Err(Status::invalid_argument("the VM has no disk to encrypt; give it one"));
+    }
+    match writable.find(|(place, disk)| !new_places.contains(place) && !is_encrypted(&disk.path)) {
+        Some((_, disk)) => Err(Status::failed_precondition(format!(
+            "the existing disk {} is plain; create the VM without encryption, and then run `bell vm disk move {} \
+             --all --encrypt`",
+            disk.path.display(),
+            spec.name
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -112,15 +130,22 @@ impl AdminApi {
     ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
         let stored = request.encode_to_vec();
-        let v1::ProvisionRequest { vm, mut new_disks, mut cloud_init, edit, start, .. } = request;
+        let v1::ProvisionRequest {
+            vm, mut new_disks, mut cloud_init, edit, start, encrypt, ..
+        } = request;
         let mut request = vm.unwrap_or_default();
         let places = make_room(&mut request, new_disks.len())?;
         let mut vm = self.draft(task.new_vm_id(0), request, &places)?;
         self.scope.check_start(start, &vm.profile.pool)?;
         let edit = self.checked_edit(&vm, edit.unwrap_or_default())?;
         vm.profile = vm.profile.edited(edit).map_err(refusal)?;
+        if encrypt {
+            self.controller.state().check_can_encrypt().map_err(refusal)?;
+            require_encrypted(&vm.spec, &places)?;
+        }
         let mut growth = vm.share();
         for disk in &mut new_disks {
+            disk.encrypt |= encrypt;
             disk.pool.clone_from(&vm.profile.pool);
             self.scope.place_disk(&self.controller.state(), disk)?;
             let image_bytes = self.check_new_disk(disk)?.map_or(0, |image| image.bytes);

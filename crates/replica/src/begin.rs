@@ -7,6 +7,8 @@ use std::sync::Arc;
 use bellwether_proto::v1;
 use bellwether_tracking::Bitmap;
 use bellwether_types::DISKS_MAX;
+use bellwether_types::encryption::is_encrypted;
+use bellwether_types::size::SECTOR_BYTES;
 use bellwether_volume::checked_path;
 
 use crate::disk::{Disk, pieces};
@@ -59,6 +61,8 @@ pub fn validate(vms: &[v1::ReplicaVm]) -> Result<()> {
             require(file.token.len() <= TEXT_BYTES_MAX, "a token is too long")?;
             require([0, blake3::OUT_LEN].contains(&file.content_hash.len()), "a hash is invalid")?;
             require(file.bytes <= FILE_BYTES_MAX, "a file is larger than 16 TiB")?;
+            let is_whole = file.bytes.is_multiple_of(SECTOR_BYTES) || !is_encrypted(path_of(file));
+            require(is_whole, "an encrypted disk ends within a sector")?;
             checked_path(path_of(file))?;
             total_bytes += file.bytes;
         }
@@ -232,7 +236,9 @@ fn avoid(originals: &BTreeSet<String>, file: &mut v1::ReplicaFile) {
 pub fn content_hash(disk: &Disk, bytes: u64) -> Result<Vec<u8>> {
     let mut hasher = blake3::Hasher::new();
     for piece in pieces(0..bytes) {
-        hasher.update(&disk.read(&piece)?);
+        let mut data = disk.read(&piece)?;
+        disk.codec()?.decrypt(piece.start, &mut data);
+        hasher.update(&data);
     }
     Ok(hasher.finalize().as_bytes().to_vec())
 }

@@ -1,4 +1,7 @@
 //! An open file or block device, which reads as zeros beyond its end.
+//!
+//! In an encrypted file, offsets count from the end of the header, and all data is ciphertext. So the staging log and the
+//! journal hold ciphertext too, and a failover needs no key.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -11,7 +14,9 @@ use std::time::Instant;
 use bellwether_broker::fs::DataMap;
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::{DiskLock, open_undelegated};
+use bellwether_luks::Codec;
 use bellwether_proto::v1;
+use bellwether_types::encryption::header_bytes;
 use bellwether_volume::{
     Context, Source, Target, if_found, lock_until, marker, next_extent, sync_parent,
 };
@@ -29,6 +34,7 @@ pub struct Disk {
     pub file: File,
     pub path: PathBuf,
     pub is_device: bool,
+    header_bytes: u64,
     unflushed_bytes: AtomicU64,
     _lock: Option<DiskLock>,
 }
@@ -64,6 +70,7 @@ impl Disk {
             file,
             path: path.into(),
             is_device,
+            header_bytes: header_bytes(path),
             unflushed_bytes: AtomicU64::new(0),
             _lock: None,
         })
@@ -71,7 +78,9 @@ impl Disk {
 
     /// Opens a file for reading, without a lock. `None` if it does not exist.
     pub fn peek(path: &Path) -> Result<Option<Self>> {
-        if_found(Source::open(path))?.map(|source| Self::new(source.file, path)).transpose()
+        if_found(Source::open_verbatim(path))?
+            .map(|source| Self::new(source.file, path))
+            .transpose()
     }
 
     /// Opens or creates a file, with the write lock that a VMM takes.
@@ -99,7 +108,19 @@ impl Disk {
     }
 
     pub fn bytes(&self) -> Result<u64> {
-        Ok(seek(&self.file, SeekFrom::End(0)).context("read the size of", &self.path)?)
+        let end = seek(&self.file, SeekFrom::End(0)).context("read the size of", &self.path)?;
+        Ok(end.saturating_sub(self.header_bytes))
+    }
+
+    pub fn codec(&self) -> Result<Codec> {
+        Ok(Codec::of(&self.path).context("open", &self.path)?)
+    }
+
+    /// Copies the header of a file with the same key.
+    pub fn copy_header(&self, from: &Self) -> Result<()> {
+        let mut header = vec![0; self.header_bytes as usize];
+        from.file.read_exact_at(&mut header, 0).context("read", &from.path)?;
+        Ok(self.file.write_all_at(&header, 0).context("write", &self.path)?)
     }
 
     /// Checks that [`Self::resize`] can succeed.
@@ -119,11 +140,15 @@ impl Disk {
         if self.is_device || self.bytes()? == bytes {
             return self.require_capacity(bytes);
         }
-        Ok(fs::set_len(&self.file, bytes).context("set the size of", &self.path)?)
+        Ok(fs::set_len(&self.file, self.header_bytes + bytes)
+            .context("set the size of", &self.path)?)
     }
 
     pub fn next_data(&self, within: Range<u64>) -> Result<Option<Range<u64>>> {
-        Ok(next_extent(&DataMap::default(), &self.file, &self.path, within)?)
+        let shift = self.header_bytes;
+        let within = within.start + shift..within.end.saturating_add(shift);
+        let found = next_extent(&DataMap::default(), &self.file, &self.path, within)?;
+        Ok(found.map(|it| it.start - shift..it.end - shift))
     }
 
     /// The ranges of data in `within`, in order.
@@ -138,7 +163,10 @@ impl Disk {
     pub fn read(&self, range: &Range<u64>) -> Result<Vec<u8>> {
         let (mut data, mut done) = (vec![0; (range.end - range.start) as usize], 0);
         while done < data.len() {
-            match self.file.read_at(&mut data[done..], range.start + done as u64) {
+            match self
+                .file
+                .read_at(&mut data[done..], self.header_bytes + range.start + done as u64)
+            {
                 Ok(0) => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 read => done += read.context("read", &self.path)?,
@@ -148,7 +176,7 @@ impl Disk {
     }
 
     pub fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
-        self.file.write_all_at(data, offset).context("write", &self.path)?;
+        self.file.write_all_at(data, self.header_bytes + offset).context("write", &self.path)?;
         let before = self.unflushed_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         if before >= UNFLUSHED_BYTES_MAX {
             self.sync()?;
@@ -161,7 +189,13 @@ impl Disk {
     pub fn zero(&self, range: Range<u64>) -> Result<()> {
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         if range.is_empty()
-            || fs::fallocate(&self.file, punch, range.start, range.end - range.start).is_ok()
+            || fs::fallocate(
+                &self.file,
+                punch,
+                self.header_bytes + range.start,
+                range.end - range.start,
+            )
+            .is_ok()
         {
             return Ok(());
         }

@@ -55,6 +55,7 @@ impl Hasher {
             if data.start < block.end {
                 contents = disk.read(&block)?;
                 self.staging.overlay(&file.path, block.start, &mut contents)?;
+                disk.codec()?.decrypt(block.start, &mut contents);
                 blocks_read += 1;
             }
             let is_empty = is_zero(&contents);

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs;
 use bellwether_proto::v1;
+use bellwether_types::encryption::KeyId;
 use bellwether_volume::{Context, Report, if_found, sync_parent};
 
 use crate::disk::{target, unlink};
@@ -29,6 +30,7 @@ pub fn create(directory: &Directory, mut point: Point, report: Report) -> Result
         let storage = file.file.as_ref().and_then(|it| it.storage.clone());
         let storage = storage.unwrap_or_else(|| default.clone());
         let name = format!("{}.{}.{}", point.number, vm.vm_id, file.name);
+        let name = KeyId::of(path_of(file)).map(|key| key.name(&name)).unwrap_or(name);
         let path =
             Directory::new(Path::new(&storage.path), &directory.id)?.path.join(KEPT).join(name);
         let copy = v1::FileRef { storage: Some(storage), path: path.display().to_string() };

@@ -1,6 +1,6 @@
 //! Replicas of disks, with their journal of recovery points (ADR 0043). Every function here blocks.
 //!
-//! A replica's files are plain sparse raw files that hold its newest point. An older point is rebuilt by applying the
+//! A replica's files are ordinary sparse disks that hold its newest point. An older point is rebuilt by applying the
 //! undo data in the journal.
 //!
 //! ```text

@@ -3,7 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use bellwether_luks::key_file;
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
+use bellwether_volume::Context;
 
 use crate::disk::{Disk, pieces, target, unlink};
 use crate::error::{Error, Result, pass};
@@ -109,6 +112,13 @@ impl Store {
 
 fn overwrite(disk: &Disk, copy: &Path, bytes: u64) -> Result<()> {
     let copy = Disk::peek(copy)?.ok_or_else(|| Error::Damaged(copy.into()))?;
+    if is_encrypted(&copy.path) {
+        let wrapped = key_file::read(&copy.path).context("read the key of", &copy.path)?;
+        if !wrapped.is_empty() {
+            key_file::replace(&disk.path, &wrapped).context("store the key of", &disk.path)?;
+        }
+        disk.copy_header(&copy)?;
+    }
     disk.zero(0..bytes)?;
     for range in copy.data(0..bytes) {
         for piece in pieces(range?) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bellwether_proto::v1;
+use bellwether_volume::Context;
 
 use crate::begin::{Expected, stored, validate};
 use crate::disk::Disk;
@@ -92,6 +93,7 @@ impl Receiver {
             has_point: record.newest.is_some(),
             age_ms: record.newest.as_ref().map_or(0, |it| now_ms.saturating_sub(it.until_ms)),
             files: files.collect(),
+            keeps_encryption: false,
         }
     }
 
@@ -125,13 +127,19 @@ impl Receiver {
         let file = files.iter().find(|it| it.vm_id == pages.vm_id && it.name == pages.name);
         let wanted = file.and_then(|file| Some((file, file.disk.as_ref()?)));
         let (file, disk) = wanted.ok_or_else(|| invalid("pages are for an unexpected file"))?;
-        let changes =
+        let mut changes =
             Changes::unpack(pages, file.bytes).map_err(|it| Error::Invalid(it.to_string()))?;
         for range in changes.ranges.iter().chain(&changes.zeros) {
             let left = incoming.allowed_bytes.checked_sub(range.end - range.start);
             let left = left.filter(|_| file.candidates.all(range));
             incoming.allowed_bytes =
                 left.ok_or_else(|| invalid("pages are repeated, or no candidates"))?;
+        }
+        let (codec, mut rest) = (disk.codec()?, changes.data.as_mut_slice());
+        for range in &changes.ranges {
+            let (data, later) = rest.split_at_mut((range.end - range.start) as usize);
+            codec.encrypt(range.start, data);
+            rest = later;
         }
         self.with_space(|receiver| match file.is_staged {
             _ if changes.is_empty() => Ok(()),
@@ -185,9 +193,14 @@ impl Receiver {
     }
 
     fn flush_in_place(&mut self, files: &[Expected]) -> Result<()> {
-        for file in files.iter().filter(|it| !it.is_staged) {
+        for file in files {
             let state = self.store.record.files.get_mut(&file.path);
             let Some((disk, state)) = file.disk.as_ref().zip(state) else { continue };
+            // A comparison repairs only the data, so a damaged header is written here.
+            if file.is_staged && bellwether_luks::Codec::open(&disk.path, &disk.file).is_ok() {
+                continue;
+            }
+            disk.codec()?.write_header(&disk.file).context("write", &disk.path)?;
             disk.sync()?;
             state.version = Version::at(&file.path)?;
         }

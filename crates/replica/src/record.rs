@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bellwether_claim::identity::DiskVersion;
 use bellwether_proto::v1;
+use bellwether_types::encryption::disk_bytes;
 use bellwether_volume::{Context, if_found};
 use prost::Message;
 
@@ -140,7 +141,7 @@ impl Version {
         let found = if_found(DiskVersion::at(path).context("look up", path))?;
         let convert = |it: DiskVersion| Self {
             inode: it.inode,
-            bytes: it.bytes,
+            bytes: disk_bytes(path, it.bytes),
             modified_s: it.modified_s,
             modified_ns: it.modified_ns,
         };

@@ -208,6 +208,8 @@ impl Store {
             let is_own = is_original || self.record.own.contains_key(&path);
             if !is_own && self.directory.holds(Path::new(&path)) {
                 unlink(Path::new(&path))?;
+                bellwether_luks::key_file::remove(Path::new(&path))
+                    .context("remove the key of", Path::new(&path))?;
             }
             self.record.files.remove(&path);
         }

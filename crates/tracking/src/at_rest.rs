@@ -7,6 +7,7 @@ use std::path::Path;
 use bellwether_broker::fs;
 use bellwether_claim::{Claim, claim_path};
 use bellwether_types::VmId;
+use bellwether_types::encryption::disk_bytes;
 
 use crate::files::{Files, remove_file};
 use crate::record::{Bits, Marks, Since, Version, load};
@@ -30,7 +31,7 @@ pub fn changes_at_rest(
     let claim = claim_path(storage, vm);
     let (_, bits) = load(&Files::new(&claim, slot), (path, file), last_epoch(&claim))?;
     let point = bits.points.iter().find(|point| point.token == token);
-    point.ok_or(Doubt::UnknownPoint)?.changes(metadata.len())
+    point.ok_or(Doubt::UnknownPoint)?.changes(disk_bytes(path, metadata.len()))
 }
 
 /// Starts tracking a disk. Its current contents become a point, which `token` identifies. Any other points of the disk
@@ -50,7 +51,8 @@ pub fn begin_at_rest(
     }
     let epoch = last_epoch(&claim).unwrap_or(0);
     let (lineage, serial) = (uuid::Uuid::new_v4().as_u64_pair().1, (epoch, 0));
-    let (disk_bytes, changed) = (file.metadata()?.len(), Bitmap::new(BLOCK_BYTES));
+    let (disk_bytes, changed) =
+        (disk_bytes(path, file.metadata()?.len()), Bitmap::new(BLOCK_BYTES));
     let point = Since { consumer: consumer.into(), token: token.into(), disk_bytes, changed };
     files.write_bits(&Bits { lineage, serial, points: vec![point] })?;
     let (disk, regions) = (path.to_owned(), Bitmap::new(REGION_BYTES));

@@ -38,6 +38,9 @@ pub const MACHINE_REVISION_2: &str = "machine-revision:2";
 /// The VMM can keep a standby in sync, and can be one.
 pub const STANDBY: &str = "standby";
 
+/// The VMM opens encrypted disks.
+pub const LUKS: &str = "luks";
+
 /// The capabilities of the VMM of this release.
 pub const OF_VMM: &[&str] = &[
     STATE_DISK_FILES,
@@ -50,6 +53,7 @@ pub const OF_VMM: &[&str] = &[
     ARCH_CAPABILITIES,
     MACHINE_REVISION_2,
     STANDBY,
+    LUKS,
 ];
 
 /// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
@@ -99,3 +103,6 @@ pub const IDENTITY: &str = "identity";
 pub const HANDOVER_HOLD: &str = "handover-hold";
 /// The agent runs the commands of a rolling maintenance: it serves `HostCommands`.
 pub const HOST_COMMANDS: &str = "host-commands";
+
+/// The agent and its data movers work on encrypted disks.
+pub const DISK_KEYS: &str = "disk-keys";

@@ -10,6 +10,7 @@ pub mod capability;
 pub mod ceph;
 pub mod cpu;
 pub mod disk;
+pub mod encryption;
 pub mod feature;
 pub mod hex;
 pub mod host_command;

@@ -5,9 +5,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bellwether_claim::identity::LocalId;
+use bellwether_luks::key_file;
+use bellwether_types::encryption::{KeyId, is_encrypted};
 
 use crate::disk::{require_complete, require_not_smaller};
-use crate::error::{Result, VolumeError};
+use crate::error::{Context, Result, VolumeError};
 use crate::part::{Part, Resumed, complete_bytes, part_path};
 use crate::source::Source;
 use crate::space::{require_space, writing_to};
@@ -41,14 +43,29 @@ pub fn create(target: &Target, source: Option<&Path>, bytes: u64, report: Report
 pub fn create_with(
     target: &Target,
     source: Option<&Path>,
-    CreateOptions { bytes, bytes_per_s, resumable }: CreateOptions,
+    options: CreateOptions,
     report: Report,
 ) -> Result<u64> {
     // A file that is already complete needs no source, so check that before opening the source.
-    if resumable && let Some(bytes) = complete_bytes(target.path())? {
+    if options.resumable
+        && let Some(bytes) = complete_bytes(target)?
+    {
         return Ok(bytes);
     }
-    let source = source.map(|path| open_source(path, target)).transpose()?;
+    let Some(source) = source else { return write(target, None, options, report) };
+    let (source, written) = open_source(source, target)?;
+    let header_bytes = target.start() - written.start();
+    let bytes = if options.bytes == 0 { 0 } else { options.bytes + header_bytes };
+    let bytes = write(&written, Some(source), CreateOptions { bytes, ..options }, report)?;
+    Ok(bytes.saturating_sub(header_bytes))
+}
+
+fn write(
+    target: &Target,
+    source: Option<Source>,
+    CreateOptions { bytes, bytes_per_s, resumable }: CreateOptions,
+    report: Report,
+) -> Result<u64> {
     let total_bytes = source.as_ref().map_or(0, |source| source.bytes);
     let bytes = if bytes == 0 { total_bytes } else { bytes };
     if let Some(source) = &source {
@@ -89,7 +106,7 @@ impl Draft {
     /// Creates the new file as a copy of `source`, which is a file or a block device. The source is read without a
     /// lock.
     pub fn copy_of(target: &Target, source: &Path, report: Report) -> Result<Self> {
-        let source = open_source(source, target)?;
+        let (source, ref target) = open_source(source, target)?;
         let reached = |bytes| report(Progress { bytes, total_bytes: source.bytes });
         writing_to(target.storage(), || {
             let part = Part::create(target)?;
@@ -139,9 +156,19 @@ impl Draft {
     }
 }
 
-fn open_source(path: &Path, target: &Target) -> Result<Source> {
+/// Opens the source of a copy, and says how to write the target. Files with the same key are copied verbatim, so that
+/// the storage can do the work.
+fn open_source(path: &Path, target: &Target) -> Result<(Source, Target)> {
     require_complete(path)?;
-    let source = Source::open(path)?;
+    let mut target = target.clone();
+    target.is_verbatim = KeyId::of(path) == KeyId::of(target.path());
+    let source = if target.is_verbatim { Source::open_verbatim(path) } else { Source::open(path) }?;
+    if is_encrypted(path) && !is_encrypted(target.path()) {
+        return Err(VolumeError::Refused(format!(
+            "`{}` is encrypted, and its copy would not be; download the disk instead",
+            path.display()
+        )));
+    }
     let part = LocalId::at(&part_path(target.path())).ok();
     if part.is_some() && part == LocalId::at(path).ok() {
         return Err(VolumeError::Invalid(format!(
@@ -150,7 +177,11 @@ fn open_source(path: &Path, target: &Target) -> Result<Source> {
             target.path().display()
         )));
     }
-    Ok(source)
+    if target.is_verbatim && is_encrypted(path) {
+        target.create_directories()?;
+        key_file::copy(path, target.path()).context("copy", path)?;
+    }
+    Ok((source, target))
 }
 
 /// Copies by reflink, else by `copy_file_range`, else by reading and writing. `reached` is called with the offset up to
@@ -163,7 +194,8 @@ pub(crate) fn copy(
     storage: &Path,
     reached: &dyn Fn(u64) -> Result<()>,
 ) -> Result<()> {
-    if source.start == 0 && writer.reflink(source)? {
+    let is_verbatim = source.codec.key_id().or(writer.codec.key_id()).is_none();
+    if is_verbatim && source.start == 0 && writer.reflink(source)? {
         return Ok(());
     }
     // Estimate how much is left to copy by comparing the allocated sizes of the source and the copy. That also works
@@ -172,7 +204,7 @@ pub(crate) fn copy(
     require_space(storage, source.needed_bytes()?.min(left_bytes))?;
     writer.set_len(source.bytes)?;
     // If the source does not report its holes, `copy_file_range` would fill them in the copy, so do not use it.
-    let mut offloads = !source.hides_holes()?;
+    let mut offloads = is_verbatim && !source.hides_holes()?;
     let chunk_bytes = if source.bytes_per_s == 0 { CHUNK_BYTES } else { LIMITED_CHUNK_BYTES };
     source.for_each_chunk(chunk_bytes, |mut chunk| {
         let price_us = ((chunk.end - chunk.start) * 1_000_000).checked_div(source.bytes_per_s);

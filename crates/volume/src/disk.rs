@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bellwether_broker::fs::{self, parent};
 use bellwether_claim::identity::Naming;
 use bellwether_claim::{DiskLock, DiskLockError};
+use bellwether_luks::key_file;
 use bellwether_tracking::{grow_at_rest, restoring};
 use bellwether_types::size::describe;
 
@@ -91,13 +92,17 @@ pub fn grow(target: &Target, bytes: u64, default_storage: Option<&Path>) -> Resu
     let (file, _lock) = open_locked(path)?;
     require_complete(path)?;
     let present = file.metadata().context("read the size of", path)?.len();
+    let present = present.saturating_sub(target.start());
     require_not_smaller(path, present, bytes)?;
     if bytes == present {
         // Do not touch the file: a new modification time would keep a saved VM from resuming.
         return Ok(());
     }
-    let lengthen =
-        || fs::set_len(&file, bytes).and_then(|()| file.sync_all()).context("grow", path);
+    let lengthen = || {
+        fs::set_len(&file, bytes + target.start())
+            .and_then(|()| file.sync_all())
+            .context("grow", path)
+    };
     writing_to(target.storage(), || match default_storage {
         Some(storage) => grow_at_rest(storage, (path, &file), lengthen),
         None => lengthen(),
@@ -116,7 +121,7 @@ pub(crate) fn require_not_smaller(path: &Path, present: u64, bytes: u64) -> Resu
     )))
 }
 
-/// Removes a file and its helper files: `.part`, `.part.pos` and `.restoring`. A missing file is not an error.
+/// Removes a file and its helper files: `.part`, `.part.pos`, `.key` and `.restoring`. A missing file is no error.
 pub fn remove(target: &Target) -> Result<()> {
     let path = target.path();
     let unlink = |path: &Path| if_found(fs::remove_file(path).context("remove", path));
@@ -126,6 +131,7 @@ pub fn remove(target: &Target) -> Result<()> {
     if unlink(path)?.or(removed_part).is_some() {
         sync_parent(path)?;
     }
+    key_file::remove(path).context("remove the key of", path)?;
     // Remove the `.restoring` map last, because without it a partly restored disk would appear complete.
     remove_map(path)
 }

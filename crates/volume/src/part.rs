@@ -23,6 +23,9 @@ use std::time::{Duration, Instant};
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::Naming;
 use bellwether_claim::{DiskLock, open_undelegated};
+use bellwether_luks::Codec;
+use bellwether_types::encryption::is_encrypted;
+use bellwether_types::size::SECTOR_BYTES;
 use rustix::fs::OFlags;
 
 use crate::disk::{lock, open_locked, remove_map};
@@ -50,12 +53,13 @@ pub fn resume_offset(target: &Target) -> Result<u64> {
     // Read `PATH.part.pos` before checking for the complete file, because a writer may finish in between, which removes
     // `PATH.part.pos`.
     let stored = stored_bytes(target.path());
-    Ok(complete_bytes(target.path())?.unwrap_or(stored))
+    Ok(complete_bytes(target)?.unwrap_or(stored))
 }
 
 /// The size of a file that was written resumably and has been renamed into place. `None` if the file is missing or
 /// incomplete.
-pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
+pub(crate) fn complete_bytes(target: &Target) -> Result<Option<u64>> {
+    let path = target.path();
     let Some(found) = if_found(fs::fresh_stat(path).context("look up", path))? else {
         return Ok(None);
     };
@@ -69,7 +73,7 @@ pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
     }
     // Sync the directory, because the file's writer may have crashed right after the rename.
     sync_parent(path)?;
-    Ok(Some(found.bytes))
+    Ok(Some(found.bytes.saturating_sub(target.start())))
 }
 
 /// The offset that `PATH.part.pos` records, or 0 if that file is missing or cannot be trusted.
@@ -84,11 +88,13 @@ pub(crate) fn read_sidecar(destination: &Path) -> (u64, String) {
         fs::refresh_name(&path);
         let file = open(&path, Open::read()).ok()?;
         let text = io::read_to_string(file.take(SIDECAR_BYTES_MAX)).ok()?;
-        let offset = text.split_once(' ')?.0.parse().ok()?;
+        let offset: u64 = text.split_once(' ')?.0.parse().ok()?;
         let part = fs::fresh_stat(part_path(destination)).ok()?;
         let version = text.split_once('\n')?.1;
         let is_valid = text == sidecar_text(offset, version) && offset <= part.bytes;
-        is_valid.then(|| (offset, version.to_owned()))
+        // An encrypted file can be cut only between sectors.
+        let torn = if is_encrypted(destination) { offset % SECTOR_BYTES } else { 0 };
+        is_valid.then(|| (offset - torn, version.to_owned()))
     };
     read().unwrap_or_default()
 }
@@ -157,6 +163,7 @@ pub(crate) struct Part {
     file: File,
     path: PathBuf,
     destination: PathBuf,
+    codec: Codec,
     /// The open `PATH.part.pos`, which records the offset to resume from. `None` if the write is not resumable.
     sidecar: Option<File>,
     /// Identifies the version of the source that is being copied, because the source may change before the write is
@@ -179,7 +186,7 @@ impl Part {
         let path = part_path(target.path());
         let file = open_part(&path)?;
         let lock = lock(&file, &path, false)?;
-        let mut part = Self::new(target, file, lock);
+        let mut part = Self::new(target, file, lock)?;
         if remove_sidecar(&part.destination)?.is_some() {
             sync_parent(&part.path)?;
         }
@@ -197,14 +204,14 @@ impl Part {
     ) -> Result<Resumed> {
         let (destination, path) = (target.path(), part_path(target.path()));
         let found = wait_for_writer(|| {
-            if let Some(bytes) = complete_bytes(destination)? {
+            if let Some(bytes) = complete_bytes(target)? {
                 return Ok(Resumed::Complete(bytes));
             }
             report(stored_bytes(destination))?;
             target.create_directories()?;
             let file = open_part(&path)?;
             match lock(&file, &path, false) {
-                Ok(lock) => Ok(Resumed::Part(Self::new(target, file, lock))),
+                Ok(lock) => Ok(Resumed::Part(Self::new(target, file, lock)?)),
                 // The previous writer has committed or removed the `.part` file since we opened it, so try again.
                 Err(_) if !names(&path, &file) => Err(VolumeError::InUse { path: path.clone() }),
                 Err(error) => Err(error),
@@ -213,7 +220,7 @@ impl Part {
         let Resumed::Part(mut part) = found else { return Ok(found) };
         // Check again whether the file is complete. Another writer may have renamed its `.part` file into place just
         // before this one opened that path, which then created a new, empty file.
-        if let Some(bytes) = complete_bytes(destination)? {
+        if let Some(bytes) = complete_bytes(target)? {
             return Ok(Resumed::Complete(bytes));
         }
         let (stored, version) = read_sidecar(destination);
@@ -227,9 +234,10 @@ impl Part {
         Ok(Resumed::Part(part))
     }
 
-    fn new(target: &Target, file: File, lock: DiskLock) -> Self {
-        Self {
+    fn new(target: &Target, file: File, lock: DiskLock) -> Result<Self> {
+        Ok(Self {
             file,
+            codec: target.codec()?,
             path: part_path(target.path()),
             destination: target.path().to_owned(),
             sidecar: None,
@@ -238,7 +246,7 @@ impl Part {
             saved: AtomicU64::new(0),
             is_kept: false,
             _lock: lock,
-        }
+        })
     }
 
     pub(crate) fn version(&self) -> &str {
@@ -299,7 +307,7 @@ impl Part {
     }
 
     pub(crate) fn writer(&self) -> Writer<'_> {
-        Writer::new(&self.file, &self.path)
+        Writer::new(&self.file, &self.path, &self.codec)
     }
 
     /// The offset at which the writer continues.
@@ -317,7 +325,7 @@ impl Part {
         let Some(sidecar) = &self.sidecar else { return Ok(()) };
         // Zeros are not written. So if the data ends in zeros and the writer did not set the final size, the file is
         // too short.
-        if self.bytes()? < self.offset() {
+        if self.bytes()? < self.codec.file_bytes(self.offset()) {
             self.writer().set_len(self.offset())?;
         }
         // Use `sync_all`, because on CephFS `sync_data` does not flush the file's length.
@@ -355,6 +363,7 @@ impl Part {
 
     /// Like `commit`, but keeps the `.restoring` file, which lists the blocks that an instant restore has yet to fill.
     pub(crate) fn rename(mut self, proceed: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.codec.write_header(&self.file).context("write", &self.path)?;
         self.file.sync_all().context("flush", &self.path)?;
         let _replaced = if_found(open_locked(&self.destination))?;
         self.interrupt_if_cancelled(proceed())?;

@@ -117,7 +117,7 @@ impl Restored {
             }
             let bytes = part.file().metadata().context("read the size of", path)?.len();
             part.rename(|| {
-                restoring::create(path, bytes, missing.iter().cloned())
+                restoring::create(path, bytes - target.start(), missing.iter().cloned())
                     .context("write", &restoring::map_path(path))
             })
         })

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 
 use bellwether_broker::fs::{self, DataMap, Kind};
 use bellwether_claim::{DiskLock, may_be_cephfs};
+use bellwether_luks::Codec;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
@@ -22,6 +23,7 @@ pub struct Source {
     pub path: PathBuf,
     pub(crate) metadata: Metadata,
     pub bytes: u64,
+    pub(crate) codec: Codec,
     /// The most that a copy reads per second; 0 for no limit.
     pub(crate) bytes_per_s: u64,
     /// The offset at which reading starts; earlier data is skipped.
@@ -31,8 +33,15 @@ pub struct Source {
 }
 
 impl Source {
-    /// Opens a file or block device, without locking it.
+    /// Opens a file or block device, without locking it. An encrypted file is read as its guest sees it.
     pub fn open(path: &Path) -> Result<Self> {
+        let source = Self::open_verbatim(path)?;
+        let codec = Codec::open(path, &source.file).context("open", path)?;
+        Ok(Self { bytes: source.bytes.saturating_sub(codec.start()), codec, ..source })
+    }
+
+    /// Like [`Self::open`], but an encrypted file is read as it is stored, which needs no key.
+    pub fn open_verbatim(path: &Path) -> Result<Self> {
         fs::refresh_name(path);
         // Opening anything else, such as a FIFO, could block.
         if !matches!(fs::stat(path).context("open", path)?.kind, Kind::File | Kind::BlockDevice) {
@@ -47,6 +56,7 @@ impl Source {
             path: path.into(),
             metadata,
             bytes,
+            codec: Codec::default(),
             bytes_per_s: 0,
             start: 0,
             data: OnceLock::new(),
@@ -55,12 +65,9 @@ impl Source {
 
     /// The first range of data at or after `offset`.
     pub(crate) fn next_extent(&self, offset: u64) -> Result<Option<Range<u64>>> {
-        next_extent(
-            self.data.get_or_init(|| DataMap::of(&self.file, || true)),
-            &self.file,
-            &self.path,
-            offset..self.bytes,
-        )
+        let data = self.data.get_or_init(|| DataMap::of(&self.file, || true));
+        let within = self.codec.to_file(&(offset..self.bytes));
+        Ok(next_extent(data, &self.file, &self.path, within)?.map(|it| self.codec.to_disk(&it)))
     }
 
     /// Calls `visit` with each range of data in ascending order, in chunks of at most `bytes_max`.
@@ -88,7 +95,7 @@ impl Source {
     }
 
     pub fn read_into(&self, offset: u64, data: &mut [u8]) -> Result<()> {
-        self.file.read_exact_at(data, offset).context("read", &self.path)
+        self.codec.content(&self.file).read_exact_at(data, offset).context("read", &self.path)
     }
 
     /// Whether the source's holes can be found only by reading it: on a block device, on CephFS, or on NFS before

@@ -4,6 +4,8 @@ use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
 use bellwether_broker::fs::{self, parent};
+use bellwether_luks::Codec;
+use bellwether_types::encryption::header_bytes;
 use bellwether_types::text::excerpt;
 
 use crate::error::{Context, Result, VolumeError};
@@ -15,6 +17,8 @@ pub(crate) const DIRECTORY_MODE: u32 = 0o700;
 pub struct Target {
     storage: Option<PathBuf>,
     path: PathBuf,
+    /// Whether the file gets the stored bytes of a file with the same key, including the header.
+    pub(crate) is_verbatim: bool,
 }
 
 /// Accepts only an absolute path.
@@ -37,7 +41,24 @@ impl Target {
         if let Some(storage) = storage.filter(|storage| !is_below(path, storage)) {
             return Err(invalid(&format!("is not below the storage `{}`", storage.display())));
         }
-        Ok(Self { storage: storage.map(Path::to_owned), path: path.components().collect() })
+        Ok(Self {
+            storage: storage.map(Path::to_owned),
+            path: path.components().collect(),
+            is_verbatim: false,
+        })
+    }
+
+    pub(crate) fn codec(&self) -> Result<Codec> {
+        if self.is_verbatim {
+            Ok(Codec::default())
+        } else {
+            Codec::of(&self.path).context("write", &self.path)
+        }
+    }
+
+    /// The offset in the file at which the written data begins.
+    pub(crate) fn start(&self) -> u64 {
+        if self.is_verbatim { 0 } else { header_bytes(&self.path) }
     }
 
     pub fn path(&self) -> &Path {

@@ -123,7 +123,7 @@ impl NewTree<'_> {
         if_found(fs::remove_file(&staged).context("remove", &staged))?;
         let total_bytes = plan.total_bytes;
         let reached = |bytes: u64| report(Progress { bytes: bytes.min(total_bytes), total_bytes });
-        let old_mark = Source::open(&from.join(mark))?;
+        let old_mark = Source::open_verbatim(&from.join(mark))?;
         self.begin(&part_path(mark))?;
         let new_mark = Part::create(&Target::new(Some(to), &to.join(mark))?)?;
         // Copying the marker file also tests whether reflinks work. If they do, the copy needs no free space.
@@ -240,7 +240,9 @@ impl NewTree<'_> {
         reached: &dyn Fn(u64) -> Result<()>,
     ) -> Result<()> {
         // The source storage is in use, so this file may have been deleted since the storage was listed.
-        let Some(mut source) = if_found(Source::open(&from.join(name)))? else { return Ok(()) };
+        let Some(mut source) = if_found(Source::open_verbatim(&from.join(name)))? else {
+            return Ok(());
+        };
         // The version is read before the data. So if the source changes during the copy, the next attempt starts again.
         let version = version_of(&source.metadata);
         let (staged, path) = (self.staged()?, self.to.join(name));

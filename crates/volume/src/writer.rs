@@ -6,8 +6,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bellwether_broker::fs;
+use bellwether_luks::Codec;
+use bellwether_types::size::SECTOR_BYTES;
 
-use crate::error::{Context, Result};
+use crate::error::{Context, Result, VolumeError};
 use crate::source::{Source, allocated_bytes};
 
 /// The most written data that may stay unflushed in the page cache. This keeps the final flush short, and the reported
@@ -37,16 +39,22 @@ pub(crate) fn nonzero_runs(data: &[u8]) -> Vec<Range<usize>> {
 pub(crate) struct Writer<'a> {
     file: &'a File,
     path: &'a Path,
+    pub(crate) codec: &'a Codec,
     unflushed_bytes: u64,
 }
 
 impl<'a> Writer<'a> {
-    pub(crate) fn new(file: &'a File, path: &'a Path) -> Self {
-        Self { file, path, unflushed_bytes: 0 }
+    pub(crate) fn new(file: &'a File, path: &'a Path, codec: &'a Codec) -> Self {
+        Self { file, path, codec, unflushed_bytes: 0 }
     }
 
     pub(crate) fn set_len(&self, bytes: u64) -> Result<()> {
-        fs::set_len(self.file, bytes).context("set the size of", self.path)
+        if self.codec.key_id().is_some() && !bytes.is_multiple_of(SECTOR_BYTES) {
+            return Err(VolumeError::Invalid(format!(
+                "an encrypted disk cannot have {bytes} bytes; pad the file to a multiple of {SECTOR_BYTES}"
+            )));
+        }
+        fs::set_len(self.file, self.codec.file_bytes(bytes)).context("set the size of", self.path)
     }
 
     pub(crate) fn allocated_bytes(&self) -> Result<u64> {
@@ -56,7 +64,7 @@ impl<'a> Writer<'a> {
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> Result<()> {
         for run in nonzero_runs(data) {
             let (at, run) = (offset + run.start as u64, &data[run]);
-            self.file.write_all_at(run, at).context("write", self.path)?;
+            self.codec.content(self.file).write_all_at(run, at).context("write", self.path)?;
             self.wrote(run.len() as u64)?;
         }
         Ok(())

@@ -5,6 +5,7 @@ mod console;
 mod convert;
 mod fill;
 mod guest;
+mod keys;
 mod point;
 mod pre_copy;
 mod screen;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use bellwether_proto::v1::capture_server::CaptureServer;
 use bellwether_proto::v1::guest_server::GuestServer;
+use bellwether_proto::v1::vmm_keys_server::VmmKeysServer;
 use bellwether_proto::v1::vmm_server::VmmServer;
 use bellwether_proto::v1::vmm_standby_server::VmmStandbyServer;
 use bellwether_proto::v1::vmm_usage_server::VmmUsageServer;
@@ -102,6 +104,7 @@ impl Listener {
             .add_service(capture)
             .add_service(VmmStandbyServer::new(service.clone()))
             .add_service(GuestServer::new(service))
+            .add_service(VmmKeysServer::new(keys::KeysService))
             .add_service(VmmUsageServer::new(usage::UsageService))
             .serve_with_incoming_shutdown(UnixListenerStream::new(self.listener), until);
         tokio::pin!(server);

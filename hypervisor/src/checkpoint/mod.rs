@@ -3,6 +3,7 @@
 //! ```text
 //! <directory>/<vm>.<epoch>.<generation>.state   memory and devices, as in any saved state
 //! <directory>/disk-<slot>.raw                   a sparse copy of each writable disk
+//! <directory>/disk-<slot>.<key>.luks            the same for an encrypted disk
 //! ```
 //!
 //! | | the driver | a background thread |
@@ -24,12 +25,16 @@ pub use take::{Copies, RunningCheckpoint, check_free_space};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bellwether_types::encryption::checkpoint_name;
+
+use crate::devices::block::Disk;
+
 /// Adds the path to an I/O error's message.
 fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// The path of the checkpoint's copy of the disk in `slot`.
-fn disk_path(directory: &Path, slot: usize) -> PathBuf {
-    directory.join(format!("disk-{slot}.raw"))
+/// The path of the checkpoint's copy of a disk.
+fn disk_path(directory: &Path, disk: &Disk) -> PathBuf {
+    directory.join(checkpoint_name(disk.index(), disk.codec().key_id()))
 }

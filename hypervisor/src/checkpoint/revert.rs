@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::DiskVersion;
+use bellwether_luks::Codec;
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Doubt;
+use bellwether_types::encryption::checkpoint_name;
 use rustix::fs::FallocateFlags;
 
 use super::background::{BackgroundCopy, Copied, Pace};
@@ -40,8 +42,7 @@ impl RunningRevert {
         let mut files = Vec::with_capacity(disks.len());
         for unit in &disks {
             let disk = unit.device.disk();
-            let path = disk_path(directory, disk.index());
-            let file = fs::open(&path, Open::read()).map_err(about(&path))?;
+            let file = DiskCopy::open(directory, disk)?;
             // Check the sizes before any disk is written. Otherwise a block device that is too small would leave the VM
             // half reverted.
             if disk.is_device() {
@@ -51,7 +52,7 @@ impl RunningRevert {
         }
         check_number(directory, disks.len())?;
         let of_bytes =
-            files.iter().filter_map(|file| Some(file.metadata().ok()?.blocks() * 512)).sum();
+            files.iter().filter_map(|it| Some(it.file.metadata().ok()?.blocks() * 512)).sum();
         let (state_file, known_as) = (from.to_owned(), to.to_owned());
         let copy = BackgroundCopy::start(of_bytes, None, move |pace| {
             for (unit, file) in disks.iter().zip(&files) {
@@ -78,6 +79,28 @@ impl RunningRevert {
     }
 }
 
+/// The checkpoint's copy of a disk.
+struct DiskCopy {
+    file: File,
+    codec: Codec,
+}
+
+impl DiskCopy {
+    fn open(directory: &Path, disk: &Disk) -> io::Result<Self> {
+        let open = |path: &Path| {
+            let file = fs::open(path, Open::read()).map_err(about(path))?;
+            io::Result::Ok(Self { codec: Codec::open(path, &file).map_err(about(path))?, file })
+        };
+        match open(&disk_path(directory, disk)) {
+            // The disk may have been encrypted since the checkpoint was taken.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                open(&directory.join(checkpoint_name(disk.index(), None))).map_err(|_| error)
+            }
+            opened => opened,
+        }
+    }
+}
+
 /// Checks that the checkpoint has as many writable disks as the VM, so that the reverted guest is not missing a disk.
 fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
     let is_disk = |entry: &fs::Entry| entry.name.to_string_lossy().starts_with("disk-");
@@ -93,8 +116,8 @@ fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
 }
 
 /// Sets a disk's length to the length of `then`, the checkpoint's copy of that disk. Returns the length.
-fn set_length(disk: &Disk, then: &File) -> io::Result<u64> {
-    let bytes = then.metadata()?.len();
+fn set_length(disk: &Disk, then: &DiskCopy) -> io::Result<u64> {
+    let bytes = then.file.metadata()?.len().saturating_sub(then.codec.start());
     match disk.set_length(bytes) {
         Ok(()) => Ok(bytes),
         Err(error @ DiskError::Short { .. }) => Err(io::Error::new(ErrorKind::InvalidInput, error)),
@@ -102,20 +125,27 @@ fn set_length(disk: &Disk, then: &File) -> io::Result<u64> {
     }
 }
 
-fn revert_disk(disk: &Disk, file: &File, pace: &Pace) -> io::Result<()> {
-    let bytes = set_length(disk, file)?;
+fn revert_disk(disk: &Disk, copy: &DiskCopy, pace: &Pace) -> io::Result<()> {
+    let bytes = set_length(disk, copy)?;
     // Clone the file (reflink) if the file system supports that.
-    if fs::clone_file(file, disk.file()).is_err() {
-        copy_back(disk, file, bytes, pace)?;
+    if copy.codec.key_id() != disk.codec().key_id()
+        || fs::clone_file(&copy.file, disk.file()).is_err()
+    {
+        copy_back(disk, copy, bytes, pace)?;
     }
     Ok(disk.sync_version()?)
 }
 
 /// Copies the parts that differ. Ranges that are holes in both files are skipped.
-fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()> {
+fn copy_back(disk: &Disk, copy: &DiskCopy, bytes: u64, pace: &Pace) -> io::Result<()> {
     let (mut then, mut now) = (AlignedBuf::new(PART), AlignedBuf::new(PART));
-    let both = [file, disk.file()].map(|it| (fs::DataMap::of(it, || pace.take(0)), it));
-    let next = |from| both.iter().filter_map(|(map, it)| data_from(map, it, from)).min();
+    let both = [(&copy.file, &copy.codec), (disk.file(), disk.codec())]
+        .map(|(file, codec)| (fs::DataMap::of(file, || pace.take(0)), file, codec.start()));
+    let next = |from: u64| {
+        both.iter()
+            .filter_map(|(map, it, start)| Some(data_from(map, it, start + from)? - start))
+            .min()
+    };
     let mut offset = 0;
     while let Some(data) = next(offset).filter(|data| *data < bytes) {
         if !pace.take(PART as u64) {
@@ -125,8 +155,8 @@ fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()
         offset = data - data % disk.sector_bytes();
         let len = (bytes - offset).min(PART as u64) as usize;
         let (then, now) = (&mut then.as_mut_slice()[..len], &mut now.as_mut_slice()[..len]);
-        file.read_exact_at(then, offset)?;
-        disk.file().read_exact_at(now, offset)?;
+        copy.codec.content(&copy.file).read_exact_at(then, offset)?;
+        disk.content().read_exact_at(now, offset)?;
         if then != now {
             write(disk, then, offset)?;
         }
@@ -138,10 +168,13 @@ fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()
 /// Writes `bytes`, or punches a hole if they are all zero and the file system supports that.
 fn write(disk: &Disk, bytes: &[u8], offset: u64) -> io::Result<()> {
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    if is_zero(bytes) && fs::fallocate(disk.file(), hole, offset, bytes.len() as u64).is_ok() {
+    if is_zero(bytes)
+        && fs::fallocate(disk.file(), hole, disk.codec().start() + offset, bytes.len() as u64)
+            .is_ok()
+    {
         return Ok(());
     }
-    disk.file().write_all_at(bytes, offset)
+    disk.content().write_all_at(bytes, offset)
 }
 
 /// Creates a hard link and makes it durable. An existing link is not an error.

@@ -57,9 +57,9 @@ impl Copies {
                 return Err(io::Error::other(DiskError::Restoring { path }));
             }
             // Create exclusively, so that a delayed retry of the command cannot overwrite a complete checkpoint.
-            let path = disk_path(&this.directory, disk.index());
+            let path = disk_path(&this.directory, disk);
             let file = open(&path, Open::read_write().create_new(0o666)).map_err(about(&path))?;
-            let old = OldContent::new(file, disk.sectors() * SECTOR_BYTES)?;
+            let old = OldContent::new(file, disk.codec().file_bytes(disk.bytes()))?;
             this.disks.push((unit, Arc::new(old)));
         }
         Ok(this)
@@ -99,7 +99,7 @@ impl Drop for Copies {
             return;
         }
         let disks = self.disks.iter();
-        let disks = disks.map(|(unit, _)| disk_path(&self.directory, unit.device.disk().index()));
+        let disks = disks.map(|(unit, _)| disk_path(&self.directory, unit.device.disk()));
         for path in disks.chain(self.state_file.take()) {
             // Ignore errors, because whoever requested the checkpoint has to clean up an incomplete directory anyway.
             let _removed = remove_file(path);

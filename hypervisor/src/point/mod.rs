@@ -185,7 +185,7 @@ fn prepare(
     let directory = &options.scratch_directory;
     let preserved = scratch_file(directory, vm)
         .and_then(|scratch| Preserved::new(disk.bytes(), scratch, Arc::clone(budget)));
-    preserved.map(Arc::new).map_err(|error| {
+    preserved.map(|it| Arc::new(it.with_codec(disk.codec().clone()))).map_err(|error| {
         PointError::Failed(format!("create a scratch file in {}: {error}", directory.display()))
     })
 }
@@ -210,7 +210,7 @@ impl PointDisk {
 
     /// Finds the blocks that the backup or replication must read. From now on, only those blocks are preserved.
     fn narrow(&self, options: &PointOptions, may_continue: impl Fn() -> bool) -> Bitmap {
-        let file = self.disk().file();
+        let (file, codec) = (self.disk().file(), self.disk().codec());
         let mut wanted = Bitmap::new(options.block_bytes);
         let changed = self.cut.changed.as_ref().ok().filter(|_| !options.everything);
         let changed = changed.map(|changed| changed.in_blocks_of(options.block_bytes));
@@ -227,7 +227,7 @@ impl PointDisk {
         let (mut offset, mut data) = (0, 0..0);
         while let Some(candidate) = next_candidate(offset).filter(|_| offset < self.bytes()) {
             if data.end <= candidate.start {
-                data = next_extent(&map, file, candidate.start);
+                data = codec.to_disk(&next_extent(&map, file, codec.start() + candidate.start));
             }
             let end = candidate.end.min(data.end).min(self.bytes());
             wanted.set(&(candidate.start.max(data.start)..end));

@@ -10,6 +10,7 @@ use bellwether_proto::v1::replica_frame::Kind as Frame;
 use bellwether_proto::v1::{self, mover_input};
 use bellwether_tracking::restoring::{map_path, staged_path};
 use bellwether_types::VmId;
+use bellwether_types::encryption::{is_encrypted, key_path};
 use bellwether_volume::marker::MARKER_FILE;
 
 use crate::memory::{incoming_prefix, state_directory};
@@ -202,11 +203,14 @@ impl Builder<'_> {
         }
     }
 
-    /// Grants access to a disk, kernel or initrd, and also to the file's temporary name and instant-restore map.
+    /// Grants access to a disk, kernel or initrd, and also to the file's temporary name, key file and restore map.
     fn file(&mut self, path: &str, access: Access) {
         let path = Path::new(path);
         self.add(path, Reach::File, access);
         self.add(map_path(path), Reach::File, access);
+        if is_encrypted(path) {
+            self.add(key_path(path), Reach::Prefix, access);
+        }
         if access == Write {
             self.add(bellwether_volume::part_path(path), Reach::File, Write);
             self.add(staged_path(path), Reach::File, Write);

@@ -16,6 +16,7 @@ use bellwether_import::{
 };
 use bellwether_proto::v1::{self, mover_output};
 use bellwether_proxy::{ProxySettings, ProxyUrl};
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::size::SECTOR_BYTES;
 use bellwether_volume::{
     self as volume, Context, Draft, Frame, Progress, Restored, Target, VolumeError,
@@ -118,6 +119,14 @@ fn import_disk(
 ) -> Result<()> {
     let disk = target(disk)?;
     if format == Some(Format::Raw) || (!image.is_compressed()? && image.is_raw(job, format)?) {
+        if is_encrypted(disk.path()) {
+            let raw = image.into_bytes()?;
+            if format.is_none() && !raw.bytes().is_multiple_of(SECTOR_BYTES) {
+                let text = "the file is not a disk image; check it, or give the format `raw` to have it padded";
+                return Err(Status::invalid_argument(text).into());
+            }
+            return write(job, (&raw, raw.bytes()), disk);
+        }
         disk.create_directories()?;
         fs::rename(source.path(), disk.path()).context("rename", source.path())?;
         return Ok(fs::sync_parent(disk.path()).context("flush", parent(disk.path()))?);

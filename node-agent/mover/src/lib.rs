@@ -14,6 +14,7 @@ mod failure;
 mod feed;
 pub mod grants;
 mod images;
+pub mod keys;
 mod link;
 mod memory;
 pub mod pipe;

@@ -8,6 +8,7 @@ use std::os::fd::AsFd;
 use std::thread;
 use std::time::Duration;
 
+use bellwether_luks::DiskKey;
 use bellwether_proto::v1::{self, mover_input, mover_output};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
@@ -25,9 +26,7 @@ const QUEUED_MESSAGES_MAX: usize = 4;
 /// Runs the job. A failed job is reported on standard output; an `Err` means that no job could be started.
 pub fn main(settings: Settings) -> io::Result<()> {
     settings.apply()?;
-    let v1::MoverInput { kind: Some(mover_input::Kind::Job(job)) } =
-        pipe::read_blocking(&mut io::stdin())?
-    else {
+    let v1::MoverInput { kind: Some(mover_input::Kind::Job(job)) } = read_input()? else {
         return Err(io::Error::other("the first input of a mover must be its job"));
     };
     let runtime =
@@ -52,8 +51,17 @@ pub fn main(settings: Settings) -> io::Result<()> {
     writer.join().map_err(|_| io::Error::other("the output thread failed"))
 }
 
+/// Reads the next input for the job, and keeps the keys that precede it.
+fn read_input() -> io::Result<v1::MoverInput> {
+    loop {
+        let input: v1::MoverInput = pipe::read_blocking(&mut io::stdin())?;
+        let Some(mover_input::Kind::Key(given)) = &input.kind else { return Ok(input) };
+        DiskKey::parse(&given.key)?.add_to_keyring();
+    }
+}
+
 fn read_inputs(inputs: &mpsc::Sender<v1::MoverInput>) {
-    while let Ok(input) = pipe::read_blocking(&mut io::stdin()) {
+    while let Ok(input) = read_input() {
         if inputs.blocking_send(input).is_err() {
             return;
         }

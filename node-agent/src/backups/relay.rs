@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use bellwether_mover::{is_unchanged, original_path, pipe, process};
+use bellwether_mover::{is_unchanged, keys, original_path, pipe, process};
 use bellwether_proto::v1::{self, mover_input, mover_job, mover_output, replica_frame};
 use bellwether_types::DISKS_MAX;
 use tokio::io::AsyncWriteExt;
@@ -47,8 +47,14 @@ impl Mover {
         let checks_originals =
             matches!(&self.job.kind, Some(mover_job::Kind::Read(read)) if read.check_originals);
         let forward = async {
-            match relay_inputs(&self.job, &self.own_files, self.grants.as_mut(), inputs, stdin)
-                .await
+            match relay_inputs(
+                &self.job,
+                (&self.own_files, files),
+                self.grants.as_mut(),
+                inputs,
+                stdin,
+            )
+            .await
             {
                 Ok(()) => std::future::pending().await,
                 Err(error) => Status::aborted(format!(
@@ -89,17 +95,17 @@ impl Mover {
     }
 }
 
-/// Forwards the caller's inputs to the mover. Fails only if a source file is refused, or the grants cannot be written.
+/// Forwards the caller's inputs to the mover. Fails only if the mover cannot be given a file or its key.
 /// A failure of the mover itself shows in its output.
 async fn relay_inputs(
     job: &v1::MoverJob,
-    own: &OwnFiles,
+    (own, files): (&OwnFiles, &FilesService),
     mut grants: Option<&mut GrantsFile>,
     mut inputs: Streaming<v1::MoverInput>,
     mut stdin: ChildStdin,
 ) -> io::Result<()> {
     let mut next = Some(v1::MoverInput { kind: Some(mover_input::Kind::Job(job.clone())) });
-    let mut checked = Vec::<String>::new();
+    let (mut checked, mut keyed) = (Vec::<String>::new(), Vec::new());
     while let Some(input) = next {
         // Check the source files only if their list has changed. The request for every recovery point repeats the list.
         // During a switchover's last recovery point the guest is paused, so another check would lengthen that pause.
@@ -110,6 +116,20 @@ async fn relay_inputs(
         }
         if let Some(grants) = &mut grants {
             grants.extend(job, &input).await?;
+        }
+        let needs = keys::needs(&input);
+        if !needs.is_empty() && needs != keyed {
+            for need in &needs {
+                let key = files.key_for(need.clone()).await;
+                if let Some(key) =
+                    key.map_err(|status| io::Error::other(status.message().to_owned()))?
+                {
+                    let kind = Some(mover_input::Kind::Key(v1::DiskKey { key: key.passphrase() }));
+                    let _noticed_below =
+                        stdin.write_all(&pipe::encode(&v1::MoverInput { kind })).await;
+                }
+            }
+            keyed = needs;
         }
         if stdin.write_all(&pipe::encode(&input)).await.is_err() {
             break;

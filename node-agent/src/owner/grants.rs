@@ -14,6 +14,7 @@ use bellwether_broker::{DiskGrant, Grants, NicGrant, RunnerGrant, vmm_files};
 use bellwether_claim::claim_path;
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{DiskSpec, NicSpec, Spec};
 use bellwether_types::{Epoch, Mac, VmId};
 
@@ -23,6 +24,7 @@ use crate::node::Node;
 
 /// The longest that the VM's other commands wait while the target of a disk move is examined.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(5);
+const KEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Disks and NICs that a VMM is to be granted, such as those that the leader requests in a hotplug.
 #[derive(Clone, Debug, Default)]
@@ -52,6 +54,23 @@ pub(super) async fn check_disks(host: &VmHost, paths: Vec<PathBuf>) -> Result<()
     let check = move || Ok(paths.iter().try_for_each(|path| own.check("disk", path, &root)));
     let checked = on_storage(&storage, check).await?;
     checked.map_err(|problem| Failure::failed(Code::FailedPrecondition, problem))
+}
+
+/// Gives the VMM the keys of these disks. Call it before the VMM opens them, whether or not it is jailed.
+pub(super) async fn give_keys(host: &VmHost, disks: &[DiskSpec]) -> Result<(), Failure> {
+    let refused = |text| Failure::failed(Code::FailedPrecondition, text);
+    for disk in disks.iter().filter(|disk| is_encrypted(&disk.path)) {
+        let (keys, path) = (host.node.keys.clone(), disk.path.clone());
+        let loaded = on_storage(&disk.path, move || Ok(keys.load(&path))).await?;
+        let Some(key) = loaded.map_err(|error| refused(error.to_string()))? else { continue };
+        let mut request = tonic::Request::new(v1::DiskKey { key: key.passphrase() });
+        request.set_timeout(host.node.allow(KEY_TIMEOUT));
+        host.connection()?.keys_client().add_key(request).await.map_err(|status| refused(match status.code() {
+tonic::Code::Unimplemented => "its VMM has an earlier release, without encryption; migrate or restart the VM first".into(),
+_ => format!("give the VMM a disk's key: {}; try again", status.message()),
+}))?;
+    }
+    Ok(())
 }
 
 /// The grants of a VMM that is about to start.
@@ -110,6 +129,7 @@ pub(super) fn withdraw_peer(host: &VmHost, peer: SocketAddr) -> Result<(), Failu
 /// them.
 pub(super) async fn allow_devices(host: &VmHost, wanted: &Devices) -> Result<(), Failure> {
     check_disks(host, wanted.disks.iter().map(|disk| disk.path.clone()).collect()).await?;
+    give_keys(host, &wanted.disks).await?;
     update(host, |grants| add(grants, host.vm, &wanted.disks, &wanted.nics))
 }
 

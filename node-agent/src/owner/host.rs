@@ -341,6 +341,7 @@ impl Host for VmHost {
             }
             Details::ReopenDisk { path } => {
                 grants::check_disks(self, vec![path.into()]).await?;
+                grants::give_keys(self, &[bellwether_types::vm::DiskSpec::raw(path)]).await?;
                 let (mut client, request) =
                     (vmm.client(), v1::ReopenDiskRequest { path: path.clone() });
                 self.call(order, self.node.allow(CHANGE_MAX), client.reopen_disk(request)).await?;

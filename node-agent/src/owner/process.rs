@@ -76,6 +76,7 @@ pub(super) async fn create(
         tracing::warn!(vm_id = %host.vm, %error, "cannot bind the VMM to a NUMA node");
     }
     body.set_vmm(vmm.clone());
+    start.give_keys(host).await?;
     let mut client = vmm.client();
     host.call(&command.stamped, host.node.allow(CREATE_MAX), client.create(request)).await?;
     require_jail(&host.node, host.body.as_ref().and_then(Body::process))?;

@@ -110,6 +110,15 @@ impl<'a> Start<'a> {
         if node.jail.is_on() { Vec::new() } else { self.prepare.state_key.0.clone() }
     }
 
+    pub(super) async fn give_keys(&self, host: &VmHost) -> Result<(), Failure> {
+        grants::give_keys(host, &self.spec.disks).await?;
+        for disk in self.after_hotplug.disks.chunks(1) {
+            // A pending change must not keep the VM from running.
+            let _reported_by_the_hotplug = grants::give_keys(host, disk).await;
+        }
+        Ok(())
+    }
+
     pub(super) async fn spawn(&self, node: &Node, vm: VmId, epoch: Epoch) -> io::Result<Process> {
         let home = node.runtime.home(vm, epoch);
         let Devices { disks, nics } = &self.after_hotplug;

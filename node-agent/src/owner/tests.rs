@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::guests_group::GuestsGroup;
 use crate::jail::Jail;
+use crate::keys::Keys;
 use crate::launch::Launcher;
 use crate::node::Node;
 use crate::own_files::OwnFiles;
@@ -36,6 +37,7 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
         launcher: Launcher::new("/nowhere".into()),
         jail: Jail::Off("a test".into()),
         can_promise: true,
+        keys: Arc::new(Keys::new(tokio::runtime::Handle::current())),
         own_files: OwnFiles { data_dir: dir.into(), runtime_dir: dir.into() },
         guests: GuestsGroup::default(),
         session: NodeSession::new(boot_id),

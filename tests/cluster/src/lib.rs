@@ -9,6 +9,7 @@ pub mod cases;
 pub mod ceph_hosts;
 pub mod dr;
 pub mod echo;
+pub mod encryption;
 pub mod file_server;
 pub mod measure;
 pub mod migration;

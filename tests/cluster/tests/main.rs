@@ -28,6 +28,7 @@ mod dr_faults;
 mod dr_features;
 mod dr_plans;
 mod dr_recovery;
+mod encryption;
 mod graceful;
 mod guest_restarts;
 mod handover;

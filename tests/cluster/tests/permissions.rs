@@ -25,7 +25,7 @@ const SOON: Duration = Duration::from_secs(30);
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
     HostManagedCeph HostFaults MemberDiagnostics \
-    HostRecovery HostScreens HostStandbys Peers Presence Raft SiteLink Vmm VmmStandby VmmUsage";
+    HostRecovery HostScreens HostStandbys Peers Presence Raft SiteLink Vmm VmmStandby VmmUsage HostKeys NodeKeys VmmKeys";
 
 /// The callers that are allowed for each RPC. `pool` stands for an administrator of one pool. The table is deliberately
 /// not derived from the `.proto` files.
@@ -61,6 +61,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ("viewer operator admin", "PlanBalance"),
     ("operator admin", "SuspendFailover ResumeFailover Balance"),
     ("admin", "PlanMaintenance StartMaintenance"),
+    ("admin", "SetStorageEncryption CheckDiskKeys ExportDiskKey"),
     ("admin", "CreateRecoveryKey BackUpConfiguration"),
     ("admin pool", "Download ExportVm DownloadExport"),
     ("admin", "EditRepository CopyBackups ListGuestFiles GetGuestFile"),
@@ -291,7 +292,11 @@ async fn forged_headers(cluster: &Cluster, web: &Rest, admin: &Channel) -> Resul
     let holder = code(call(admin, path, &forged).await?);
     ensure!(holder == Code::PermissionDenied, "an administrator got {holder:?}");
     let secret = token(admin, "forger", "").await?;
-    for path in ["/bellwether.v1.Peers/ReportWeb", "/bellwether.v1.Nodes/Renew"] {
+    for path in [
+        "/bellwether.v1.Peers/ReportWeb",
+        "/bellwether.v1.Nodes/Renew",
+        "/bellwether.v1.NodeKeys/UnwrapKey",
+    ] {
         let found = code(call(&web.channel(), path, &bearer(Some(&secret))).await?);
         let refusals = [Code::Unauthenticated, Code::PermissionDenied, Code::Unimplemented];
         ensure!(refusals.contains(&found), "a token got {found:?} from {path}");

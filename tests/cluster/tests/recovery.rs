@@ -24,12 +24,15 @@ async fn refused(cluster: &Cluster, options: &[&str], reason: &str) -> Result<()
     Ok(())
 }
 
-async fn recovered(cluster: &Cluster) -> Result<()> {
+pub async fn recovered(cluster: &Cluster) -> Result<()> {
     wait_for("the recovery to end", SOON, async || {
         let status = cluster.admin().status().await?;
         let recovery = status.recovery.context("the status says nothing of a recovery")?;
         let is_done = recovery.recovered_at_ms > 0 && !recovery.recovering;
-        Ok((is_done && status.nodes_online == 3 && status.controllers.len() == 1).then_some(()))
+        Ok((is_done
+            && status.nodes_online as usize == cluster.nodes().len()
+            && status.controllers.len() == 1)
+            .then_some(()))
     })
     .await
 }

@@ -160,6 +160,7 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
     let terms = Terms::open(Arc::clone(&runtime), member.cluster_id)?;
     Ok(Node {
         numa: <_>::default(),
+        keys: bellwether_agent::keys::Keys::new(tokio::runtime::Handle::current()).into(),
         id: member.id,
         name: member.name.clone(),
         cluster: member.cluster_id,

@@ -28,6 +28,9 @@ pub struct CreateArgs {
     /// Storage for the new disks that do not name one [default: default]
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     pub storage: Option<String>,
+    /// Encrypt its disks and NVRAM; the cluster needs a recovery key [default: as their storage does]
+    #[arg(long)]
+    pub encrypt: bool,
     /// The pool to create it in [default: none, or the only pool in which you may create VMs]
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     pub pool: Option<String>,

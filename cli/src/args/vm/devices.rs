@@ -40,16 +40,17 @@ pub enum DiskCommand {
         #[command(flatten)]
         size: NewSizeArgs,
     },
-    /// Move a disk to another storage, whether the VM is running or stopped
+    /// Move a disk to another storage or encrypt it, whether the VM is running or stopped
     ///
     /// A running guest keeps running and sees no change. After a failure or a crash at any point, the VM has
     /// either the old disk or the complete new one. The new disk is a managed disk. A managed source is deleted
     /// afterwards, and any other file is left in place. `bell task cancel` cancels the copy.
     ///
-    /// The VM must not be saved or replicated, or have checkpoints. Read-only disks and block devices are not
-    /// moved. The next backup reads the whole disk.
+    /// The VM must not be saved. Read-only disks and block devices are not moved. The next backup reads the whole
+    /// disk. An encrypted disk stays encrypted.
     #[command(after_help = "Examples:\n  bell vm disk move web-1 web-1-0 --to fast\n  \
         bell vm disk move web-1 --all --to fast --bandwidth 100M\n  \
+        bell vm disk move web-1 --all --encrypt\n  \
         bell vm disk move web-1 /srv/bellwether/web-1.raw --to fast --no-wait")]
     Move(DiskMoveArgs),
     /// Accept a disk file that was replaced or changed on purpose
@@ -96,8 +97,11 @@ pub struct DiskMoveArgs {
     #[arg(long)]
     pub all: bool,
     /// The target storage, as listed by `bell storage list`
-    #[arg(long, value_name = "STORAGE")]
-    pub to: String,
+    #[arg(long, value_name = "STORAGE", required_unless_present = "encrypt")]
+    pub to: Option<String>,
+    /// Encrypt the disk, and list its older copies that stay plain; without --to it stays on its storage
+    #[arg(long)]
+    pub encrypt: bool,
     /// Keep a managed source as an unattached disk
     #[arg(long)]
     pub keep_source: bool,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::{Arbiter, Failback, PreCopy};
 
 use super::devices::{Devices, Known};
@@ -119,6 +120,7 @@ fn plan_one(
 /// Describes a new VM, without its disks and NICs.
 fn summary(draft: &Draft) -> Vec<String> {
     let mut lines = vec![format!("{} vCPUs, {} MiB", draft.spec.vcpus, draft.spec.memory_mib)];
+    lines.extend(draft.encrypt.then(|| "encrypt: true".into()));
     lines.extend(draft.os.map(|os| format!("os: {os}")));
     lines.extend(draft.spec.ext.secure_boot.then(|| "secure_boot: true".into()));
     lines.extend(
@@ -139,6 +141,13 @@ fn change(
     found: &mut Differences,
 ) -> Result<VmChange, Failure> {
     let is = vm.next_spec.clone().or(vm.spec.clone()).unwrap_or_default();
+    if draft.encrypt && is.disks.iter().any(|it| !it.read_only && !is_encrypted(&it.path)) {
+        return Err(Failure::new(
+            Exit::Conflict,
+            "it has a plain disk, and `encrypt` only applies to new ones",
+        )
+        .remedy(format!("first run `bell vm disk move {} --all --encrypt`", is.name)));
+    }
     let devices = Devices::compare(draft, &vm, &is, known)?;
     let pc = super::hardware::changes(draft, vm.spec.as_ref().map(|_| &is), known, found)?;
     let wanted = v1::VmSpec::from(&draft.spec);

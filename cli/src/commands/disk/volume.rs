@@ -97,6 +97,7 @@ pub async fn show(session: &Session<'_>, kind: Kind, name: &str) -> Result<(), F
             .add("Size", describe(volume.bytes))
             .add("Storage", &volume.storage)
             .add("Path", &volume.path)
+            .add("Encryption", if volume.encrypted { "LUKS" } else { "" })
             .add("Pool", &volume.pool)
             .add("Used by", volume.used_by.join(", "))
             .add("Source", &volume.source)
@@ -146,7 +147,8 @@ pub fn report(session: &Session<'_>, volume: &v1::Volume, done: &str) -> Result<
 
 pub fn summary(volume: &v1::Volume, done: &str) -> String {
     let v1::Volume { kind, name, storage, bytes, .. } = volume;
-    escape(&format!("{kind} {name} {done}: {} on storage {storage}", describe(*bytes)))
+    let note = if volume.encrypted { ", encrypted" } else { "" };
+    escape(&format!("{kind} {name} {done}: {} on storage {storage}{note}", describe(*bytes)))
 }
 
 /// Prints a new volume, and the command that uses it.

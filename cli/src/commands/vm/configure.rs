@@ -1,6 +1,7 @@
 //! `bell vm set`, `bell vm disk …`, `bell vm nic …` and `bell vm cdrom …`.
 
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
 use bellwether_types::vm::{DiskBus, Display, Firmware, NicModel};
@@ -218,7 +219,8 @@ async fn add_new_disk(
     }
 }
 
-/// Creates a managed disk in a VM's pool, by default with a name that is derived from the VM's.
+/// Creates a managed disk in a VM's pool, by default with a name that is derived from the VM's. It is encrypted if
+/// one of the VM's disks is.
 pub async fn create_disk_for(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -231,7 +233,10 @@ pub async fn create_disk_for(
         name => name.to_owned(),
     };
     let what = format!("create disk {name}");
-    let request = v1::NewDisk { name, pool: known.pool, keep_running: true, ..new.clone() };
+    let encrypt =
+        new.encrypt || known.spec.iter().flat_map(|it| &it.disks).any(|it| is_encrypted(&it.path));
+    let request =
+        v1::NewDisk { name, encrypt, pool: known.pool, keep_running: true, ..new.clone() };
     let call = async |mut client: Storages| client.create_disk(request.clone()).await;
     let stream = cluster.change(&what, &Subject::Cluster, call).await?;
     Ok(work::follow(session, cluster, &what, &Subject::Cluster, stream)

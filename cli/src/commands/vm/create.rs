@@ -10,6 +10,7 @@ use super::{create_request, finish, finish_with, get, name_of, summary};
 use crate::args::{CreateArgs, VmCloneArgs};
 use crate::client::{Cluster, Machines};
 use crate::command_line::cluster_options;
+use crate::commands::disk::keys::require_encryption;
 use crate::commands::{Session, work};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{escape, ip_addresses};
@@ -24,7 +25,7 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     // would silently ignore the PC's hardware.
     let is_plain =
         draft.cloud_init.is_none() && draft.edit.is_none() && !draft.spec.options.hardware.is_pc();
-    if draft.new_disks().is_empty() && is_plain {
+    if draft.new_disks().is_empty() && is_plain && !draft.encrypt {
         let request = create_request(session, &cluster, &draft).await?;
         let request = v1::CreateVmRequest { start: args.start, ..request };
         let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name));
@@ -63,11 +64,13 @@ pub async fn provision(
     if let Some(warning) = draft.cloud_init.as_ref().and_then(seed_warning) {
         session.output.warning(&warning);
     }
+    require_encryption(cluster, draft.encrypt).await?;
     let request = v1::ProvisionRequest {
         vm: Some(create_request(session, cluster, &draft).await?),
         new_disks: draft.new_disks(),
         cloud_init: draft.cloud_init,
         edit: draft.edit,
+        encrypt: draft.encrypt,
         start,
         keep_running: true,
         detach,

@@ -5,6 +5,7 @@ use bellwether_proto::v1;
 use super::{finish_with, get, name_of};
 use crate::args::DiskMoveArgs;
 use crate::client::{Cluster, Machines};
+use crate::commands::disk::keys::require_encryption;
 use crate::commands::{Session, work};
 use crate::exit::{Failure, Subject};
 use crate::output::escape;
@@ -12,15 +13,17 @@ use crate::output::escape;
 pub async fn run(
     session: &Session<'_>,
     cluster: &Cluster,
-    DiskMoveArgs { vm, disk, all, to, keep_source, bandwidth }: DiskMoveArgs,
+    DiskMoveArgs { vm, disk, all, to, encrypt, keep_source, bandwidth }: DiskMoveArgs,
 ) -> Result<(), Failure> {
     let (what, subject) = (format!("move a disk of VM {vm}"), Subject::Vm(vm.clone()));
     let (disk, bytes_per_s) = (disk.unwrap_or_default(), bandwidth.unwrap_or(0));
+    require_encryption(cluster, encrypt).await?;
     let request = v1::MoveDiskRequest {
         vm,
         disk,
         all,
-        storage: to,
+        storage: to.unwrap_or_default(),
+        encrypt,
         keep_source,
         bytes_per_s,
         keep_running: true,

@@ -113,6 +113,10 @@ impl State {
         self.check_fits_somewhere(&spec)?;
         self.check_model(&spec)?;
         self.check_needs(&spec, Some(&hardware::changed(vm, waiting).spec))?;
+        // A VMM of an earlier release would take a hotplugged file for a plain one.
+        if next.has_encrypted_disk() && !vm.has_encrypted_disk() {
+            self.check_can_encrypt()?;
+        }
         drives::check_nvram(&spec)?;
         vm.check_stays_quarantined(&spec)?;
         self.check_disks_free(&spec)?;

@@ -100,6 +100,10 @@ impl State {
                     )));
                 }
                 let verb = if self.recovery.key.is_some() { "replaced" } else { "created" };
+                if self.version >= crate::version::ENCRYPTION {
+                    self.recovery.former_keys.extend(self.recovery.key.take());
+                    self.recovery.former_keys.retain(|former| *former != key);
+                }
                 (self.recovery.key, self.recovery.backup_at) = (Some(key), 0);
                 let text = format!("{by} {verb} the recovery key");
                 self.event(at, Level::Info, EventSubject::default(), text);

@@ -45,8 +45,10 @@ pub const KEY_BYTES: usize = 32;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Recovery {
-    /// Encrypts the configuration backups.
+    /// Encrypts the configuration backups, and wraps the keys of disks.
     pub key: Option<Secret>,
+    /// The replaced keys. A key file may still need one, for example after its storage was rolled back.
+    pub former_keys: Vec<Secret>,
     /// When the last backup under this key was written to the storage; 0 for never.
     pub backup_at: u64,
     /// Why the backup attempts since `backup_at` have failed.

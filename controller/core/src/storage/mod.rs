@@ -4,3 +4,4 @@ pub mod catalog;
 pub mod ceph;
 pub mod disk_move;
 pub mod disk_names;
+mod encryption;

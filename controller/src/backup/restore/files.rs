@@ -7,6 +7,7 @@ use bellwether_core::storage::catalog::{VolumeKind, check_name};
 use bellwether_core::vm::hardware::drives::{cd_in, take_cd};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{DiskBus, DiskSpec, Spec, VmSpec};
 use tonic::Status;
 
@@ -16,7 +17,7 @@ use crate::backup::record::{self, INITRD, KERNEL, WITHOUT_NICS, paths};
 use crate::base::agents;
 use crate::base::files::no_worker;
 use crate::scope::handler::AdminApi;
-use crate::storage::new_volumes::{self, NewVolumes};
+use crate::storage::new_volumes::{self, Keying, NewVolumes};
 use crate::tasks::{Step, Task};
 use crate::vms::lifecycle::possible_node;
 use crate::vms::provision::placeholder;
@@ -31,6 +32,7 @@ pub(super) struct File {
     /// The name of the file's volume at the time of the backup; empty if it is unknown.
     volume: String,
     is_writable: bool,
+    is_encrypted: bool,
     /// Whether the original file is used instead of a restored copy. For that, the original must still exist, be
     /// unchanged and have no writer.
     is_reused: bool,
@@ -45,6 +47,7 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
             storage: was.storage.clone(),
             volume: was.name.clone(),
             is_writable: !disk.read_only,
+            is_encrypted: is_encrypted(&disk.path),
             is_reused: disk.read_only && kind != VolumeKind::Seed,
         }
     });
@@ -55,6 +58,7 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
         storage: String::new(),
         volume: String::new(),
         is_writable: false,
+        is_encrypted: false,
         is_reused: true,
     });
     disks.chain(boot).collect()
@@ -161,6 +165,12 @@ impl AdminApi {
         let step = format!("restoring {}", vm.spec.name);
         task.progress.step(&step);
         let resumable = task.writes_resumably().await?;
+        // A backup may be older than the encryption of its VM.
+        let ids = [Ok(vm.id), backup.vm_id.parse()];
+        let is_vm_encrypted = ids
+            .iter()
+            .flatten()
+            .any(|id| self.controller.state().vms.get(id).is_some_and(Vm::has_encrypted_disk));
         let mut targets = Vec::new();
         for (index, file) in files.iter().enumerate() {
             if file.is_reused {
@@ -182,8 +192,17 @@ impl AdminApi {
             };
             let volume =
                 new_volumes::volume(file.kind, &name, storage, &format!("backup {}", backup.id));
+            let keying = if file.is_encrypted || file.is_writable {
+                Keying::new_if(file.is_encrypted || is_vm_encrypted)
+            } else {
+                Keying::Same(None)
+            };
             let target = new
-                .add(&file.name, new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec))
+                .add_with(
+                    &file.name,
+                    (new_volumes::for_vm(volume, vm, bytes), keying),
+                    Some(&vm.spec),
+                )
                 .await?
                 .file;
             *paths(&mut vm.spec)[index] = target.path.clone().into();

@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 
 use bellwether_core::State;
 use bellwether_core::dr::{ReplicaFile, ReplicaVm};
+use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::DiskSpec;
 use bellwether_types::{ClusterId, VmId};
@@ -21,6 +23,7 @@ use crate::base::agents::within;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
+use crate::storage::new_volumes::Keying;
 
 const DIRECTORY: &str = "replicas";
 /// The maximum number of files in one VM's replica, including removed disks that the journal still keeps. Without a
@@ -85,8 +88,9 @@ impl Layout<'_> {
             let is_replaced = origin != Some(&file.path);
             let may_write = |known: &ReplicaFile| {
                 let is_same_disk = file.slot.is_some() && !is_replaced;
-                !is_in_use(self.state, &known.path)
-                    || (is_same_disk && self.is_own_disk(described.id, &known.path))
+                let is_free = !is_in_use(self.state, &known.path)
+                    || (is_same_disk && self.is_own_disk(described.id, &known.path));
+                is_free && (is_encrypted(&known.path) || !is_encrypted(&file.path))
             };
             let known = if rest.get(&file.name).is_some_and(may_write) {
                 rest.remove(&file.name)
@@ -95,7 +99,10 @@ impl Layout<'_> {
             };
             let place = match known {
                 Some(known) => known,
-                None => self.new_file(described.id, &file.name, &self.storage_for(file)?, old)?,
+                None => self.keyed(
+                    self.new_file(described.id, &file.name, &self.storage_for(file)?, old)?,
+                    file,
+                )?,
             };
             let listed = sent.files.iter().find(|it| it.name == file.name);
             let bytes = listed.map_or(0, |it| it.bytes);
@@ -114,6 +121,22 @@ impl Layout<'_> {
         let networks =
             if self.state.version >= BY_ID { described.networks() } else { <_>::default() };
         Ok(ReplicaVm { name: sent.name.clone(), files, networks, ..ReplicaVm::default() })
+    }
+
+    /// Gives a new file a key of this site, if the owner encrypts the disk or its storage here does so by default.
+    fn keyed(&self, new: ReplicaFile, theirs: &File) -> Result<ReplicaFile, Status> {
+        if theirs.slot.is_none() && !is_encrypted(&theirs.path) {
+            return Ok(new);
+        }
+        let key = Keying::new_if(is_encrypted(&theirs.path)).key(
+            self.state,
+            &new.storage,
+            VolumeKind::Disk,
+        );
+        let key = key.map_err(|it| {
+            Status::failed_precondition(format!("at the recovery site, {}", it.message()))
+        })?;
+        Ok(ReplicaFile { path: key.map(|key| key.name(&new.path)).unwrap_or(new.path), ..new })
     }
 
     fn is_own_disk(&self, vm: VmId, path: &str) -> bool {

@@ -74,7 +74,7 @@ impl<'a> Receiving<'a> {
                 controller
                     .part::<Incoming>()
                     .note_newest(id, if base.has_point { at } else { Newest::Absent });
-                Ok(Some(Kind::Base(base)))
+                Ok(Some(Kind::Base(v1::ReplicaBase { keeps_encryption: true, ..base })))
             }
             Kind::Committed(point) => {
                 let at_ms = self.ended_ms.load(Ordering::Relaxed);

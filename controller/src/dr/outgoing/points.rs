@@ -114,6 +114,7 @@ impl Points<'_> {
         ending: Option<&Switch>,
     ) -> Result<bool, Status> {
         let stream = self.stream;
+        subjects.iter().try_for_each(|it| stream.check_encryption(&it.vm))?;
         let (comparisons, link_bytes) = {
             let figures = stream.flow.figures();
             (figures.comparisons_asked, figures.link.total)

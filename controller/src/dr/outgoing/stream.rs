@@ -2,10 +2,11 @@
 //! switchover's memory. If one fails, all end.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bellwether_core::Vm;
 use bellwether_core::dr::{DrChange, Replication};
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
@@ -46,6 +47,8 @@ pub struct Stream {
     /// The time from which a stall is measured: when the stream last made progress. While a frame waits for a bandwidth
     /// limit, it is the end of that wait.
     moved_ms: AtomicU64,
+    /// Whether the other site keeps encrypted disks encrypted. Release 0.2 does not.
+    keeps_encryption: AtomicBool,
 }
 
 /// Sends recovery points until a switchover has sent its final point. Returns the change that surrenders the VMs to the
@@ -66,6 +69,7 @@ pub async fn run(
         frames,
         awaited: Mutex::default(),
         moved_ms: AtomicU64::new(opened_ms),
+        keeps_encryption: AtomicBool::new(false),
     };
     let work = async {
         let (replies, base) = stream.open(queue).await?;
@@ -115,7 +119,18 @@ impl Stream {
         let mut figures = self.flow.figures();
         figures.has_point = Some(base.has_point);
         figures.point_ms = base.has_point.then(|| self.now_ms().saturating_sub(base.age_ms));
+        self.keeps_encryption.store(base.keeps_encryption, Ordering::Relaxed);
         Ok((replies, base.files))
+    }
+
+    pub fn check_encryption(&self, vm: &Vm) -> Result<(), Status> {
+        if !vm.has_encrypted_disk() || self.keeps_encryption.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "the other site has an earlier release, and would store the encrypted VM {} as plaintext; upgrade it",
+            vm.spec.name
+        )))
     }
 
     async fn receive(

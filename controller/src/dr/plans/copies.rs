@@ -8,6 +8,7 @@ use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
+use bellwether_types::encryption::KeyId;
 use futures::future::try_join_all;
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -22,7 +23,7 @@ use crate::base::commit::refusal;
 use crate::dr::jobs;
 use crate::dr::plans::Runs;
 use crate::scope::handler::AdminApi;
-use crate::storage::new_volumes::{self, NewVolumes};
+use crate::storage::new_volumes::{self, Keying, NewVolumes};
 use crate::tasks::Step;
 
 /// How many recovery points a test failover copies at once.
@@ -215,7 +216,10 @@ impl Run<'_> {
                     &cleanup::volume_source(test),
                 );
                 let role = format!("{}/{}", stored.vm_id, file.name);
-                let target = new.add(&role, volume, Some(&original.spec)).await?.file;
+                // The journal is applied to the copy as it is stored.
+                let keying = Keying::Same(file.file.as_ref().and_then(|it| KeyId::of(&it.path)));
+                let target =
+                    new.add_with(&role, (volume, keying), Some(&original.spec)).await?.file;
                 new.finished.insert(target.path.clone(), file.bytes);
                 paths.insert(file.name.clone(), target.path.clone());
                 targets.insert(role, target);

@@ -84,7 +84,7 @@ impl Plan {
         if !metadata.is_file() {
             return Err(refused(path, "it is a device, FIFO or socket; remove it or move it away"));
         }
-        let source = Source::open(path)?;
+        let source = Source::open_verbatim(path)?;
         self.total_bytes = self.total_bytes.saturating_add(source.bytes);
         let (needed_bytes, version) = (source.needed_bytes()?, version_of(&source.metadata));
         Ok(Kind::File { bytes: source.bytes, needed_bytes, version })

@@ -80,7 +80,9 @@ impl<'a> Copier<'a> {
         }
         let is_copying = || self.mirror.stage() == Stage::Copying;
         let (map, mut offset) = (DataMap::of(file, is_copying), 0);
-        while let Some(data) = data_from(&map, file, offset).filter(|data| *data < bytes) {
+        let header = self.source.codec().start();
+        let next = |offset| Some(data_from(&map, file, header + offset)? - header);
+        while let Some(data) = next(offset).filter(|data| *data < bytes) {
             let start = data - data % BLOCK_BYTES;
             offset = start + CHUNK_BYTES;
             self.copy(start..offset, true)?;
@@ -153,7 +155,7 @@ impl<'a> Copier<'a> {
         }
         self.mirror.unmark(&range);
         let data = &mut self.buffer.as_mut_slice()[..bytes as usize];
-        let read = self.source.file().read_exact_at(data, range.start);
+        let read = self.source.content().read_exact_at(data, range.start);
         read.map_err(|error| during("read the source", &error))?;
         let data = &self.buffer.as_slice()[..bytes as usize];
         let zeros = Vec::from_iter(data.chunks(BLOCK_BYTES as usize).map(is_zero));
@@ -162,9 +164,10 @@ impl<'a> Copier<'a> {
             let end = data.len().min(done + run.len() * BLOCK_BYTES as usize);
             let at = range.start + done as u64..range.start + end as u64;
             let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            if !(run[0] && (is_fresh || allocate(self.target.file(), hole, &at).is_ok())) {
+            let in_file = self.target.codec().to_file(&at);
+            if !(run[0] && (is_fresh || allocate(self.target.file(), hole, &in_file).is_ok())) {
                 self.reserve(at.end - at.start)?;
-                let written = self.target.file().write_all_at(&data[done..end], at.start);
+                let written = self.target.content().write_all_at(&data[done..end], at.start);
                 written.map_err(|error| during("write the target", &error))?;
                 self.unsynced_bytes += at.end - at.start;
             }

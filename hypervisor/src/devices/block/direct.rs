@@ -92,8 +92,8 @@ impl Block {
 
 fn execute(disk: &Disk, access: &mut Access<'_>) -> io::Result<()> {
     match access {
-        Access::Read(offset, data) => disk.file().read_exact_at(data, *offset),
-        Access::Write(offset, data) => disk.file().write_all_at(data, *offset),
+        Access::Read(offset, data) => disk.content().read_exact_at(data, *offset),
+        Access::Write(offset, data) => disk.content().write_all_at(data, *offset),
         Access::Flush => Ok(disk.synced(disk.file().sync_data())?),
     }
 }

@@ -1,5 +1,5 @@
 //! An open disk. Sector n of a raw disk is at byte offset `512 * n` of a file or block device. qcow2 images are
-//! read-only (ADR 0026).
+//! read-only (ADR 0026). In an encrypted file, the sectors follow the LUKS header (ADR 0061).
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -15,8 +15,10 @@ use bellwether_broker::host::sector_bytes;
 use bellwether_broker::is_jailed;
 use bellwether_claim::DiskLock;
 use bellwether_image::{ImageError, Qcow2, other_format};
+use bellwether_luks::{Codec, Content};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Tracker;
+use bellwether_types::encryption::disk_bytes;
 pub use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::vm::{DiskBus, DiskSpec, LARGE_SECTOR_BYTES, SECOND_CD_SERIAL};
 use bellwether_types::{Discard, DiskFormat};
@@ -110,6 +112,7 @@ pub struct Disk {
     may_be_cephfs: bool,
     /// The qcow2 mapping, or `None` for a raw disk.
     image: Option<Qcow2>,
+    codec: Codec,
     /// The current size, which a resize can change.
     sectors: AtomicU64,
     /// The sector size that the guest is told. Requests count in units of 512 bytes regardless.
@@ -156,6 +159,7 @@ impl Disk {
         let caching = if is_nfs || may_be_cephfs { Caching::None } else { caching };
         let flags = if caching == Caching::None { libc::O_DSYNC } else { 0 };
         let file = open_again(&for_syncs, spec, flags).map_err(failed)?;
+        let codec = Codec::open(&path, &file).map_err(failed)?;
         let image = match spec.format {
             DiskFormat::Raw => None,
             DiskFormat::Qcow2 => Some(open_image(&file, &path)?),
@@ -189,6 +193,7 @@ impl Disk {
             for_syncs,
             may_be_cephfs,
             image,
+            codec,
             sectors: AtomicU64::new(bytes / SECTOR_BYTES),
             sector_bytes: SECTOR_BYTES,
             read_only: spec.read_only,
@@ -286,13 +291,13 @@ impl Disk {
     fn sector_at(&self, offset: u64) -> io::Result<AlignedBuf> {
         let mut start = AlignedBuf::new(self.sector_bytes as usize);
         match &self.image {
-            None => self.file.read_exact_at(start.as_mut_slice(), offset)?,
+            None => self.content().read_exact_at(start.as_mut_slice(), offset)?,
             Some(image) => image.read_exact_at(start.as_mut_slice(), offset)?,
         }
         Ok(start)
     }
 
-    /// Reads through the host's page cache. A short read is not an error.
+    /// Reads stored bytes through the host's page cache, without decrypting them. A short read is not an error.
     pub fn read_at(&self, into: &mut [u8], offset: u64) -> io::Result<usize> {
         match &self.image {
             None => self.file.read_at(into, offset),
@@ -322,7 +327,16 @@ impl Disk {
         &self.file
     }
 
-    /// Whether disk offsets equal file offsets.
+    pub fn codec(&self) -> &Codec {
+        &self.codec
+    }
+
+    /// A raw disk as the guest sees it.
+    pub fn content(&self) -> Content<'_> {
+        self.codec.content(&self.file)
+    }
+
+    /// Whether the file holds the sectors in their order.
     pub fn is_raw(&self) -> bool {
         self.image.is_none()
     }
@@ -383,7 +397,11 @@ impl Disk {
         let path = || self.path.clone();
         let failed = |source| DiskError::Open { path: path(), access: "growing", source };
         if !self.is_device() {
-            bellwether_broker::fs::set_len(&self.file, bytes).map_err(failed)?;
+            bellwether_broker::fs::set_len(&self.file, self.codec.file_bytes(bytes))
+                .map_err(failed)?;
+            if self.sectors() == 0 {
+                self.codec.write_header(&self.file).map_err(failed)?;
+            }
             // This sync may be the only one to see a write-back error, so record its result.
             self.synced(self.for_syncs.sync_all())
                 .map_err(|error| failed(io::Error::other(error)))?;
@@ -439,7 +457,7 @@ impl Disk {
             preserved.save(&self.file, range);
         }
         if let Some(old) = &*self.old.read().unwrap_or_else(PoisonError::into_inner) {
-            old.save(&self.file, range);
+            old.save(&self.file, &self.codec.to_file(range));
         }
     }
 
@@ -537,5 +555,5 @@ fn size_of(file: &File, path: &Path, access: &'static str) -> Result<u64, DiskEr
     if !metadata.is_file() {
         return Err(DiskError::Kind { path: path.to_path_buf() });
     }
-    Ok(metadata.len())
+    Ok(disk_bytes(path, metadata.len()))
 }

@@ -119,7 +119,8 @@ impl<'a> Executor<'a> {
         loop {
             job.step = match job.step {
                 Step::Allocate(how) => {
-                    return Next::Submit(Io::Allocate { how, range: job.range.clone() });
+                    let range = self.shared.disk.codec().to_file(&job.range);
+                    return Next::Submit(Io::Allocate { how, range });
                 }
                 Step::Transfer if job.done < job.len() => match self.part(job) {
                     Some(io) => return Next::Submit(io),
@@ -137,7 +138,8 @@ impl<'a> Executor<'a> {
     fn part(&mut self, job: &Job) -> Option<Io> {
         let offset = job.range.start + job.done;
         let len = (job.range.end - offset).min(PART_BYTES) as usize;
-        let mut part = Part { offset, len, buffer: self.buffers.lend(len) };
+        let codec = self.shared.disk.codec();
+        let mut part = Part { offset: codec.start() + offset, len, buffer: self.buffers.lend(len) };
         if let RequestKind::Read { .. } = job.request.kind {
             return Some(Io::Read(part));
         }
@@ -154,17 +156,24 @@ impl<'a> Executor<'a> {
         } else {
             bytes.fill(0);
         }
+        codec.encrypt(offset, bytes);
         Some(Io::Write(part))
     }
 
     /// Processes the result of a submission.
-    pub fn done(&mut self, job: &mut Job, io: Io, outcome: io::Result<usize>) -> Result<(), Fault> {
+    pub fn done(
+        &mut self,
+        job: &mut Job,
+        mut io: Io,
+        outcome: io::Result<usize>,
+    ) -> Result<(), Fault> {
+        let offset = job.range.start + job.done;
         match (&io, self.shared.disk.mirror()) {
-            (Io::Write(part), Some(it)) => it.mark(&(part.offset..part.offset + part.len as u64)),
-            (Io::Allocate { range, .. }, Some(it)) => it.mark(range),
+            (Io::Write(part), Some(it)) => it.mark(&(offset..offset + part.len as u64)),
+            (Io::Allocate { .. }, Some(it)) => it.mark(&job.range),
             _ => {}
         }
-        let outcome = match outcome.and_then(|moved| self.take_in(job, &io, moved)) {
+        let outcome = match outcome.and_then(|moved| self.take_in(job, &mut io, moved)) {
             // `fallocate` is unsupported, at least for this range. Fall back to writing zeroes, or ignore a discard.
             Err(error) if job.is_allocating() && cannot_allocate(&error) => {
                 let is_advice = matches!(job.request.kind, RequestKind::Discard { .. });
@@ -187,7 +196,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    fn take_in(&mut self, job: &mut Job, io: &Io, moved: usize) -> io::Result<()> {
+    fn take_in(&mut self, job: &mut Job, io: &mut Io, moved: usize) -> io::Result<()> {
         // A short transfer is not an error. The next part continues at the last sector boundary.
         let moved = moved - moved % SECTOR_BYTES as usize;
         match io {
@@ -195,6 +204,8 @@ impl<'a> Executor<'a> {
                 return Err(io::Error::other("the disk image is shorter than when it was opened"));
             }
             Io::Read(part) => {
+                let codec = self.shared.disk.codec();
+                codec.decrypt(job.range.start + job.done, &mut part.bytes_mut()[..moved]);
                 let memory = &self.shared.memory;
                 let copied = each_piece(&job.request.data, job.done, moved, |place, address| {
                     memory.write_slice(&part.bytes()[place], address).is_ok()
@@ -298,7 +309,7 @@ impl Job {
             _ => "a write",
         };
         let (len, offset) = match io {
-            Io::Read(part) | Io::Write(part) => (part.len as u64, part.offset),
+            Io::Read(part) | Io::Write(part) => (part.len as u64, self.range.start + self.done),
             Io::Allocate { .. } => (self.len(), self.range.start),
         };
         format!("{what} of {len} bytes at byte {offset}")

@@ -120,7 +120,7 @@ impl Filling {
             }
             let aligned = &mut buffer.as_mut_slice()[..data.len()];
             aligned.copy_from_slice(data);
-            disk.file().write_all_at(aligned, *offset)?;
+            disk.content().write_all_at(aligned, *offset)?;
         }
         disk.sync()?;
         if !gate.may_submit(IGNORED_HOLD) {

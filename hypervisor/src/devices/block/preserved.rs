@@ -12,6 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_broker::fs::fallocate;
+use bellwether_luks::Codec;
 use bellwether_statefile::{AlignedBuf, SpaceReserve};
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
 use rustix::fs::FallocateFlags;
@@ -26,8 +27,9 @@ const BITS_MAX: u64 = 1 << 24;
 pub struct Preserved {
     /// The disk's size at the preserved instant.
     bytes: u64,
-    /// The scratch file. It holds each copied block at the same offset as the disk does.
+    /// The scratch file. It holds each copied block at the same offset as the disk does, and does not decrypt it.
     scratch: File,
+    codec: Codec,
     room: SpaceReserve,
     budget: Arc<Budget>,
     blocks: Mutex<Blocks>,
@@ -57,9 +59,14 @@ impl Preserved {
             bytes,
             room: SpaceReserve::of(&scratch),
             scratch,
+            codec: Codec::default(),
             budget,
             blocks: Mutex::new(blocks),
         })
+    }
+
+    pub fn with_codec(self, codec: Codec) -> Self {
+        Self { codec, ..self }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -88,7 +95,7 @@ impl Preserved {
     fn copy(&self, disk: &File, blocks: &mut Blocks, run: &Range<u64>) -> io::Result<()> {
         let bytes = run.end - run.start;
         let data = &mut blocks.buffer.as_mut_slice()[..bytes as usize];
-        disk.read_exact_at(data, run.start)?;
+        disk.read_exact_at(data, self.codec.start() + run.start)?;
         self.budget.take(bytes)?;
         if !is_zero(data) {
             self.room.take(&self.scratch, bytes)?;
@@ -111,7 +118,7 @@ impl Preserved {
 
     /// Reads whole blocks as they were at the preserved instant. `into` must be aligned for direct I/O.
     pub fn read(&self, disk: &File, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        disk.read_exact_at(into, offset)?;
+        disk.read_exact_at(into, self.codec.start() + offset)?;
         // Look for changed blocks only after the read. A block is marked as changed before the guest's write to it
         // begins. So if the read saw any new data, that block is marked by now.
         let changed: Vec<_> = {
@@ -131,6 +138,7 @@ impl Preserved {
                 ));
             }
         }
+        self.codec.decrypt(offset, into);
         Ok(())
     }
 

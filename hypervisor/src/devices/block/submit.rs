@@ -31,7 +31,7 @@ use crate::kvm::kick::borrow_event;
 /// The maximum number of requests in flight, enough to keep any storage busy. The others wait in their queue.
 pub const REQUESTS_MAX: usize = 64;
 
-/// A range of the disk, and the bounce buffer for its data.
+/// A range of the disk's file, and the bounce buffer for its data.
 pub struct Part {
     pub offset: u64,
     pub len: usize,

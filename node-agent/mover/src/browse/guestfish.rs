@@ -48,10 +48,11 @@ pub fn start_before_jail() {
 impl Guestfish {
     fn start(wrapper: &[&str]) -> io::Result<(Self, UnixListener)> {
         let private = fs::Permissions::from_mode(0o700);
+        // In memory, because the appliance replays journals into a plaintext overlay here.
         let directory = tempfile::Builder::new()
             .prefix("bellwether-files-")
             .permissions(private)
-            .tempdir_in("/tmp")?;
+            .tempdir_in("/dev/shm")?;
         let (home, socket) = (directory.path(), directory.path().join(SOCKET));
         let listener = UnixListener::bind(&socket)?;
         let mut command = Command::new("env");

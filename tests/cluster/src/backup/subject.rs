@@ -60,7 +60,7 @@ impl Subject {
     }
 
     pub fn read(&self) -> Result<Vec<u8>> {
-        fs::read(&self.disk).with_context(|| format!("read {}", self.disk.display()))
+        crate::encryption::read_disk(&self.disk)
     }
 
     /// Waits until the guest has opened the guest agent's port, and then until it writes to its disk. Only console

@@ -13,6 +13,7 @@ use bellwether_proto::v1::recovery_plans_client::RecoveryPlansClient;
 use tonic::transport::Channel;
 
 use crate::backup::{JOURNAL_BYTES, SOON, Site, Subject, files_below};
+use crate::encryption::read_disk;
 use crate::journal::Journal;
 use crate::lines::Line;
 use crate::wan::{Shape, Wan};
@@ -148,7 +149,7 @@ impl Pair {
         watch.verifies_again(SOON).await?;
         let is_record = |line: &Line| matches!(line, Line::Journal(_));
         let record = watch.await_line_since(watch.mark(), "a new record", SOON, is_record).await?;
-        let journal = Journal::scan(&self.disk(site, name).await?)?;
+        let journal = Journal::of(&read_disk(&self.disk(site, name).await?)?);
         let is_whole = matches!(record.line, Line::Journal(newest) if journal.lost(newest) == 0);
         ensure!(is_whole, "broken promise: the journal lacks the records {:?}", journal.holes);
         subject.noticed_nothing()

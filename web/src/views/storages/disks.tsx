@@ -7,6 +7,7 @@ import { can, poolsWith } from '../../state/session';
 import { startWork } from '../../state/work';
 import {
   Card,
+  Checkbox,
   Empty,
   FormDialog,
   Loaded,
@@ -22,6 +23,7 @@ import {
 import { dialogItem, rowMenu } from '../shared/actions';
 import { NameField, StorageField, usePools } from '../shared/fields';
 import { Links, Paged, vmLink } from '../shared/lists';
+import { keyExport } from './encryption';
 import { deletion, storageLink, useVolumes, VolumeName, type Volume } from './volumes';
 
 /** A size in GiB as whole sectors. */
@@ -54,6 +56,7 @@ function DiskTable({ disks, empty }: { disks: Volume[]; empty: ComponentChildren
   const actions = (disk: Volume) => [
     can('volume.manage', disk.pool) && disk.state === 'ready' && dialogItem('Grow', 'plus', <Grow disk={disk} />),
     can('volume.manage', disk.pool) && disk.state === 'ready' && dialogItem('Rename', 'edit', <Rename disk={disk} />),
+    keyExport(disk),
     deletion(disk, `The disk and its ${bytes(disk.bytes)} of data are deleted permanently.`),
   ];
   return (
@@ -89,6 +92,7 @@ export function CreateDisk({ storage = '' }: { storage?: string }) {
     storage,
     gib: 0,
     image: '',
+    encrypt: false,
     pool: everywhere ? '' : (granted[0] ?? ''),
   });
   const images = useVolumes('image').data?.filter((it) => it.state === 'ready') ?? [];
@@ -114,8 +118,7 @@ export function CreateDisk({ storage = '' }: { storage?: string }) {
       </div>
       <div class="fields">
         <StorageField pool={values.pool} {...bind('storage')} />
-        {all.length > 0 && <SelectField label="Pool" options={pools} {...bind('pool')} />}
-      </div>
+        {all.length > 0 && <SelectField label="Pool" options={pools} {...bind('pool')} />}</div><Checkbox label="Encrypt it" {...bind('encrypt')} />
     </FormDialog>
   );
 }

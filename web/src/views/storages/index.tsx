@@ -26,6 +26,7 @@ import { AddButton, confirmItem, rowMenu } from '../shared/actions';
 import { NameField } from '../shared/fields';
 import { Ceph } from './ceph';
 import { Disks, CreateDisk } from './disks';
+import { DiskKeys, encryptionDefault } from './encryption';
 import { Exports } from './exports';
 
 type Storage = Schema<'Storage'>;
@@ -55,6 +56,7 @@ export default function Storages() {
   }
   const actions = (
     <>
+      {can('storage.manage') && <Button onClick={() => openDialog(<DiskKeys />)}>Check disk keys</Button>}
       {can('storage.manage') && <Button onClick={() => openDialog(<AddStorage edited={edited} />)}>Add storage</Button>}
       <AddButton allowed={canAnywhere('volume.manage')} dialog={<CreateDisk />}>
         Create disk
@@ -93,10 +95,11 @@ function List({ storages, edited }: { storages: Storage[]; edited: () => void })
         { title: 'Status', cell: (it) => <Health storage={it} /> },
         { title: 'Used', cell: (it) => it.total_bytes > 0 && <Space storage={it} /> },
         { title: 'Provisioned', kind: 'number', cell: (it) => bytes(it.provisioned_bytes) },
+        { title: 'New disks', cell: (it) => (it.encrypt ? 'Encrypted' : 'Plain') },
         { title: 'Path', kind: 'text', cell: (it) => <span class="mono">{it.path}</span> },
         rowMenu(
           (it: Storage) => it.name,
-          (it) => [removal(it, edited)],
+          (it) => [encryptionDefault(it, edited), removal(it, edited)],
         ),
       ]}
     />
@@ -145,7 +148,7 @@ function Detail({ storage, edited }: { storage: Storage; edited: () => void }) {
       <AddButton allowed={can('volume.manage')} dialog={<CreateDisk storage={storage.name} />}>
         Create disk
       </AddButton>
-      <Menu label="More actions" items={[removal(storage, edited)]} />
+      <Menu label="More actions" items={[encryptionDefault(storage, edited), removal(storage, edited)]} />
     </>
   );
   return (

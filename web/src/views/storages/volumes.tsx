@@ -5,7 +5,7 @@ import { allPages } from '../../parts/paging';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
-import { Badge } from '../../ui';
+import { Badge, Tag } from '../../ui';
 import { confirmItem } from '../shared/actions';
 
 export type Volume = Schema<'Volume'>;
@@ -16,10 +16,10 @@ export function useVolumes(kind: 'disk' | 'image' | 'export') {
   return useQuery(canAnywhere('vm.view') && load, [kind]);
 }
 
-export function VolumeName({ volume: { name, state } }: { volume: Volume }) {
+export function VolumeName({ volume: { name, state, encrypted } }: { volume: Volume }) {
   return (
     <>
-      <span class="strong">{name}</span> {state !== 'ready' && <Badge tone="busy">{sentence(state)}</Badge>}
+      <span class="strong">{name}</span> {state !== 'ready' && <Badge tone="busy">{sentence(state)}</Badge>}{encrypted && <Tag>Encrypted</Tag>}
     </>
   );
 }

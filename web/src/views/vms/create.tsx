@@ -53,6 +53,7 @@ const BLANK = {
   firmware: 'bios' as Hardware['firmware'],
   display: 'none' as Hardware['display'],
   emulated: false,
+  encrypt: false,
   start: true,
   user: '',
   ssh_keys: '',
@@ -108,6 +109,7 @@ function request(values: Values, { networks, images }: Resources): Schema<'Provi
     new_disks: [{ image: from_cd ? '' : image, storage, bytes: values.disk_gib * GIB }],
     cloud_init: from_cd ? undefined : cloud_init,
     edit: { description },
+    encrypt: values.encrypt,
     start: values.start,
   };
 }
@@ -210,6 +212,7 @@ function CreateForm({ all }: { all: Resources }) {
           <Checkbox label="SATA disk and e1000 NIC" hint="For guests without virtio drivers." {...bind('emulated')} />
         </>
       )}
+      <Checkbox label="Encrypt its disks" hint="The cluster needs a recovery key." {...bind('encrypt')} />
       {!values.from_cd && <CloudInit bind={bind} />}
       {can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
     </FormDialog>

@@ -3,10 +3,14 @@ import type { Schema, Vm } from '../../api/types';
 import { bytes, GIB } from '../../format';
 import { nameOf } from '../../parts/names';
 import { useQuery } from '../../state/query';
+import { path } from '../../state/router';
 import { can } from '../../state/session';
+import { toastWarnings } from '../../state/toasts';
+import { startWork } from '../../state/work';
 import {
   Button,
   Card,
+  Checkbox,
   Confirm,
   Empty,
   FormDialog,
@@ -45,7 +49,7 @@ export function Disks({ seen }: { seen: Seen }) {
   const volume = (disk: Disk) => managed?.find((it) => it.path === disk.path);
   const editable = can('vm.edit', vm.pool);
   const add = editable && (
-    <Button small icon="plus" onClick={() => openDialog(<AddDisk seen={seen} />)}>
+    <Button small icon="plus" onClick={() => openDialog(<AddDisk seen={seen} encrypt={!!managed?.some((it) => it.encrypted)} />)}>
       Add disk
     </Button>
   );
@@ -62,6 +66,7 @@ export function Disks({ seen }: { seen: Seen }) {
           { title: 'Storage', cell: (disk) => volume(disk)?.storage },
           { title: 'Bus', cell: (disk) => (disk.bus === 'sata' ? 'SATA' : 'virtio') },
           { title: 'Access', cell: (disk) => (disk.read_only ? 'Read only' : 'Read and write') },
+          { title: 'Encrypted', cell: (disk) => volume(disk)?.encrypted && 'Yes' },
           { title: 'Limits', cell: limits },
           editable && {
             title: 'Actions',
@@ -97,6 +102,7 @@ function DiskMenu({ seen, disk, volume }: { seen: Seen; disk: Disk; volume: Volu
             onSelect: () => openDialog(<Grow volume={volume} />),
           },
         { label: 'Set limits…', onSelect: () => openDialog(<Limits seen={seen} disk={disk} />) },
+        can('storage.manage') && !disk.read_only && { label: 'Move or encrypt…', onSelect: () => openDialog(<Move vm={seen.vm} disk={disk} />) },
         { label: 'Detach…', danger: true, onSelect: detach },
       ]}
     />
@@ -121,6 +127,27 @@ function Grow({ volume: { name, bytes: size } }: { volume: Volume }) {
   );
 }
 
+function Move({ vm, disk }: { vm: Vm; disk: Disk }) {
+  const resources = useResources().data;
+  const { values, bind } = useForm({ storage: '', encrypt: false, all: false, keep_source: false, mib_s: 0 });
+  const { mib_s, ...rest } = values;
+  const body = { ...rest, disk: values.all ? '' : disk.path, bytes_per_s: mib_s * 2 ** 20 };
+  const title = `Move or encrypt ${diskName(vm, disk)}`;
+  const move = () => startWork<Schema<'WorkProgress'>>(title, { route: path`/vms/${vm.id}/move-disk`, body }, { then: (it) => toastWarnings(it.move_notes) });
+  return (
+    <FormDialog title={title} action="Start" disabled={!values.storage && !values.encrypt} onSubmit={move}>
+      <div class="fields">
+        <SelectField label="Storage" options={[['', 'The same'], ...(resources ? within(resources, vm.pool).storages : [])]} {...bind('storage')} />
+        <NumberField label="Limit (MiB/s)" placeholder="No limit" {...bind('mib_s')} />
+      </div>
+      <Checkbox label="Encrypt it" hint="Older copies stay plain, and are listed at the end." {...bind('encrypt')} />
+      <Checkbox label="Include the VM's other disks and its NVRAM" {...bind('all')} />
+      <Checkbox label="Keep the source as an unattached disk" {...bind('keep_source')} />
+      <p>A running VM keeps running.</p>
+    </FormDialog>
+  );
+}
+
 function Limits({ seen, disk }: { seen: Seen; disk: Disk }) {
   const { values, bind } = useForm({ mib_s: disk.mib_s, iops: disk.iops });
   const save = () => changeHardware(seen, { set_disks: [{ ...disk, ...values }] });
@@ -134,19 +161,19 @@ function Limits({ seen, disk }: { seen: Seen; disk: Disk }) {
   );
 }
 
-function AddDisk({ seen }: { seen: Seen }) {
+function AddDisk({ seen, encrypt }: { seen: Seen; encrypt: boolean }) {
   const { vm } = seen;
   const resources = useResources().data;
   const unused = useQuery(async () =>
     (await volumes('disk')).filter((it) => it.used_by.length === 0 && it.pool === vm.pool),
   );
-  const { values, set, bind } = useForm({ path: '', name: `${nameOf(vm)}-data`, gib: 10, storage: '' });
+  const { values, set, bind } = useForm({ path: '', name: `${nameOf(vm)}-data`, gib: 10, storage: '', encrypt });
   const storages = resources ? within(resources, vm.pool).storages : [];
   const storage = pick(values.storage, storages);
   const mayCreate = can('volume.manage', vm.pool);
 
   const create = async () => {
-    const body = { name: values.name, bytes: values.gib * GIB, storage, pool: vm.pool, keep_running: true };
+    const body = { name: values.name, bytes: values.gib * GIB, storage, pool: vm.pool, encrypt: values.encrypt, keep_running: true };
     const path = (await ok(api.POST('/disks', { body }))).volume?.path ?? '';
     // If attaching fails, the next attempt uses this disk.
     set({ path });
@@ -173,8 +200,7 @@ function AddDisk({ seen }: { seen: Seen }) {
           <TextField label="Name" required {...bind('name')} />
           <div class="fields">
             <NumberField label="Size (GiB)" required min={1} {...bind('gib')} />
-            <SelectField label="Storage" options={storages} {...bind('storage')} value={storage} />
-          </div>
+            <SelectField label="Storage" options={storages} {...bind('storage')} value={storage} /></div><Checkbox label="Encrypt it" {...bind('encrypt')} />
         </>
       )}
     </FormDialog>

@@ -20,6 +20,7 @@ impl State {
         match change {
             To::AddStorage { name, storage } => self.add_storage(at, name, storage),
             To::RemoveStorage { name } => self.remove_storage(at, &name),
+            To::SetEncryption { name, encrypt } => self.set_encryption(at, name, encrypt),
             To::NoteSpace { name, free_bytes, total_bytes } => {
                 self.note_space(at, name, free_bytes, total_bytes)
             }
@@ -110,6 +111,7 @@ impl State {
         }
         self.catalog.storages.remove(name);
         self.catalog.low_on_space.remove(name);
+        self.catalog.encrypting.remove(name);
         self.done(at, format!("storage {name} was removed"))
     }
 

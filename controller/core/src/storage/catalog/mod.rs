@@ -39,6 +39,8 @@ pub struct Catalog {
     pub storages: BTreeMap<String, Storage>,
     /// The storages that an event has reported as nearly full.
     pub low_on_space: BTreeSet<String>,
+    /// The storages whose new disks and replicas are encrypted.
+    pub encrypting: BTreeSet<String>,
     /// The volumes, by path.
     pub volumes: BTreeMap<String, Volume>,
     /// The networks, by name.
@@ -160,6 +162,10 @@ pub enum CatalogChange {
     },
     RemoveStorage {
         name: String,
+    },
+    SetEncryption {
+        name: String,
+        encrypt: bool,
     },
     NoteSpace {
         name: String,

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::size::describe;
 use bellwether_types::{TaskId, VmId};
 
@@ -128,7 +129,12 @@ impl State {
             _ => "the source is not a managed disk, and was left in place".to_owned(),
         };
         let storage = self.storage_of(Path::new(&disk.to));
-        format!("disk {} of VM {vm} was moved to storage {storage}; {outcome}", disk.from)
+        let verb = if is_encrypted(&disk.to) && !is_encrypted(&disk.from) {
+            "encrypted on"
+        } else {
+            "moved to"
+        };
+        format!("disk {} of VM {vm} was {verb} storage {storage}; {outcome}", disk.from)
     }
 
     fn discard_targets(&mut self, disks: &[Relocation]) {

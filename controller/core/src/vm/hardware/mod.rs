@@ -546,7 +546,7 @@ impl Vm {
     }
 
     /// All disks that the VM has or will have, and those that it keeps if a checkpoint restore is undone.
-    pub(crate) fn all_disks(&self) -> impl Iterator<Item = &DiskSpec> {
+    pub fn all_disks(&self) -> impl Iterator<Item = &DiskSpec> {
         let coming = self.changes.iter().filter_map(HardwareChange::disk);
         let before = self.untouched.iter().flat_map(|spec| &spec.disks);
         self.spec.disks.iter().chain(coming).chain(before)

@@ -3,9 +3,10 @@
 use std::fmt;
 
 use bellwether_types::capability::{
-    HYPERV, MACHINE_PC_1, MACHINE_REVISION_2, NETWORK_BOOT, PC_HARDWARE, REVISED_HARDWARE,
-    SECURE_BOOT, TPM, UEFI, VGA_BIOS,
+    DISK_KEYS, HYPERV, LUKS, MACHINE_PC_1, MACHINE_REVISION_2, NETWORK_BOOT, PC_HARDWARE,
+    REVISED_HARDWARE, SECURE_BOOT, TPM, UEFI, VGA_BIOS,
 };
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{BootDevice, Display, Firmware, Revision, Spec};
 
 use crate::command::Rejection;
@@ -23,6 +24,7 @@ const NAMED_MAX: usize = 8;
 pub enum Need {
     Pc,
     Revision,
+    Encryption,
     SecureBoot,
     Tpm,
     Hyperv,
@@ -37,6 +39,7 @@ impl Need {
         match self {
             Self::Pc => has(MACHINE_PC_1) && has(PC_HARDWARE),
             Self::Revision => has(MACHINE_REVISION_2) && has(REVISED_HARDWARE),
+            Self::Encryption => has(LUKS) && has(DISK_KEYS),
             Self::SecureBoot => has(SECURE_BOOT),
             Self::Tpm => has(TPM),
             Self::Hyperv => has(HYPERV),
@@ -52,7 +55,8 @@ impl fmt::Display for Need {
         f.write_str(match self {
             Self::Pc => "lacks the machine type pc-1; upgrade it",
             Self::Revision => "lacks revision 2 of the machine types; upgrade it",
-            Self::SecureBoot => {
+            Self::Encryption => "cannot open encrypted disks; upgrade it",
+Self::SecureBoot => {
                 "has no firmware that enforces Secure Boot; install ovmf, and copy OVMF_CODE_4M.fd from Debian \
                  12's package ovmf to /usr/local/share/bellwether/OVMF there, or give `--secure-boot=off`"
             }
@@ -79,6 +83,7 @@ pub fn needs(spec: &Spec, boots: bool) -> impl Iterator<Item = Need> + use<> {
     let all = [
         (Need::Pc, hardware.is_pc()),
         (Need::Revision, spec.is_revised()),
+        (Need::Encryption, spec.disks.iter().any(|disk| is_encrypted(&disk.path))),
         (Need::Tpm, hardware.tpm),
         (Need::Hyperv, hardware.hyperv),
         (Need::Uefi, takes_ovmf && !spec.ext.secure_boot),
@@ -145,7 +150,11 @@ impl State {
     /// about one such VM.
     pub fn unmet_needs(&self) -> Vec<(String, String)> {
         let newest = self.newest_revision();
-        let may_lack = |it: &&Spec| it.options.hardware.is_pc() || it.ext.revision > newest;
+        let may_lack = |it: &&Spec| {
+            it.options.hardware.is_pc()
+                || it.ext.revision > newest
+                || it.disks.iter().any(|disk| is_encrypted(&disk.path))
+        };
         let mut found = std::collections::BTreeMap::new();
         for spec in self.vms.values().map(|vm| &vm.spec).filter(may_lack) {
             for node in self.known_owners(spec) {

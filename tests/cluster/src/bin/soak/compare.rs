@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::encryption::read_disk;
 use serde_json::{Value, json};
 
 use crate::model::{Contents, Disk, Key, Model, Nic, Vm};
@@ -33,7 +34,7 @@ pub fn text(value: &Value) -> &str {
 }
 
 pub fn read(path: &str) -> Result<Contents> {
-    Ok(Contents::of(&std::fs::read(path).with_context(|| format!("read {path}"))?))
+    Ok(Contents::of(&read_disk(path.as_ref())?))
 }
 
 pub fn same<T: PartialEq + Debug>(what: &str, expected: T, found: T) -> Result<()> {
@@ -258,6 +259,9 @@ fn compare_disk(disk: &mut Disk, volume: &Value) -> Result<()> {
     same("size of the file", disk.contents.bytes, contents.bytes)?;
     agree("hash of the bytes", &mut disk.contents.hash, contents.hash.unwrap_or_default())?;
     same("size in `disk list`", Some(contents.bytes), volume["bytes"].as_u64())?;
+    let is_encrypted = volume["encrypted"] == true;
+    ensure!(is_encrypted || !disk.is_encrypted, "broken promise: the disk has become plain");
+    disk.is_encrypted = is_encrypted;
     agree("path", &mut disk.path, text(&volume["path"]).to_owned())?;
     agree("name", &mut disk.name, text(&volume["name"]).to_owned())?;
     agree("storage", &mut disk.storage, text(&volume["storage"]).to_owned())

@@ -80,6 +80,8 @@ pub struct Disk {
     pub limits: Limits,
     /// Whether the disk came from a quarantined VM. Attaching such a disk quarantines the VM that receives it.
     pub is_quarantined: bool,
+    /// Once this is set, the disk and its copies must stay encrypted.
+    pub is_encrypted: bool,
 }
 
 /// A disk's I/O limits; 0 means no limit.
@@ -317,7 +319,11 @@ impl Disk {
 
     /// Returns a copy of the disk. The copy has no identifier in the model ([`Key`]) yet.
     pub fn copy(&self) -> Self {
-        Self { limits: self.limits, ..Self::new(None, self.contents) }
+        Self {
+            limits: self.limits,
+            is_encrypted: self.is_encrypted,
+            ..Self::new(None, self.contents)
+        }
     }
 
     pub fn move_to(&mut self, storage: &str) {

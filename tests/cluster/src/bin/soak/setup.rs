@@ -12,7 +12,6 @@ use bellwether_cluster_tests::torture::Rng;
 use bellwether_cluster_tests::wan::Shape;
 
 use crate::Cli;
-use crate::compare::text;
 use crate::driver::{Scope, Soak};
 use crate::model::{BLOCK_BYTES, Contents, MIB, Model};
 use crate::release::{Release, V0_3};
@@ -21,8 +20,6 @@ pub const STORAGES: [&str; 2] = ["default", "fast"];
 /// The images that both sites always have.
 pub const BASE_IMAGE: &str = "base";
 pub const CD_IMAGE: &str = "cd";
-/// The file with a site's recovery key.
-pub const RECOVERY_KEY: &str = "recovery.key";
 /// The directory whose files the nodes can import by URL.
 pub const SERVED: &str = "served";
 
@@ -79,8 +76,7 @@ impl Soak {
             .await?;
         let cluster = &self.pair.sites[site];
         cluster.add_repository("main", &cluster.repository()).await?;
-        let key = self.command(site, "cluster recovery-key").await?;
-        self.write_file(site, RECOVERY_KEY, text(&key["recovery_key"]))?;
+        cluster.new_recovery_key().await?;
         // Disable the quarantine of nodes, which this test's frequent kills would otherwise trigger.
         self.command(site, "cluster set --quarantine-after 0").await?;
         if self.has_bridge {

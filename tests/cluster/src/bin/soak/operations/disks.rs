@@ -30,6 +30,9 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm disk set", 2, set),
     operation!("vm disk move", 4, move_to_other_storage),
     operation!("vm disk move --all", 2, move_all),
+    operation!("vm disk move --encrypt", 4, encrypt, Need::Release(V0_3)),
+    operation!("storage set --encrypt", 1, create_by_default, Need::Release(V0_3)),
+    operation!("cluster recovery-key --replace", 1, rotate_key, Need::Release(V0_3)),
     operation!("vm disk accept", 2, accept),
     operation!("storage add and remove", 1, add_and_remove_storage),
 ];
@@ -177,6 +180,33 @@ async fn move_all(soak: &mut Soak) -> Result<()> {
     };
     let line = format!("vm disk move {} --all --to {to}", vm.name);
     soak.step(vm.site, line).changes_vm(&vm, effect).await
+}
+
+async fn encrypt(soak: &mut Soak) -> Result<()> {
+    let (vm, disk) = attached(soak, Vm::is_running_or_stopped)?;
+    require(!disk.is_encrypted)?;
+    let line = format!("vm disk move {} {} --encrypt", vm.name, disk.name());
+    let key = disk.key;
+    let encrypted = Disk { path: None, is_encrypted: true, ..disk };
+    soak.step(vm.site, line).changes(|model| *model.disk(key) = encrypted).await
+}
+
+async fn create_by_default(soak: &mut Soak) -> Result<()> {
+    let ((site, name), storage) = (new_detached(soak)?, soak.rng.one_of(STORAGES)?);
+    soak.command(site, &format!("storage set {storage} --encrypt on")).await?;
+    let (key, plain) = (soak.model.new_key(), Disk::new(Some(&name), Contents::zeros(MIB)));
+    let step = soak.step(site, format!("disk create {name} --size 1M --storage {storage}"));
+    step.changes(|it| it.sites[site].detached.push(Disk { key, is_encrypted: true, ..plain }))
+        .await?;
+    soak.command(site, &format!("storage set {storage} --encrypt off")).await.map(drop)
+}
+
+async fn rotate_key(soak: &mut Soak) -> Result<()> {
+    let site = soak.site();
+    soak.log(site, "cluster recovery-key --replace");
+    soak.pair.sites[site].new_recovery_key().await?;
+    soak.pair.sites[site].keys_are_current().await?;
+    soak.verify(site, SCOPE).await
 }
 
 fn other_storage(disk: &Disk) -> &'static str {

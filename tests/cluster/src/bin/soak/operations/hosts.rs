@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use bellwether_cluster_tests::dr::{EAST, WEST};
+use bellwether_cluster_tests::encryption::RECOVERY_KEY;
 use serde_json::{Value, json};
 
 use super::Operation;
@@ -14,7 +15,6 @@ use crate::choice::{Choose, require};
 use crate::compare::{items, same, text};
 use crate::driver::{Scope, Soak};
 use crate::model::Vm;
-use crate::setup::RECOVERY_KEY;
 
 const SCOPE: Scope = Scope::Site;
 const NO_OP_COMMAND: &str = "[commands.nothing]\nargv = ['true']\n";

@@ -278,6 +278,7 @@ async fn export_detached(soak: &mut Soak) -> Result<()> {
 /// Exports a VM as an OVA and imports it. Only the hardware and the disk contents are guaranteed to be kept.
 async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     let (name, vm, site) = (soak.new_vm_name()?, soak.vm(Vm::is_stopped)?, soak.site());
+    require(!vm.disks.iter().any(|disk| disk.is_encrypted))?;
     let file = soak.new_directory(site, "ova")?.join("export.ova");
     let (mut export, mut fault) = (format!("vm export {}", vm.name), None);
     if is_detached {

@@ -1,0 +1,227 @@
+//! Wraps and unwraps the keys of encrypted disks (ADR 0061). The keys are on the storages, and not in Raft.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_core::storage::catalog::{CatalogChange, Storage, VolumeKind};
+use bellwether_luks::{DiskKey, KeyError};
+use bellwether_pki::ConnectInfo;
+use bellwether_proto::v1;
+use bellwether_proto::v1::encryption_server::Encryption;
+use bellwether_proto::v1::node_keys_server::NodeKeys;
+use bellwether_types::NodeId;
+use bellwether_types::encryption::KeyId;
+use bellwether_types::text::excerpt;
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+use crate::base::agents::within;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::files::{self, CALL_TIMEOUT, Worker};
+use crate::scope::handler::{AdminApi, serve_scoped};
+
+/// A key file in an old wrapping can appear later: from a copy that was under way, or a storage that was rolled back.
+/// So the search is repeated, at intervals that double between these bounds.
+const REWRAP_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const REWRAP_INTERVAL_MAX: Duration = Duration::from_secs(600);
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+const LIST_BYTES_MAX: usize = 64 << 20;
+
+/// Opens a key file, and says whether that took a former recovery key.
+fn open(state: &State, file: &v1::KeyFile) -> Result<(DiskKey, bool), KeyError> {
+    let id = KeyId::of(&file.path).ok_or(KeyError::Damaged)?;
+    for (age, key) in state.recovery.key.iter().chain(&state.recovery.former_keys).enumerate() {
+        match DiskKey::from_wrapped(id, &file.content, &key.0) {
+            Err(KeyError::OtherRecoveryKey) => {}
+            opened => return opened.map(|key| (key, age > 0)),
+        }
+    }
+    Err(KeyError::OtherRecoveryKey)
+}
+
+fn wrap(state: &State, path: String, key: &DiskKey) -> Result<v1::KeyFile, Status> {
+    let missing = || Status::failed_precondition("the cluster has no recovery key");
+    Ok(v1::KeyFile {
+        path,
+        content: key.wrap(&state.recovery.key.as_ref().ok_or_else(missing)?.0)?,
+    })
+}
+
+fn reveal(state: &State, file: &v1::KeyFile) -> Result<v1::DiskKey, Status> {
+    let (key, _) =
+        open(state, file).map_err(|error| Status::failed_precondition(error.to_string()))?;
+    Ok(v1::DiskKey { key: key.passphrase() })
+}
+
+async fn list(
+    controller: &Controller,
+    storage: &Storage,
+) -> Result<(Worker, Vec<v1::KeyFile>), Status> {
+    let worker = Worker::find(controller, storage, None).await?;
+    let mut client = worker.keys.clone().max_decoding_message_size(LIST_BYTES_MAX);
+    let listed = client.list_key_files(within(LIST_TIMEOUT, files::storage_ref(storage))).await;
+    let files = listed.map_err(|status| worker.failed(&status))?.into_inner().files;
+    Ok((worker, files))
+}
+
+/// Wraps the disks' keys again after the recovery key was replaced. Runs while this controller leads.
+pub async fn rewrap_keys(controller: Arc<Controller>) {
+    let (mut states, mut interval) = (controller.raft.watch_state(), REWRAP_INTERVAL_MIN);
+    loop {
+        let (former, storages) = {
+            let state = controller.state();
+            (state.recovery.former_keys.clone(), state.storages())
+        };
+        for (name, storage) in storages.iter().filter(|_| !former.is_empty()) {
+            if let Err(status) = rewrap(&controller, storage).await {
+                tracing::warn!(
+                    storage = name,
+                    error = status.message(),
+                    "cannot rewrap the disk keys yet"
+                );
+            }
+        }
+        let replaced = states.wait_for(|view| view.state.recovery.former_keys != former);
+        interval = match timeout(interval, replaced).await {
+            Ok(Ok(_)) => REWRAP_INTERVAL_MIN,
+            Ok(Err(_raft_has_stopped)) => return,
+            Err(_) => REWRAP_INTERVAL_MAX.min(2 * interval),
+        };
+    }
+}
+
+async fn rewrap(controller: &Controller, storage: &Storage) -> Result<(), Status> {
+    let (mut worker, files) = list(controller, storage).await?;
+    let mut result = Ok(());
+    for file in files {
+        let Ok((key, true)) = open(&controller.state(), &file) else { continue };
+        let request = within(CALL_TIMEOUT, wrap(&controller.state(), file.path, &key)?);
+        bellwether_failpoint::hold("keys.rewrapping").await;
+        result = result.and(worker.keys.replace_key_file(request).await.map(drop));
+    }
+    result
+}
+
+serve_scoped! {
+    impl Encryption for AdminApi {
+        fn set_storage_encryption(v1::StorageEncryptionRequest) -> v1::Storage;
+        fn check_disk_keys(v1::CheckDiskKeysRequest) -> v1::DiskKeyReport;
+        fn export_disk_key(v1::ExportDiskKeyRequest) -> v1::DiskKey;
+    }
+}
+
+impl AdminApi {
+    async fn set_storage_encryption(
+        &self,
+        v1::StorageEncryptionRequest { name, encrypt }: v1::StorageEncryptionRequest,
+    ) -> Result<v1::Storage, Status> {
+        let storage = self.controller.state().storage(&name).map_err(refusal)?;
+        files::change(
+            &self.controller,
+            CatalogChange::SetEncryption { name: name.clone(), encrypt },
+        )
+        .await?;
+        Ok(self.checked(&name, &storage).await)
+    }
+
+    async fn check_disk_keys(
+        &self,
+        _: v1::CheckDiskKeysRequest,
+    ) -> Result<v1::DiskKeyReport, Status> {
+        let (storages, mut report) =
+            (self.controller.state().storages(), v1::DiskKeyReport::default());
+        let lists =
+            join_all(storages.values().map(|storage| list(&self.controller, storage))).await;
+        let check = |file: v1::KeyFile| {
+            let (state, problem) = match open(&self.controller.state(), &file) {
+                Ok((_, is_former)) => (if is_former { "former" } else { "current" }, String::new()),
+                Err(error) => ("unusable", error.to_string()),
+            };
+            v1::DiskKeyCheck { path: file.path, state: state.into(), problem }
+        };
+        for (name, listed) in storages.keys().zip(lists) {
+            match listed {
+                Ok((_, files)) => report.files.extend(files.into_iter().map(check)),
+                Err(status) => {
+                    report.problems.push(format!("storage {name}: {}", status.message()))
+                }
+            }
+        }
+        let state = self.controller.state();
+        let listed = BTreeSet::from_iter(report.files.iter().map(|it| Path::new(&it.path)));
+        let used = state.vms.values().flat_map(|vm| vm.all_disks()).map(|disk| disk.path.as_path());
+        for path in used.filter(|it| KeyId::of(it).is_some() && !listed.contains(it)) {
+            let remedy = "if it is not a managed disk, make it one with `bell vm disk move`";
+            report
+                .problems
+                .push(format!("{} was not found on a storage; {remedy}", path.display()));
+        }
+        Ok(report)
+    }
+
+    async fn export_disk_key(
+        &self,
+        v1::ExportDiskKeyRequest { disk }: v1::ExportDiskKeyRequest,
+    ) -> Result<v1::DiskKey, Status> {
+        let path = if disk.starts_with('/') {
+            disk.clone()
+        } else {
+            self.find_volume(VolumeKind::Disk, &disk)?.path
+        };
+        let (path, storages) = (Path::new(&path), self.controller.state().storages());
+        for storage in storages.values().filter(|it| path.starts_with(&it.path)) {
+            let (_, files) = list(&self.controller, storage).await?;
+            if let Some(file) = files.iter().find(|it| Path::new(&it.path) == path) {
+                return reveal(&self.controller.state(), file);
+            }
+        }
+        Err(Status::failed_precondition(format!(
+            "`{}` is not an encrypted disk; `bell disk keys` lists those",
+            excerpt(&disk)
+        )))
+    }
+}
+
+pub struct NodeKeysApi(pub Arc<Controller>);
+
+impl NodeKeysApi {
+    /// A removed node still has a valid certificate, and a witness has no use for keys.
+    fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
+        let caller = request.extensions().get::<ConnectInfo>().and_then(|it| it.identity.as_ref());
+        if caller
+            .is_some_and(|it| self.0.state().compute_nodes().any(|node| node.id == NodeId(it.id)))
+        {
+            Ok(request.into_inner())
+        } else {
+            Err(Status::permission_denied(
+                "only a node of this cluster that runs VMs gets disk keys",
+            ))
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl NodeKeys for NodeKeysApi {
+    async fn generate_key(
+        &self,
+        request: Request<v1::KeyFile>,
+    ) -> Result<Response<v1::KeyFile>, Status> {
+        let path = self.admit(request)?.path;
+        let id = KeyId::of(&path)
+            .ok_or_else(|| Status::invalid_argument("the file's name has no key ID"))?;
+        wrap(&self.0.state(), path, &DiskKey::generate(id)?).map(Response::new)
+    }
+
+    async fn unwrap_key(
+        &self,
+        request: Request<v1::KeyFile>,
+    ) -> Result<Response<v1::DiskKey>, Status> {
+        let file = self.admit(request)?;
+        reveal(&self.0.state(), &file).map(Response::new)
+    }
+}
