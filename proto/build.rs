@@ -41,6 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "transfer.proto",
         "diagnostics.proto",
         "managed_ceph.proto",
+        "definition.proto",
         "encryption.proto",
     ];
     for file in files {

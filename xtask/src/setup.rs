@@ -28,7 +28,8 @@ pub struct Args {
     #[arg(long)]
     tools: bool,
     /// Also install what the tests of CephFS, logins and monitoring run against: Ceph, slapd, Samba, Prometheus
-    /// and aiosmtpd from apt, and schemathesis and PowerShell into target/tools. Debian starts slapd, Samba and
+    /// and aiosmtpd from apt, and schemathesis, Ansible, OpenTofu and PowerShell into target/tools.
+    /// Debian starts slapd, Samba and
     /// Prometheus as services; the tests start their own, so you can disable those
     #[arg(long)]
     servers: bool,

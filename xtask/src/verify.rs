@@ -33,18 +33,21 @@ pub fn quick_checks() -> Result<()> {
     web::verify()
 }
 
-/// Ceph's Python modules have no type hints, and need not be installed.
+/// The Python modules of Ceph and Ansible have no type hints, and need not be installed.
 fn check_python() -> Result<()> {
     for (program, requirement, arguments) in [
         ("ruff", "ruff>=0.14,<0.15", "check --no-cache"),
         (
             "mypy",
             "mypy>=1.18,<2",
-            "--strict --ignore-missing-imports --cache-dir=target/tools/mypy",
+            "--strict --explicit-package-bases --ignore-missing-imports --cache-dir=target/tools/mypy",
         ),
     ] {
         let mut check = Command::new(web::ensure_python_tool(program, requirement)?.join(program));
-        run(check.args(arguments.split(' ')).arg("node-agent/src").current_dir(root()))?;
+        run(check
+            .args(arguments.split(' '))
+            .args(["node-agent/src", "ansible_collections"])
+            .current_dir(root()))?;
     }
     Ok(())
 }

@@ -72,13 +72,20 @@ pub fn ensure_browser() -> Result<()> {
     ensure_modules()
 }
 
-/// Installs Ceph, slapd, Samba, Prometheus, a mail server, schemathesis and PowerShell.
+/// Installs Ceph, slapd, Samba, Prometheus, a mail server, schemathesis, Ansible, OpenTofu and PowerShell.
 pub fn ensure_servers() -> Result<()> {
     setup::ensure(&CEPH)?;
     setup::ensure(&SERVERS)?;
     ensure_modules()?;
     let tools = root().join("target/tools");
     ensure_python_tool("schemathesis", "schemathesis>=4,<5")?;
+    for program in ["ansible-playbook", "ansible-inventory", "ansible-doc"] {
+        ensure_python_tool(program, "ansible-core>=2.14")?;
+    }
+    if !tools.join("bin/tofu").exists() && !is_installed("tofu") {
+        setup::from_conda_forge("opentofu", &tools.join("opentofu"))?;
+        symlink("../opentofu/bin/tofu", tools.join("bin/tofu")).context("link tofu")?;
+    }
     ensure_powershell(&tools)
 }
 

@@ -284,7 +284,8 @@ mod tests {
             ..Default::default()
         };
         let events = vec![event(1, 10, "n3 is lost"), event(2, 30, "late")];
-        let text = task_explanation(&v1::TaskExplanation { task: Some(task), events });
+        let text =
+            task_explanation(&v1::TaskExplanation { task: Some(task), events, last_contact_ms: 0 });
         let at = |word: &str| text.find(word).unwrap();
         assert!(at("n3 is lost") < at("begins") && at("begins") < at("late"), "{text}");
         assert!(at("late") < at("n1 is chosen"), "{text}");

@@ -119,7 +119,7 @@ enumeration!(TaskKind {
 // backup.proto
 
 message!(Backups => Backups { repositories, policies, deleted_vms });
-message!(DeletedVm => DeletedVm { id, name, quarantine });
+message!(DeletedVm => DeletedVm { id, name, quarantine, heir });
 message!(Repository => Repository {
     id, location, secrets, damaged, revision, checked_revision, deleting, newest_damaged, verification_error,
 });

@@ -11,6 +11,7 @@ use bellwether_proto::v1::admin_server::AdminServer;
 use bellwether_proto::v1::availability_server::AvailabilityServer;
 use bellwether_proto::v1::backup_recovery_server::BackupRecoveryServer;
 use bellwether_proto::v1::backups_server::BackupsServer;
+use bellwether_proto::v1::definitions_server::DefinitionsServer;
 use bellwether_proto::v1::diagnostics_server::DiagnosticsServer;
 use bellwether_proto::v1::encryption_server::EncryptionServer;
 use bellwether_proto::v1::join_server::JoinServer;
@@ -55,6 +56,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(BackupRecoveryServer::new(api.clone()))
         .add_service(BackupsServer::new(api.clone()))
         .add_service(DiagnosticsServer::new(api.clone()))
+        .add_service(DefinitionsServer::new(api.clone()))
         .add_service(EncryptionServer::new(api.clone()))
         .add_service(MachinesServer::new(api.clone()))
         .add_service(MaintenanceServer::new(api.clone()))

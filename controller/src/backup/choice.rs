@@ -131,6 +131,7 @@ pub mod tests {
             id: id(9),
             name: "last".into(),
             quarantine: None,
+            heir: None,
         });
         state.index = Index::of(&state);
         state

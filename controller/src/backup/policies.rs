@@ -1,7 +1,7 @@
 //! Runs backup policies, and corrects the VMs' last good backups after interrupted deletions.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
@@ -12,6 +12,7 @@ use bellwether_core::tasks::work::Operation;
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
+use bellwether_types::text::excerpt;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -27,6 +28,8 @@ use crate::backup;
 use crate::base::clock::wall_ms;
 use crate::base::commit::until;
 use crate::base::controller::Controller;
+use crate::base::leadership::while_leading;
+use crate::base::lock;
 use crate::base::pace::Changes;
 use crate::scope::handler::AdminApi;
 use crate::tasks::Task;
@@ -42,6 +45,38 @@ const BUSY_WAIT_MAX: Duration = Duration::from_secs(3_600);
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 type Key = (String, PolicyJob);
+
+/// The policies that an operator wants to run now, each with the start of its previous run.
+#[derive(Default)]
+struct Requests(Mutex<BTreeMap<String, u64>>);
+
+impl AdminApi {
+    pub async fn run_backup_policy(
+        &self,
+        v1::BackupPolicyRequest { name }: v1::BackupPolicyRequest,
+    ) -> Result<v1::Done, Status> {
+        let runs = |state: &State| state.backups.policies.get(&name).map(|it| it.backups.clone());
+        let before = runs(&self.controller.state()).ok_or_else(|| {
+            Status::not_found(format!(
+                "there is no backup policy `{}`; see `bell backup policy list`",
+                excerpt(&name)
+            ))
+        })?;
+        if self.controller.state().shutdown.cluster.is_some() {
+            return Err(Status::failed_precondition(
+                "the cluster is shut down; run `bell cluster start` first",
+            ));
+        }
+        if !before.is_running {
+            lock(&self.controller.part::<Requests>().0).insert(name.clone(), before.last_at);
+            let has_begun = |state: &State| {
+                runs(state).is_none_or(|it| it.last_at != before.last_at).then_some(())
+            };
+            while_leading(&self.controller, until(&self.controller, has_begun)).await?;
+        }
+        Ok(v1::Done {})
+    }
+}
 
 pub async fn run_policies(controller: Arc<Controller>) {
     let (mut runs, slots) = (JoinSet::new(), Arc::new(Semaphore::new(JOBS_MAX)));
@@ -72,12 +107,16 @@ fn next_steps(
         return Vec::new();
     }
     let (policies, now) = (controller.state().backups.policies.clone(), wall_ms());
-    let mut steps = Vec::new();
+    let (mut steps, mut requests) = (Vec::new(), lock(&controller.part::<Requests>().0));
+    requests.retain(|name, at| policies.get(name).is_some_and(|it| it.backups.last_at == *at));
     for (name, policy) in &policies {
         for job in PolicyJob::ALL {
             let (key, due_at) = ((name.clone(), job), schedule::due_at(policy, job));
             let step = policy.runs(job).next_step(due_at, now, under_way.contains_key(&key));
-            steps.extend(step.map(|step| (key, step)));
+            let is_requested = job == PolicyJob::Backup
+                && requests.contains_key(name)
+                && !under_way.contains_key(&key);
+            steps.extend(step.or(is_requested.then_some(RunStep::Begin)).map(|step| (key, step)));
         }
     }
     steps

@@ -8,7 +8,7 @@ use bellwether_core::command::Change;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::placement::topology::{DomainKind, TopologyChange};
 use bellwether_core::{Member, State};
-use bellwether_member::not_started;
+use bellwether_member::{CephOffer, HostToken, not_started};
 use bellwether_pki::JoinToken;
 use bellwether_proto::v1;
 use bellwether_raft::RaftStatus;
@@ -161,7 +161,26 @@ impl AdminApi {
         };
         let token = text(role)?;
         commit(&self.controller, change).await?;
-        Ok(v1::CreateJoinTokenReply { token, expires_at_ms: expires_at, controller_token })
+        let state = self.controller.state();
+        let storage = std::path::PathBuf::from(crate::base::agents::storage(&state));
+        let host = HostToken {
+            cluster: self.controller.member.cluster_id,
+            controllers: state.controllers.len(),
+            ceph: state.ceph.as_ref().map(|it| CephOffer {
+                has_default: storage.starts_with(&it.path),
+                network: it.network,
+            }),
+            storage,
+            agent_token: token.clone(),
+            controller_token: controller_token.clone(),
+        };
+        let host_token = if for_host { host.to_text() } else { String::new() };
+        Ok(v1::CreateJoinTokenReply {
+            token,
+            expires_at_ms: expires_at,
+            controller_token,
+            host_token,
+        })
     }
 
     /// The addresses at which a new member can join, the leader's first.

@@ -11,6 +11,7 @@ use crate::base::controller::Controller;
 use crate::base::lock;
 use crate::base::pace::Changes;
 use crate::monitor::Usage;
+use crate::vms::forecast::LastContacts;
 
 /// The polling interval. The state keeps the last 500 ended tasks, and fewer than that end in one interval, so none is
 /// missed.
@@ -94,6 +95,8 @@ pub async fn count_ended_tasks(controller: &Controller) {
     let mut changes = Changes::of(controller);
     loop {
         changes.rest(true, INTERVAL).await;
+        let first = TaskId(lock(&controller.part::<Usage>().tally).next_task);
         lock(&controller.part::<Usage>().tally).update(&controller.state());
+        LastContacts::update(controller, first);
     }
 }

@@ -39,7 +39,7 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
         "Vnc" | "Screenshot" | "SendKeys" => Target::Vm,
         "GetTask" | "WatchTask" | "AwaitTask" | "ExplainTask" | "CancelTask" => Target::Task,
         "ListVms" | "FindVms" | "ListTasks" | "ListEvents" | "GetOverview" => Target::Handler,
-        "ListProtection" => Target::Handler,
+        "ListProtection" | "PlanVm" | "DefineVm" => Target::Handler,
         "ListVolumes" | "ListNetworks" | "ListPools" | "GetPool" => Target::Handler,
         "CreateVm" | "ProvisionVm" | "CreateDisk" => Target::Handler,
         "ResizeVolume" | "RenameDisk" | "DeleteVolume" | "DownloadExport" => Target::Handler,

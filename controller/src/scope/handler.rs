@@ -62,6 +62,11 @@ impl AdminApi {
         Ok(Self { scope: Scope::new(caller, permission), by: caller.by(), ..self.clone() })
     }
 
+    /// This API for a step that needs another permission. The guard has not checked that one.
+    pub fn needing(&self, permission: Permission) -> Self {
+        Self { scope: Scope::with_rights(self.scope.rights().clone(), permission), ..self.clone() }
+    }
+
     pub fn censor(&self, status: Status) -> Status {
         self.scope.censor_error(&self.controller.state(), status)
     }

@@ -51,7 +51,7 @@ impl AdminApi {
         self.check_appliance_options(&name, &mut storage, &mut options)?;
         let Some(appliance) = appliance else { return Ok(v1::ImportPlan::default()) };
         let Plan { vm, notes, warnings, .. } =
-            self.plan_vm(new_id(), &appliance, &name, &options)?;
+            self.plan_appliance(new_id(), &appliance, &name, &options)?;
         let spec = v1::VmSpec { disks: Vec::new(), ..(&vm.spec).into() };
         Ok(v1::ImportPlan { spec: Some(spec), notes, warnings })
     }
@@ -80,10 +80,10 @@ impl AdminApi {
         let name = if name.is_empty() { new_id().to_string() } else { name.to_owned() };
         let smallest =
             v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
-        self.plan_vm(new_id(), &smallest, &name, options).map(drop)
+        self.plan_appliance(new_id(), &smallest, &name, options).map(drop)
     }
 
-    fn plan_vm(
+    fn plan_appliance(
         &self,
         id: VmId,
         appliance: &v1::Appliance,
@@ -181,7 +181,7 @@ impl Import<'_> {
         let (api, task, options) =
             (self.api, self.task, self.request.vm.clone().unwrap_or_default());
         let plan = |appliance: v1::Appliance| {
-            api.plan_vm(task.new_vm_id(0), &appliance, &self.request.name, &options)
+            api.plan_appliance(task.new_vm_id(0), &appliance, &self.request.name, &options)
         };
         let job = v1::ImportJob {
             is_appliance: true,

@@ -1,8 +1,11 @@
 //! Read-only RPCs that forecast and explain placement decisions.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::time::Duration;
 
+use bellwether_core::TaskKind;
 use bellwether_core::members::voters::{Quorum, controller_on};
 use bellwether_core::placement::explain;
 use bellwether_core::placement::forecast::{
@@ -11,11 +14,14 @@ use bellwether_core::placement::forecast::{
 use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
+use bellwether_types::TaskId;
 use bellwether_types::{Arbiter, NodeId};
 use tonic::Status;
 
 use super::readiness;
 use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::lock;
 use crate::base::view;
 use crate::scope::handler::AdminApi;
 use crate::tasks::service::seen_events;
@@ -23,6 +29,32 @@ use crate::tasks::service::seen_events;
 /// The time limit for readiness tests during a request. A client with several endpoints waits only a few seconds for
 /// each.
 const TESTS_MAX: Duration = Duration::from_secs(2);
+
+/// When the lost node of each failover was last heard of, by task.
+#[derive(Default)]
+pub struct LastContacts(Mutex<BTreeMap<u64, u64>>);
+
+impl LastContacts {
+    /// Notes them for the tasks from `first` on, before the nodes come back.
+    pub fn update(controller: &Controller, first: TaskId) {
+        let state = controller.state();
+        for (id, task) in state.tasks.range(first..).filter(|(_, it)| it.kind == TaskKind::Failover)
+        {
+            let lost = task.source.and_then(|id| state.nodes.get(&id)).filter(|it| !it.is_online());
+            let heard_at = lost.and_then(|node| {
+                let observed = controller.observed();
+                observed
+                    .nodes
+                    .get(&node.id)
+                    .map(|it| it.received_at)
+                    .or(observed.last_earlier_grant)
+            });
+            let mut known = lock(&controller.part::<Self>().0);
+            known.retain(|id, _| state.tasks.contains_key(&TaskId(*id)));
+            known.extend(heard_at.filter(|at| *at <= task.created_at).map(|at| (id.0, at)));
+        }
+    }
+}
 
 impl AdminApi {
     pub async fn what_if(&self, request: v1::WhatIfRequest) -> Result<v1::Forecast, Status> {
@@ -139,7 +171,9 @@ impl AdminApi {
                 seen_events(&self.scope, &state, own)
             }
         };
-        Ok(v1::TaskExplanation { task, events })
+        let last_contact_ms =
+            lock(&self.controller.part::<LastContacts>().0).get(&id).copied().unwrap_or(0);
+        Ok(v1::TaskExplanation { task, events, last_contact_ms })
     }
 }
 

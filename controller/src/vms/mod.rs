@@ -4,6 +4,7 @@ pub mod balloons;
 pub mod checkpoints;
 pub mod clone;
 pub mod cloud_init;
+mod definition;
 pub mod deletion;
 pub mod devices;
 pub mod disk_checkpoints;

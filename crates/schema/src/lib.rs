@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod codes;
+pub mod compare;
 mod constraints;
 mod decode;
 mod encode;

@@ -14,6 +14,7 @@ const ECHO: &str = "typing-guest";
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_works_in_chromium() -> Result<()> {
     let mut cluster = Cluster::start(Options::patient(3)).await?;
+    cluster.node(1).add_agent_settings("[commands.nothing]\nargv = ['true']\n")?;
     cluster.boot_image(IMAGE).await?;
     let echo = crate::screen::echo_disk(&cluster)?;
     cluster.bell().text(&["image", "import", &echo.to_string_lossy(), "--name", ECHO]).await?;

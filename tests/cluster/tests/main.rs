@@ -3,6 +3,7 @@
 
 mod acceptance;
 mod apply;
+mod as_code;
 mod audit;
 mod availability;
 mod backup;

@@ -35,7 +35,8 @@ const EXPECTED: &[(&str, &str)] = &[
         "viewer operator admin pool",
         "GetSession Logout ChangePassword BeginTotp ConfirmTotp ListRoles ListTokens CreateToken RevokeToken
         WatchCluster ListPools GetPool ListVms FindVms GetVm ListTasks GetTask WatchTask ExplainTask ListEvents
-        AwaitTask CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes GetVmSettings",
+        AwaitTask CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes GetVmSettings
+        PlanVm DefineVm",
     ),
     (
         "viewer operator admin",
@@ -61,7 +62,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ("viewer operator admin", "PlanBalance"),
     ("operator admin", "SuspendFailover ResumeFailover Balance"),
     ("admin", "PlanMaintenance StartMaintenance"),
-    ("admin", "SetStorageEncryption CheckDiskKeys ExportDiskKey"),
+    ("admin", "SetStorageEncryption CheckDiskKeys ExportDiskKey RunBackupPolicy"),
     ("admin", "CreateRecoveryKey BackUpConfiguration"),
     ("admin pool", "Download ExportVm DownloadExport"),
     ("admin", "EditRepository CopyBackups ListGuestFiles GetGuestFile"),

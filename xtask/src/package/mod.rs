@@ -7,6 +7,7 @@
 //!
 //! Control files and maintainer scripts are in `deploy/debian/`, units in `deploy/systemd/`.
 
+mod clients;
 mod contents;
 mod deb;
 mod libraries;
@@ -26,6 +27,7 @@ use deb::Tree;
 ///
 /// Builds the programs and packs them, without root, into target/package/: bellwether-controller,
 /// bellwether-agent (with VMM, fencer and demo) and bellwether-cli (bell). See docs/howto/install.md.
+/// The Terraform provider, the Ansible collection and the PowerShell module each get a .tar.gz there.
 /// The same commit, toolchain and directory give the same bytes; SOURCE_DATE_EPOCH sets the time that
 /// is used instead of the commit's.
 #[derive(clap::Args)]
@@ -77,7 +79,7 @@ pub fn run_command(args: &Args) -> Result<()> {
     if args.apt {
         trial::with_apt(&packages)?;
     }
-    report(&packages, &release.version, args.json);
+    report(&packages, &clients::pack(&release)?, &release.version, args.json);
     Ok(())
 }
 
@@ -96,17 +98,20 @@ fn make(profile: Profile) -> Result<(Release, Vec<PathBuf>)> {
     Ok((release, packages))
 }
 
-fn report(packages: &[PathBuf], version: &str, json: bool) {
-    let paths: Vec<String> = packages.iter().map(|path| path.display().to_string()).collect();
+fn report(packages: &[PathBuf], clients: &[PathBuf], version: &str, json: bool) {
     if json {
-        println!("{}", serde_json::json!({ "version": version, "packages": paths }))
+        println!(
+            "{}",
+            serde_json::json!({ "version": version, "packages": packages, "clients": clients })
+        )
     } else {
-        paths.iter().for_each(|path| println!("{path}"))
+        packages.iter().chain(clients).for_each(|path| println!("{}", path.display()))
     }
 }
 
 fn build(profile: Profile) -> Result<()> {
     let mut programs: Vec<&str> = PACKAGES.iter().flat_map(Package::programs).collect();
+    programs.extend((profile != Profile::Lab).then_some(clients::PROVIDER));
     if profile != Profile::Release {
         programs.extend(["bellwether-lab", "bellwether-lab-agent"]);
     }

@@ -19,6 +19,12 @@ pub enum BackupPolicyCommand {
         /// The policy's name
         name: String,
     },
+    /// Begin a policy's run now; `show` has its result
+    #[command(after_help = "Example:\n  bell backup policy run nightly")]
+    Run {
+        /// The policy's name
+        name: String,
+    },
     /// Delete a policy; its backups stay
     #[command(after_help = "Example:\n  bell backup policy delete nightly")]
     Delete {

@@ -1,12 +1,11 @@
 //! Matches the disks and NICs in the file given to `bell apply` with those that a VM has.
 
 use bellwether_proto::v1;
-use bellwether_types::Mac;
+use bellwether_schema::compare::{Differences, pair_nics, pair_up, spelled_out};
 use bellwether_types::size::describe;
 use bellwether_types::vm::NicSpec;
 
 use super::hardware::is_implied;
-use super::step::Differences;
 use crate::client::{Cluster, Storages};
 use crate::commands::disk::volume::{self, Kind};
 use crate::commands::vm::resolve;
@@ -69,24 +68,6 @@ pub struct Devices {
     /// The changed NICs, each with the existing NIC that it replaces.
     set_nics: Vec<(NicArg, v1::Nic)>,
     remove_nics: Vec<String>,
-}
-
-type Rule<'a, W, E> = &'a dyn Fn(&W, &E) -> bool;
-
-/// Pairs each wanted item with the first unpaired existing item that matches it. The matching rules are tried in order.
-/// Also returns the existing items that remain unpaired.
-fn pair_up<'a, W, E>(
-    wanted: &[W],
-    mut free: Vec<&'a E>,
-    rules: &[Rule<'_, W, E>],
-) -> (Vec<Option<&'a E>>, Vec<&'a E>) {
-    let mut partners = vec![None; wanted.len()];
-    for rule in rules {
-        for (item, partner) in wanted.iter().zip(&mut partners).filter(|(_, it)| it.is_none()) {
-            *partner = free.iter().position(|it| rule(item, it)).map(|index| free.remove(index));
-        }
-    }
-    (partners, free)
 }
 
 impl Devices {
@@ -223,15 +204,8 @@ impl Devices {
             }
             wanted.push((arg, nic));
         }
-        type Wanted = (NicArg, v1::Nic);
-        let same_mac = |(_, new): &Wanted, old: &v1::Nic| new.mac == old.mac;
-        let same_place = |(_, new): &Wanted, old: &v1::Nic| {
-            new.mac.is_empty()
-                && (&new.bridge, new.vlan, &new.tap) == (&old.bridge, old.vlan, &old.tap)
-        };
-        let any = |(_, new): &Wanted, _: &v1::Nic| new.mac.is_empty();
         let (partners, left) =
-            pair_up(&wanted, is.nics.iter().collect(), &[&same_mac, &same_place, &any]);
+            pair_nics(&Vec::from_iter(wanted.iter().map(|it| it.1.clone())), &is.nics);
         for ((arg, nic), partner) in wanted.into_iter().zip(partners) {
             let Some(old) = partner else {
                 let place = arg.network.clone().unwrap_or(nic.bridge + &nic.tap);
@@ -336,21 +310,6 @@ fn check_unambiguous(
     Err(Failure::new(Exit::Conflict, why).remedy(
         "give each disk that the VM keeps its `name` in the file, or detach a disk first with `bell vm disk remove`",
     ))
-}
-
-/// Fills in the slots and MAC addresses that the API omits because they follow from a device's position.
-fn spelled_out(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::VmSpec {
-    let mut spec = spec.clone();
-    for (index, disk) in (0..).zip(&mut spec.disks) {
-        disk.slot.get_or_insert(index);
-    }
-    for (index, nic) in (0_u8..).zip(&mut spec.nics) {
-        nic.slot.get_or_insert(index.into());
-        if let (true, Ok(id)) = (nic.mac.is_empty(), vm.id.parse()) {
-            nic.mac = Mac::of(id, index).to_string();
-        }
-    }
-    spec
 }
 
 /// Builds the NIC that replaces `old`. It keeps the address, slot and link state of `old`.

@@ -1,10 +1,10 @@
 //! Compares the machine type, firmware and CD in the applied file with those of a VM.
 
 use bellwether_proto::v1;
+use bellwether_schema::compare::Differences;
 use bellwether_types::vm::{DiskBus, Hardware, SECOND_CD_SERIAL};
 
 use super::devices::Known;
-use super::step::Differences;
 use crate::exit::{Exit, Failure};
 use crate::spec_file::Draft;
 

@@ -1,11 +1,12 @@
 //! The networks in a file for `bell apply`, with their firewall rules and port forwards.
 
 use bellwether_proto::v1;
+use bellwether_schema::compare::Differences;
 use bellwether_types::network::{Cidr, FirewallRule};
 use serde::Deserialize;
 
 use super::file::{Presence, about};
-use super::step::{Differences, Step, Work};
+use super::step::{Step, Work};
 use crate::exit::{Exit, Failure};
 
 #[derive(Deserialize, Default)]

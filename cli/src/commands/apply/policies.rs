@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use bellwether_proto::v1;
+use bellwether_schema::compare::Differences;
 use serde::Deserialize;
 
 use super::file::{Presence, Wanted, about};
-use super::step::{Differences, Step, Work};
+use super::step::{Step, Work};
 use crate::client::Cluster;
 use crate::commands::access::require_version_3;
 use crate::commands::backup::{policy, repository};

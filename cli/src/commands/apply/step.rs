@@ -1,7 +1,5 @@
 //! One change of a plan: how it is shown, and how it is carried out.
 
-use std::fmt::Display;
-
 use bellwether_proto::v1;
 use serde_json::{Value, json};
 
@@ -224,56 +222,5 @@ impl VmChange {
             );
         }
         changed
-    }
-}
-
-/// Descriptions of the differences between the current and the desired state.
-#[derive(Default)]
-pub struct Differences(pub Vec<String>);
-
-impl Differences {
-    /// Returns `wanted` if it differs from the current value `is`, and records the difference under `key`.
-    pub fn of<T: PartialEq + Display>(&mut self, key: &str, is: T, wanted: T) -> Option<T> {
-        self.shown_as(key, is, wanted, T::to_string)
-    }
-
-    pub fn of_lists<T>(&mut self, key: &str, is: Vec<T>, wanted: Vec<T>) -> Option<Vec<T>>
-    where
-        T: PartialEq + Display,
-    {
-        self.shown_as(key, is, wanted, |list| {
-            Vec::from_iter(list.iter().map(T::to_string)).join(", ")
-        })
-    }
-
-    pub fn shown_as<T: PartialEq>(
-        &mut self,
-        key: &str,
-        is: T,
-        wanted: T,
-        show: impl Fn(&T) -> String,
-    ) -> Option<T> {
-        let show = |value| Some(show(value)).filter(|it| !it.is_empty()).unwrap_or("none".into());
-        if is == wanted {
-            return None;
-        }
-        self.0.push(format!("{key}: {} -> {}", show(&is), show(&wanted)));
-        Some(wanted)
-    }
-
-    /// Compares two messages field by field. Returns whether they differ.
-    pub fn of_messages<M>(&mut self, prefix: &str, is: &M, wanted: &M) -> bool
-    where
-        M: prost::Message + prost::Name + PartialEq,
-    {
-        let (old, new) = (bellwether_schema::to_json(is), bellwether_schema::to_json(wanted));
-        for (key, value) in new.as_object().into_iter().flatten() {
-            let show = |it: &&Value| match it.as_str() {
-                Some("") if key == "bus" || key == "model" => "virtio".into(),
-                text => text.map_or_else(|| it.to_string(), str::to_owned),
-            };
-            self.shown_as(&format!("{prefix}{key}"), &old[key], value, show);
-        }
-        is != wanted
     }
 }

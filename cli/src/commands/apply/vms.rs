@@ -1,14 +1,13 @@
 //! Decides which VMs to create, change, start, shut down or delete.
 
-use std::collections::BTreeMap;
-
 use bellwether_proto::v1;
+use bellwether_schema::compare::{Differences, pairs};
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::{Arbiter, Failback, PreCopy};
 
 use super::devices::{Devices, Known};
 use super::file::{Presence, Wanted, about};
-use super::step::{Differences, Step, VmChange, Work};
+use super::step::{Step, VmChange, Work};
 use crate::client::Cluster;
 use crate::commands::{node, vm};
 use crate::exit::{Exit, Failure};
@@ -301,11 +300,4 @@ fn monitor(
     } else {
         Some(changes).filter(|it| *it != Default::default())
     }
-}
-
-fn pairs(map: &BTreeMap<String, String>) -> String {
-    let pair = |(key, value): (&String, &String)| {
-        if value.is_empty() { key.clone() } else { format!("{key}={value}") }
-    };
-    Vec::from_iter(map.iter().map(pair)).join(", ")
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{invalid_tz, time_zone};
 use crate::args::{BackupPolicyArgs, BackupPolicyCommand};
-use crate::client::{Backups, Cluster};
+use crate::client::{BackupRecovery, Backups, Cluster};
 use crate::commands::Session;
 use crate::commands::access::require_version_3;
 use crate::exit::{Exit, Failure, Subject};
@@ -28,6 +28,20 @@ pub async fn run(session: &Session<'_>, command: BackupPolicyCommand) -> Result<
             let found =
                 all(&session.cluster()?).await?.into_iter().find(|policy| policy.name == name);
             show(session, &found.ok_or(missing.remedy(LIST))?)
+        }
+        BackupPolicyCommand::Run { name } => {
+            let request = v1::BackupPolicyRequest { name: name.clone() };
+            let call =
+                async |mut client: BackupRecovery| client.run_backup_policy(request.clone()).await;
+            session
+                .cluster()?
+                .change(&format!("run policy {name}"), &Subject::Backup, call)
+                .await?;
+            session.output.result(&json!({ "begun": name }), || {
+                escape(&format!(
+                    "the run has begun; `bell backup policy show {name}` has its result"
+                ))
+            })
         }
         BackupPolicyCommand::Delete { name } => {
             let request = v1::BackupPolicyRequest { name: name.clone() };

@@ -1,11 +1,10 @@
 //! `bell cluster join-token` without `--role`.
 
 use std::net::IpAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use bellwether_claim::{StorageClass, check_mount};
-use bellwether_member::{CephOffer, HostToken, storage_owner};
+use bellwether_member::{HostToken, storage_owner};
 use bellwether_proto::v1;
 use serde_json::json;
 
@@ -25,10 +24,6 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
     let id = status.cluster_id.parse().map_err(|_| {
         Failure::new(Exit::Refused, format!("the cluster reported the ID `{}`", status.cluster_id))
     })?;
-    let ceph = crate::commands::ceph::find(&cluster).await?.map(|it| CephOffer {
-        has_default: Path::new(&status.storage).starts_with(&it.path),
-        network: it.network.parse().ok(),
-    });
     let created = if status.cluster_version >= ONE_TOKEN_VERSION {
         create_token(&cluster, "host", ttl).await?
     } else {
@@ -39,19 +34,20 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
         let controller_token = create_token(&cluster, "controller", ttl).await?.token;
         v1::CreateJoinTokenReply { controller_token, ..create_token(&cluster, "agent", ttl).await? }
     };
-    let token = HostToken {
+    // A leader of release 0.2 returns only the parts.
+    let token = created.host_token.parse().unwrap_or(HostToken {
         cluster: id,
-        ceph,
+        ceph: None,
         controllers: status.controllers.len(),
         storage: status.storage.clone().into(),
         agent_token: created.token,
         controller_token: created.controller_token,
-    };
+    });
     auto_refresh(session, Some(&status)).await;
     let text = token.to_text();
     let json = json!({ "token": text, "role": "host", "expires_at_ms": created.expires_at_ms });
     session.output.result(&json, || text.clone())?;
-    let disk = if ceph.is_some() { " --ceph-disk DEVICE" } else { "" };
+    let disk = if token.ceph.is_some() { " --ceph-disk DEVICE" } else { "" };
     let left = coarse(created.expires_at_ms.saturating_sub(now_ms()));
     let roles = if token.controllers < CONTROLLERS_WANTED {
         "a node and a controller"

@@ -362,7 +362,7 @@ impl Admin for MockAdmin {
         self.enter(format!("explain-task {id}")).await?;
         let event = Event { seq: 4, text: "n1 is unreachable".into(), ..Default::default() };
         let task = Some(task(id, "prepare", "running"));
-        Ok(Response::new(TaskExplanation { task, events: vec![event] }))
+        Ok(Response::new(TaskExplanation { task, events: vec![event], last_contact_ms: 0 }))
     }
 
     type ValidateClusterStream = Stream_<Finding>;

@@ -57,6 +57,8 @@ pub struct DeletedVm {
     pub id: VmId,
     pub name: String,
     pub quarantine: Option<Quarantine>,
+    /// The VM that was restored in its place.
+    pub heir: Option<VmId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -32,6 +32,11 @@ impl State {
         }
     }
 
+    /// The VM that was restored in place of a deleted one.
+    pub fn heir_of(&self, id: VmId) -> Option<&Vm> {
+        self.vms.get(&self.deleted_vm(id)?.heir?)
+    }
+
     fn deleted_vm(&self, id: VmId) -> Option<&DeletedVm> {
         self.backups.deleted_vms.iter().find(|it| it.id == id)
     }
@@ -108,11 +113,14 @@ impl State {
             deleted.pop_front();
         }
         let (name, quarantine) = (vm.spec.name.clone(), vm.profile.quarantine.clone());
-        deleted.push_back(DeletedVm { id: vm.id, name, quarantine });
+        deleted.push_back(DeletedVm { id: vm.id, name, quarantine, heir: None });
     }
 
     /// Makes every policy and filter that selects the deleted VM select `heir`.
     pub(crate) fn pass_references(&mut self, deleted: VmId, heir: VmId) {
+        let all = self.backups.deleted_vms.iter_mut();
+        all.filter(|it| it.id == deleted || it.heir == Some(deleted))
+            .for_each(|it| it.heir = Some(heir));
         for ids in self.selections() {
             if ids.remove(&deleted) {
                 ids.insert(heir);

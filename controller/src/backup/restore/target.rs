@@ -61,7 +61,11 @@ pub(super) fn predecessors(
             let disks = vm.spec.disks.iter().enumerate();
             disks.map(|(index, disk)| (disk.path.as_path(), Some(disk.slot_at(index)))).collect()
         }
-        None => recorded.iter().map(|path| (*path, None)).collect(),
+        None => recorded
+            .iter()
+            .zip(&record.disks)
+            .map(|(path, was)| (successor(state, path, &was.name), None))
+            .collect(),
     };
     let is_disk = |path: &Path| state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Disk);
     free.retain(|(path, _)| {
@@ -89,6 +93,16 @@ pub(super) fn predecessors(
         }
     }
     found
+}
+
+/// The disk that an earlier restore has given this one's name, or else this one.
+fn successor<'a>(state: &'a State, path: &'a Path, name: &str) -> &'a Path {
+    let was_replaced =
+        state.volume_at(path).is_some_and(|it| it.name.starts_with(&format!("{name}-replaced")));
+    state
+        .find_volume(VolumeKind::Disk, name)
+        .filter(|_| was_replaced)
+        .map_or(path, |it| Path::new(it.0))
 }
 
 fn text(path: &Path) -> String {

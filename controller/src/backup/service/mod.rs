@@ -55,6 +55,7 @@ serve_scoped! {
 
         fn edit_repository(v1::EditRepositoryRequest) -> v1::EditRepositoryReply;
         fn copy_backups(v1::CopyBackupsRequest) -> Reports;
+        fn run_backup_policy(v1::BackupPolicyRequest) -> v1::Done;
         fn test_restore(v1::TestRestoreRequest) -> Reports;
         fn list_guest_files(v1::GuestFilesRequest) -> BoxStream<v1::GuestFiles>;
         fn get_guest_file(v1::GuestFilesRequest) -> BoxStream<v1::DataFrame>;

@@ -9,11 +9,14 @@ use bellwether_core::state::Level::{Error, Info, Warn};
 use bellwether_core::{Liveness, Node, State};
 use bellwether_proto::v1::Attention;
 use bellwether_types::size;
+use bellwether_types::text::shorten;
 
-use super::item;
+use super::{item, offering};
 use crate::base::controller::Controller;
 use crate::base::lock;
 use crate::monitor::Usage;
+
+const NAMES_CHARS_MAX: usize = 200;
 
 pub fn controllers(controller: &Arc<Controller>) -> Vec<Attention> {
     let (state, voters) = (controller.state(), controller.observed().voters.clone());
@@ -24,7 +27,7 @@ pub fn controllers(controller: &Arc<Controller>) -> Vec<Attention> {
             "Check the host and its bellwether-controller service. If it is permanently gone, run `bell cluster \
              remove-controller {name}`."
         );
-        item(Warn, "cluster", name, format!("Controller {name} does not answer."), remedy)
+        offering("remove-controller", item(Warn, "cluster", name, format!("Controller {name} does not answer."), remedy))
     });
     tolerance(voters.without(&<_>::default())).into_iter().chain(silent).collect()
 }
@@ -58,7 +61,10 @@ pub fn shutdown(controller: &Arc<Controller>) -> Vec<Attention> {
         ),
         ShutdownPhase::Starting => (Warn, "is starting its VMs", follow),
     };
-    vec![item(level, "cluster", "", format!("The cluster {text}."), remedy)]
+    vec![offering(
+        if shutdown.phase == ShutdownPhase::Down { "start-cluster" } else { "" },
+        item(level, "cluster", "", format!("The cluster {text}."), remedy),
+    )]
 }
 
 pub fn suspensions(controller: &Arc<Controller>) -> Vec<Attention> {
@@ -67,75 +73,95 @@ pub fn suspensions(controller: &Arc<Controller>) -> Vec<Attention> {
         let (text, command) = state.describe_suspension(vm, it, now_ms);
         let remedy = format!("When the work is done, run `{command}`.");
         let (kind, name) = vm.map_or(("cluster", String::new()), |vm| ("vm", state.vm_name(vm)));
-        item(Warn, kind, &name, format!("Failover {text}."), remedy)
+        offering("resume-failover", item(Warn, kind, &name, format!("Failover {text}."), remedy))
     });
     items.collect()
 }
 
 pub fn nodes(controller: &Arc<Controller>) -> Vec<Attention> {
     let state = controller.state();
-    state.nodes.values().filter_map(|it| node(&state, it)).collect()
+    by_problem(state.nodes.values().filter_map(|it| Some((&it.name, node(&state, it)?))))
+}
+
+/// Makes one item for all nodes with the same problem. The given texts lack their subject, and `NODE` in a remedy
+/// stands for the name.
+fn by_problem<'a>(found: impl Iterator<Item = (&'a String, Attention)>) -> Vec<Attention> {
+    let mut items = Vec::<Attention>::new();
+    for (node, item) in found {
+        match items.iter_mut().find(|it| (&it.level, &it.text) == (&item.level, &item.text)) {
+            Some(same) => same.nodes.push(node.clone()),
+            None => items.push(Attention { nodes: vec![node.clone()], ..item }),
+        }
+    }
+    for it in &mut items {
+        if let [node] = &it.nodes[..] {
+            (it.text, it.remedy) =
+                (format!("Node {node} {}", it.text), it.remedy.replace("NODE", node));
+        } else {
+            let names = shorten(&it.nodes.join(", "), NAMES_CHARS_MAX);
+            (it.text, it.name) = (format!("Each of the nodes {names} {}", it.text), String::new());
+        }
+    }
+    items
 }
 
 fn node(state: &State, node: &Node) -> Option<Attention> {
     let (name, vms) = (&node.name, state.load_of(node.id));
-    let (level, text, remedy) = match &node.liveness {
+    let (level, action, text, remedy) = match &node.liveness {
         Liveness::Joining => (
-            Warn,
+            Warn, "",
             "has joined, but its agent has not registered".to_owned(),
             "Start the bellwether-agent service on it.".to_owned(),
         ),
         Liveness::Unknown { .. }
             if vms == 0 && (state.is_shut_down() || state.is_leaving(node.id)) =>
         {
-            (Info, "is shut down".into(), "It takes VMs again when it has booted.".into())
+            (Info, "", "is shut down".into(), "It takes VMs again when it has booted.".into())
         }
         Liveness::Online if state.is_leaving(node.id) => (
-            Info,
+            Info, "",
             format!("is shutting down; VMs left: {vms}"),
             "It takes VMs again when it has rebooted.".into(),
         ),
         Liveness::Unknown { .. } | Liveness::Fenced { .. } if node.cordoned && vms == 0 => (
-            Info,
+            Info, "",
             "is down for maintenance".into(),
-            format!("When it is back, run `bell node resume {name}`."),
+            "When it is back, run `bell node resume NODE`.".into(),
         ),
         Liveness::Unknown { .. } => (
-            Error,
+            Error, "confirm-down",
             "is unreachable".into(),
-            format!(
-                "Check its power, its network and its bellwether-agent service. If its VMs wait for a fence \
-                 proof and you know that it is off, run `bell node confirm-down {name}`."
-            ),
+            "Check its power, its network and its bellwether-agent service. If its VMs wait for a fence \
+                 proof and you know that it is off, run `bell node confirm-down NODE`.".into(),
         ),
         Liveness::Fenced { .. } => (
-            Error,
+            Error, "remove-node",
             "is down and fenced".into(),
-            format!("Repair and start it, or remove it with `bell node remove {name}`."),
+            "Repair and start it, or remove it with `bell node remove NODE`.".into(),
         ),
         Liveness::Online if node.storage_refusal().is_some() => (
-            Error,
+            Error, "",
             format!("gets no VMs: {}", node.storage_refusal()?),
             "Check its mount of the shared storage, then run `bell cluster validate`.".into(),
         ),
         Liveness::Online if node.quarantined_until.is_some() => (
-            Warn,
+            Warn, "unquarantine",
             format!("is quarantined, because it was lost {} times", node.losses.len()),
-            format!("Find the cause, then run `bell node unquarantine {name}`."),
+            "Find the cause, then run `bell node unquarantine NODE`.".into(),
         ),
         Liveness::Online if node.cordoned && vms > 0 => (
-            Warn,
+            Warn, "",
             format!("is being drained; VMs left: {vms}"),
-            format!("If it makes no progress, `bell node show {name}` says why."),
+            "If it makes no progress, `bell node show NODE` says why.".into(),
         ),
         Liveness::Online if node.cordoned => (
-            Info,
+            Info, "resume-node",
             "is in maintenance, and gets no VMs".into(),
-            format!("When the work is done, run `bell node resume {name}`."),
+            "When the work is done, run `bell node resume NODE`.".into(),
         ),
         Liveness::Online => return None,
     };
-    Some(item(level, "node", name, format!("Node {name} {text}."), remedy))
+    Some(offering(action, item(level, "node", name, format!("{text}."), remedy)))
 }
 
 pub fn storages(controller: &Arc<Controller>) -> Vec<Attention> {
@@ -172,12 +198,15 @@ pub fn networks(controller: &Arc<Controller>) -> Vec<Attention> {
     let problems = known.networks.iter().filter(|(_, status)| !status.problem.is_empty());
     let problems = problems.filter_map(|(id, status)| {
         let name = &state.nodes.get(id).filter(|node| node.is_online())?.name;
-        let text = format!("Node {name} cannot set up its networks: {}", status.problem);
+        let text = format!("cannot set up its networks: {}", status.problem);
         let remedy =
             "Fix the cause on the node; it tries again by itself. See `bell network list`.";
-        Some(item(if status.unfiltered { Error } else { Warn }, "network", "", text, remedy.into()))
+        Some((
+            name,
+            item(if status.unfiltered { Error } else { Warn }, "network", "", text, remedy.into()),
+        ))
     });
-    problems.collect()
+    by_problem(problems)
 }
 
 pub fn certificates(controller: &Arc<Controller>) -> Vec<Attention> {

@@ -46,7 +46,12 @@ fn item(level: Level, kind: &str, name: &str, text: String, remedy: String) -> v
         name: name.into(),
         text,
         remedy,
+        ..Default::default()
     }
+}
+
+fn offering(action: &str, item: v1::Attention) -> v1::Attention {
+    v1::Attention { action: action.into(), ..item }
 }
 
 pub async fn overview(
@@ -132,7 +137,8 @@ pub async fn watch(controller: &Arc<Controller>) {
     loop {
         sleep(WATCH_INTERVAL).await;
         let items = attention(controller, &rights).into_iter();
-        let items: Vec<_> = items.map(|item| (item.level, item.kind, item.name)).collect();
+        let items: Vec<_> =
+            items.map(|item| (item.level, item.kind, item.name, item.nodes)).collect();
         if items != known {
             known = items;
             controller.note_volatile_change();

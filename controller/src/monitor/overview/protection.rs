@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bellwether_core::state::Level::{Error, Warn};
 use bellwether_proto::v1::Attention;
 
-use super::item;
+use super::{item, offering};
 use crate::backup::health::{self, Health};
 use crate::base::controller::Controller;
 use crate::dr::link::contact;
@@ -30,14 +30,17 @@ pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
             }
         };
         let remedy = format!("See `bell backup policy show {name}` and `bell backup status`.");
-        items.push(item(level, "backup", name, text, remedy));
+        items.push(offering(
+            if level == Error { "run-policy" } else { "" },
+            item(level, "backup", name, text, remedy),
+        ));
     }
     for (name, repository) in &state.backups.repositories {
         let health = health::of_repository(controller, repository);
         if matches!(health, Health::Unreachable(_) | Health::VerificationFailed(_)) {
             let text = format!("Repository {name} is {}: {}", health.as_str(), health.problem());
             let remedy = format!("Fix the cause, then run `bell backup verify --repo {name}`.");
-            items.push(item(Error, "backup", name, text, remedy));
+            items.push(offering("verify-repository", item(Error, "backup", name, text, remedy)));
         }
         let damaged = health::damaged_backups(repository);
         if damaged > 0 {
@@ -80,7 +83,10 @@ pub fn sites(controller: &Arc<Controller>) -> Vec<Attention> {
                 ("", format!("{what} for {} and {} more.", first.name, replications.len() - 1))
             }
         };
-        items.push(item(level, "replication", name, text, remedy.into()));
+        items.push(offering(
+            if level == Warn && !name.is_empty() { "resume-replication" } else { "" },
+            item(level, "replication", name, text, remedy.into()),
+        ));
     }
     items
 }
@@ -89,7 +95,7 @@ pub fn notifications(controller: &Arc<Controller>) -> Vec<Attention> {
     let failing = crate::notify::failing(controller).into_iter().map(|(name, pending, error)| {
         let text = format!("Notifications to {name} fail, with {pending} waiting: {error}");
         let remedy = format!("Fix the target or its server, then run `bell notify test {name}`.");
-        item(Warn, "cluster", &name, text, remedy)
+        offering("test-notification", item(Warn, "cluster", &name, text, remedy))
     });
     failing.collect()
 }

@@ -10,7 +10,7 @@ use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::{Strength, VmState};
 
-use super::item;
+use super::{item, offering};
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
 use crate::monitor::protection::{Protections, permission};
@@ -130,6 +130,16 @@ impl Problem {
         }
     }
 
+    const fn action(self) -> &'static str {
+        match self {
+            Self::Down => "start-vm",
+            Self::BackupFailed => "back-up",
+            Self::ViolatesSoftRule => "migrate-vm",
+            Self::NotReady(_) | Self::MaybeNotReady(_) => "test-protection",
+            _ => "",
+        }
+    }
+
     fn items(self, affected: &Affected, shows_reasons: bool) -> Vec<v1::Attention> {
         let (level, one, many, remedy) = self.words();
         if affected.count > NAMED_MAX {
@@ -144,7 +154,7 @@ impl Problem {
             } else {
                 format!("VM {name} {one}.")
             };
-            item(level, "vm", name, text, remedy.replace("NAME", name))
+            offering(self.action(), item(level, "vm", name, text, remedy.replace("NAME", name)))
         };
         affected.named.iter().map(single).collect()
     }

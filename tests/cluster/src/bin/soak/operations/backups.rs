@@ -28,7 +28,8 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("backup copy and key change", 2, copy, Need::Release(V0_3)),
     operation!("backup test", 2, test, Need::Release(V0_3)),
     operation!("backup files", 1, files, Need::Release(V0_3), Need::Program("guestfish")),
-    operation!("backup policy run", 1, run_policy),
+    operation!("backup policy on schedule", 1, run_policy),
+    operation!("backup policy run", 2, run_now, Need::Release(V0_3)),
     operation!("backup verify", 1, verify),
     operation!("backup prune", 2, prune),
     operation!("backup delete", 2, delete),
@@ -244,4 +245,17 @@ async fn run_policy(soak: &mut Soak) -> Result<()> {
     }
     // The machine was too slow to set the policy before its scheduled minute, so end the operation as not done.
     require(false)
+}
+
+async fn run_now(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(|_| true)?;
+    soak.command(
+        vm.site,
+        &format!("backup policy set nightly --schedule @yearly --vm {}", vm.name),
+    )
+    .await?;
+    soak.model.sites[vm.site].policy = Some([vm.key].into());
+    soak.command(vm.site, "backup policy run nightly").await?;
+    soak.model.sites[vm.site].backups.push(Backup::of(vm.clone()));
+    soak.verify(vm.site, SCOPE).await
 }

@@ -1,11 +1,13 @@
 //! Managed disks and storages.
 
 use anyhow::{Result, ensure};
+use bellwether_cluster_tests::rest::Rest;
+use bellwether_cluster_tests::wait_for;
 use serde_json::json;
 
 use super::{Need, Operation};
 use crate::choice::{Choose, require};
-use crate::compare::items;
+use crate::compare::{items, text};
 use crate::driver::{Scope, Soak};
 use crate::faults::Fault;
 use crate::model::{Contents, Disk, Limits, MIB, Model, Power, Vm};
@@ -33,6 +35,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm disk move --encrypt", 4, encrypt, Need::Release(V0_3)),
     operation!("storage set --encrypt", 1, create_by_default, Need::Release(V0_3)),
     operation!("cluster recovery-key --replace", 1, rotate_key, Need::Release(V0_3)),
+    operation!("a definition", 2, define, Need::Release(V0_3)),
     operation!("vm disk accept", 2, accept),
     operation!("storage add and remove", 1, add_and_remove_storage),
 ];
@@ -225,4 +228,27 @@ async fn add_and_remove_storage(soak: &mut Soak) -> Result<()> {
     soak.command(site, &format!("storage add spare --path {}", path.display())).await?;
     soak.command(site, "storage remove spare").await?;
     soak.verify(site, SCOPE).await
+}
+
+/// Reads a VM's definition, and applies it with a moved disk. Nothing else may change.
+async fn define(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(Vm::is_running_or_stopped)?;
+    let disk = soak.rng.one_of(vm.disks.first())?;
+    let token = soak.command(vm.site, "token create soak --role admin").await?;
+    soak.log(vm.site, &format!("POST /definitions/apply for {}", vm.name));
+    wait_for("the definition to be applied", soak.timeout, async || {
+        let rest = Rest::new(soak.pair.cluster(vm.site), 1)?.with_token(text(&token["token"]));
+        let mut read = rest.post("/api/v1/definitions/plan", json!({ "vm": vm.id })).await?;
+        ensure!(read.status == 200, "{}", read.text);
+        read.json["current"]["disks"][0]["storage"] = other_storage(disk).into();
+        let reply = rest
+            .post("/api/v1/definitions/apply", json!({ "definition": read.json["current"] }))
+            .await?;
+        ensure!(reply.status == 200, "{}", reply.text);
+        Ok(Some(()))
+    })
+    .await?;
+    soak.command(vm.site, "token revoke soak").await?;
+    soak.model.disk(disk.key).move_to(other_storage(disk));
+    soak.verify(vm.site, SCOPE).await
 }

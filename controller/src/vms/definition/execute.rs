@@ -1,0 +1,255 @@
+//! Carries out the plan for a VM.
+
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_core::access::auth::Permission;
+use bellwether_core::access::pools::PoolChange;
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
+use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_proto::v1;
+use bellwether_types::TaskId;
+use bellwether_types::vm::Os;
+use futures::TryStreamExt;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::plan::{Goal, Plan, or};
+use crate::base::commit::{commit, until};
+use crate::base::rpc::BoxStream;
+use crate::scope::handler::AdminApi;
+
+const DEFAULT_MEMORY_MIB: u64 = 1024;
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(600);
+
+pub async fn run(api: &AdminApi, mut request: v1::DefineVmRequest) -> Result<v1::VmPlan, Status> {
+    await_earlier_work(api, &request).await?;
+    let mut plan = Plan::new(api, &request).await?;
+    plan.check(api, &request)?;
+    let (changes, mut notes) = (plan.found.0.clone(), Vec::new());
+    if changes.is_empty() {
+        return Ok(plan.into_message());
+    }
+    request.vm.clone_from(&plan.vm.id);
+    if plan.is_new() {
+        let created = create(api, plan, request.definition.clone().unwrap_or_default()).await?;
+        (request.vm, notes) = (created.vm_id, created.notes);
+        plan = Plan::new(api, &request).await?;
+        plan.check(api, &request)?;
+    }
+    let goal = plan.goal;
+    // Stop first and start last, so that hardware changes take effect.
+    if matches!(goal, Some(Goal::Stopped | Goal::Absent)) {
+        set_power(api, &request, goal).await?;
+    }
+    if goal == Some(Goal::Absent) {
+        // An empty list would select all disks.
+        let only_disks = [request.delete_disks, vec![String::new()]].concat();
+        let purged = api
+            .needing(Permission::VmDelete)
+            .purge_vm(v1::PurgeRequest { vm: request.vm, only_disks })
+            .await?;
+        notes.extend(purged.kept_disks.iter().map(|name| format!("disk {name} is kept")));
+        return Ok(v1::VmPlan { changes, notes, ..Default::default() });
+    }
+    notes.extend(Box::pin(change(api, plan)).await?);
+    set_power(api, &request, goal).await?;
+    let after = Plan::new(api, &request).await?.into_message();
+    Ok(v1::VmPlan { changes, notes: [notes, after.notes].concat(), ..after })
+}
+
+/// Waits for a failover, and for what an interrupted request has begun.
+async fn await_earlier_work(api: &AdminApi, request: &v1::DefineVmRequest) -> Result<(), Status> {
+    let (id, wanted) =
+        (api.defined_vm(request)?.map(|vm| vm.id), request.definition.clone().unwrap_or_default());
+    let target = id.map_or(Target::NewVm(wanted.name().into()), Target::Vm);
+    let is_idle = |state: &State| {
+        let mut disks =
+            wanted.disks.iter().filter_map(|it| state.find_volume(VolumeKind::Disk, it.name()));
+        let mut work = state.running_work().filter(|it| it.targets.contains(&target));
+        let is_busy = (!request.force
+            && id.and_then(|id| state.blocking_task(state.vms.get(&id)?)).is_some())
+            || work.any(|it| matches!(it.operation, Operation::Create | Operation::MoveDisk))
+            || disks.any(|(_, it)| it.state == VolumeState::Creating);
+        (!is_busy).then_some(())
+    };
+    let busy = |_| {
+        Status::failed_precondition("the VM has been busy for ten minutes; see `bell task list`")
+    };
+    timeout(BUSY_WAIT_MAX, until(&api.controller, is_idle)).await.map_err(busy)?
+}
+
+async fn result_of(stream: BoxStream<v1::WorkProgress>) -> Result<v1::WorkProgress, Status> {
+    stream.try_fold(v1::WorkProgress::default(), |_, next| async { Ok(next) }).await
+}
+
+async fn finish(api: &AdminApi, task: u64) -> Result<(), Status> {
+    let outcome = |state: &State| {
+        state.tasks.get(&TaskId(task)).map_or(Some(Ok(())), |it| it.outcome.clone())
+    };
+    until(&api.controller, outcome).await?.map_err(Status::failed_precondition)
+}
+
+async fn create(
+    api: &AdminApi,
+    plan: Plan,
+    wanted: v1::VmDefinition,
+) -> Result<v1::WorkProgress, Status> {
+    let preset = Os::from_word(wanted.os())
+        .map(|os| v1::Hardware { secure_boot: os.has_secure_boot(), ..(&os.hardware()).into() });
+    let preset = preset.unwrap_or_default();
+    let firmware =
+        or(wanted.firmware(), if wanted.secure_boot() { "uefi" } else { &preset.firmware });
+    let hardware = v1::Hardware {
+        machine: or(&plan.hardware.machine, &preset.machine).into(),
+        firmware: firmware.into(),
+        display: or(wanted.display(), &preset.display).into(),
+        tpm: wanted.tpm.unwrap_or(preset.tpm),
+        secure_boot: wanted.secure_boot.unwrap_or(preset.secure_boot && firmware == "uefi"),
+        ..preset
+    };
+    let mut disks = plan.hardware.add_disks;
+    if let Some(cd) = plan.hardware.cdrom {
+        let path = api.find_volume(VolumeKind::Image, &cd.image)?.path;
+        disks.push(v1::Disk {
+            path,
+            format: "raw".into(),
+            bus: "cdrom".into(),
+            read_only: true,
+            ..Default::default()
+        });
+    }
+    if !wanted.possible_owners.is_empty() {
+        api.scope.check_may_place()?;
+    }
+    let owners =
+        wanted.possible_owners.iter().map(|name| api.find_node(name).map(|node| node.id.0));
+    let spec = v1::VmSpec {
+        possible_owners: owners.collect::<Result<_, _>>()?,
+        name: wanted.name().into(),
+        vcpus: wanted.vcpus.unwrap_or(1),
+        memory_mib: wanted.memory_mib.unwrap_or(DEFAULT_MEMORY_MIB),
+        max_vcpus: wanted.max_vcpus(),
+        max_memory_mib: wanted.max_memory_mib(),
+        kernel: wanted.kernel().into(),
+        cmdline: wanted.cmdline().into(),
+        restart: wanted.restart().into(),
+        priority: wanted.priority(),
+        hardware: Some(hardware),
+        disks,
+        nics: plan.hardware.add_nics,
+        ..Default::default()
+    };
+    let (pool, os) = (wanted.pool().into(), wanted.os().into());
+    let request = v1::ProvisionRequest {
+        vm: Some(v1::CreateVmRequest {
+            spec: Some(spec),
+            rules: Some(plan.rules),
+            pool,
+            os,
+            ..Default::default()
+        }),
+        new_disks: plan.new_disks,
+        edit: Some(plan.edit),
+        encrypt: wanted.encrypt(),
+        cloud_init: wanted.cloud_init,
+        keep_running: true,
+        ..Default::default()
+    };
+    result_of(api.needing(Permission::VmCreate).provision_vm(request).await?).await
+}
+
+/// Returns notes for the operator.
+async fn change(api: &AdminApi, plan: Plan) -> Result<Vec<String>, Status> {
+    let [editing, sizing, moving] =
+        [Permission::VmEdit, Permission::VolumeManage, Permission::StorageManage]
+            .map(|it| api.needing(it));
+    let sets_vm = plan.sets_vm();
+    let Plan { vm: v1::Vm { id, .. }, mut edit, mut hardware, .. } = plan;
+    if let Some(pool) = plan.pool {
+        commit(
+            &api.controller,
+            Change::Pool(PoolChange::Assign { vm: api.find_vm(&id)?.id, pool }),
+        )
+        .await?;
+    }
+    // Fault tolerance rules out some other settings, so it is turned off first and on last.
+    let fault_tolerance = edit.fault_tolerance.take_if(|it| it != "off");
+    if edit != Default::default() {
+        editing.edit_vm(v1::EditVmRequest { vm: id.clone(), ..edit }).await?;
+    }
+    for growth in plan.growths {
+        sizing.resize_volume(growth).await?;
+    }
+    let mut new_disks = plan.new_disks.into_iter();
+    for disk in &mut hardware.add_disks {
+        if disk.path.is_empty()
+            && let Some(new) = new_disks.next()
+        {
+            let new = v1::NewDisk { pool: api.find_vm(&id)?.profile.pool, ..new };
+            disk.path =
+                result_of(sizing.create_disk(new).await?).await?.volume.unwrap_or_default().path;
+        }
+    }
+    if sets_vm {
+        let (name, changes, hardware) =
+            (plan.name.unwrap_or_default(), Some(plan.rules), Some(hardware));
+        let request = v1::SetVmRequest { vm: id.clone(), name, changes, hardware };
+        finish(api, editing.set_vm(request, api.by.clone()).await?.task).await?;
+    }
+    let mut notes = Vec::new();
+    for request in plan.moves {
+        let request = v1::MoveDiskRequest { vm: id.clone(), keep_running: true, ..request };
+        let moved = result_of(moving.move_disk(request).await?).await?;
+        finish(api, moved.move_task).await?;
+        notes.extend(moved.move_notes);
+    }
+    if fault_tolerance.is_some() {
+        editing
+            .edit_vm(v1::EditVmRequest { vm: id, fault_tolerance, ..Default::default() })
+            .await?;
+    }
+    Ok(notes)
+}
+
+async fn set_power(
+    api: &AdminApi,
+    request: &v1::DefineVmRequest,
+    goal: Option<Goal>,
+) -> Result<(), Status> {
+    let Some(goal) = goal else { return Ok(()) };
+    let (now, api) =
+        (api.vm(&request.vm)?.vm.unwrap_or_default(), api.needing(Permission::VmPower));
+    let (vm, by) = (|| request.vm.clone(), || api.by.clone());
+    let start = v1::StartVmRequest { vm: vm(), node: String::new() };
+    let stops = matches!(goal, Goal::Stopped | Goal::Absent);
+    // Every state is reached through `running`, so that a guest can shut down without a loss.
+    let woken = match now.desired.as_str() {
+        "stopped" if stops => return Ok(()),
+        "saved" if stops && request.force => {
+            return finish(&api, api.discard_vm(v1::VmRequest { vm: vm() }, by()).await?.task)
+                .await;
+        }
+        "stopped" => api.start_vm(start, by()).await?,
+        "saved" => api.restore_vm(start, by()).await?,
+        _ => v1::VmReply::default(),
+    };
+    finish(&api, woken.task).await?;
+    let must_run = matches!(goal, Goal::Running | Goal::Saved) || (stops && !request.force);
+    if must_run && (now.state == "paused" || now.desired == "saved") {
+        api.resume_vm(v1::VmRequest { vm: vm() }).await?;
+    }
+    let reply = match goal {
+        Goal::Running => return Ok(()),
+        Goal::Paused => api.pause_vm(v1::VmRequest { vm: vm() }).await?,
+        Goal::Saved => api.save_vm(v1::SaveVmRequest { vm: vm(), compress: false }, by()).await?,
+        Goal::Stopped | Goal::Absent if request.force => {
+            api.stop_vm(v1::StopVmRequest { vm: vm() }, by()).await?
+        }
+        Goal::Stopped | Goal::Absent => {
+            api.shutdown_vm(v1::StopVmRequest { vm: vm() }, by()).await?
+        }
+    };
+    finish(&api, reply.task).await
+}

@@ -1,0 +1,347 @@
+//! The kinds of resources and data sources.
+
+use anyhow::{Result, ensure};
+use bellwether_types::VmId;
+use bellwether_types::network::FirewallRule;
+use serde_json::{Value, json};
+
+use crate::api::{Api, Refusal, escape};
+use crate::lifecycle::{Kind, Notes};
+use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
+use crate::schema::Type::{Flag, List, Number, Object, Objects, Secret, Set, Text, Word};
+use crate::schema::{Attribute, to_request};
+use crate::value::{is_known, items, text};
+use crate::vm::Vm;
+
+/// Each is also a data source, which finds one by its name.
+pub const KINDS: [(&str, &dyn Kind); 6] = [
+    ("bellwether_vm", &Vm),
+    ("bellwether_image", &Image),
+    ("bellwether_network", &Network),
+    ("bellwether_pool", &Pool),
+    ("bellwether_backup_policy", &Policy),
+    ("bellwether_replication", &Replication),
+];
+
+/// The data sources that are a list of the API, under the name of their one attribute.
+pub const LISTS: [(&str, &[Attribute]); 2] = [
+    ("bellwether_nodes", &[Attribute("nodes", Objects(NODE), Output)]),
+    ("bellwether_storages", &[Attribute("storages", Objects(STORAGE), Output)]),
+];
+
+const NODE: &[Attribute] = &[
+    Attribute("name", Text, Output),
+    Attribute("phase", Text, Output),
+    Attribute("site", Text, Output),
+    Attribute("rack", Text, Output),
+    Attribute("vcpus", Number, Output),
+    Attribute("memory_mib", Number, Output),
+];
+const STORAGE: &[Attribute] = &[
+    Attribute("name", Text, Output),
+    Attribute("path", Text, Output),
+    Attribute("encrypt", Flag, Output),
+    Attribute("free_bytes", Number, Output),
+];
+const QUOTA: &[Attribute] = &[
+    Attribute("vms", Number, Zero),
+    Attribute("vcpus", Number, Zero),
+    Attribute("memory_mib", Number, Zero),
+    Attribute("disk_bytes", Number, Zero),
+];
+const RETENTION: &[Attribute] = &[
+    Attribute("last", Number, Zero),
+    Attribute("hourly", Number, Zero),
+    Attribute("daily", Number, Zero),
+    Attribute("weekly", Number, Zero),
+    Attribute("monthly", Number, Zero),
+];
+const REPLICATION: &[Attribute] = &[
+    Attribute("rpo_ms", Number, Free),
+    Attribute("journal_s", Number, Free),
+    Attribute("journal_bytes", Number, Free),
+    Attribute("freeze_interval_s", Number, Zero),
+    Attribute("bytes_per_s", Number, Zero),
+];
+
+fn path(collection: &str, object: &Value) -> String {
+    format!("/{collection}/{}", escape(&object["name"]))
+}
+
+/// Finds an object whose name is its ID.
+fn named(all: Vec<Value>, known: &Value) -> Option<Value> {
+    let name = known["id"].as_str().or(known["name"].as_str())?;
+    let mut found = all.into_iter().find(|it| it["name"] == name && it["state"] != "deleting")?;
+    found["id"] = name.into();
+    Some(found)
+}
+
+/// Replaces the name of each VM by its ID, where `wants_id` says so.
+fn with_vm_ids(api: &Api, mut object: Value, wants_id: impl Fn(&Value) -> bool) -> Result<Value> {
+    for vm in object["vms"].as_array_mut().into_iter().flatten().filter(|it| wants_id(it)) {
+        if let Some(mut found) = Vm.find(api, &json!({ "name": vm }))? {
+            *vm = found["id"].take();
+        }
+    }
+    Ok(object)
+}
+
+fn is_id(vm: &Value) -> bool {
+    text(vm).parse::<VmId>().is_ok()
+}
+
+struct Image;
+
+impl Kind for Image {
+    fn attributes(&self) -> &'static [Attribute] {
+        &[
+            Attribute("id", Text, Output),
+            Attribute("name", Text, Required),
+            Attribute("url", Secret, Unread),
+            Attribute("checksum", Text, Unread),
+            Attribute("format", Text, Unread),
+            Attribute("storage", Text, Chosen),
+            Attribute("bytes", Number, Output),
+        ]
+    }
+
+    fn fixed(&self) -> &'static [&'static str] {
+        &["/name", "/url", "/checksum", "/format", "/storage"]
+    }
+
+    fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
+        Ok(named(api.list("/volumes?kind=image&", "volumes")?, known))
+    }
+
+    fn write(&self, api: &Api, actual: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
+        match actual {
+            Some(image) if image["state"] == "ready" => Ok(()),
+            Some(image) => {
+                api.get(&format!("/tasks/{}/wait", image["task"]))?;
+                let (message, remedy) =
+                    ("the image is still being imported".into(), "apply again".into());
+                Err(Refusal { code: "aborted".into(), message, remedy }.into())
+            }
+            None => {
+                ensure!(!config["url"].is_null(), "a new image needs a `url`");
+                let mut request = to_request(self.attributes(), config);
+                (request["kind"], request["keep_running"]) = ("image".into(), true.into());
+                api.send("POST", "/import", &request).map(drop)
+            }
+        }
+    }
+
+    fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
+        api.send("DELETE", &path("volumes/image", actual), &Value::Null)
+    }
+}
+
+struct Network;
+
+impl Kind for Network {
+    fn attributes(&self) -> &'static [Attribute] {
+        &[
+            Attribute("id", Text, Output),
+            Attribute("name", Text, Required),
+            Attribute("kind", Word("nat isolated bridge"), Required),
+            Attribute("bridge", Text, Chosen),
+            Attribute("vlan", Number, Chosen),
+            Attribute("subnet", Text, Chosen),
+            Attribute("range", Text, Chosen),
+            Attribute("mtu", Number, Chosen),
+            Attribute("firewall", List, Zero),
+            Attribute("gateway_address", Text, Output),
+        ]
+    }
+
+    fn fixed(&self) -> &'static [&'static str] {
+        &["/name", "/kind", "/bridge", "/vlan", "/subnet", "/range", "/mtu"]
+    }
+
+    fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
+        let rules = |it: &Value| {
+            Vec::from_iter(
+                items(&it["firewall"]).iter().map(|it| text(it).parse::<FirewallRule>().ok()),
+            )
+        };
+        let mut found = named(api.list("/networks?", "networks")?, known);
+        // The cluster has its own spelling of each rule.
+        if let Some(found) = found.as_mut().filter(|it| rules(it) == rules(known)) {
+            found["firewall"] = items(&known["firewall"]).into();
+        }
+        Ok(found)
+    }
+
+    fn write(
+        &self,
+        api: &Api,
+        actual: Option<Value>,
+        config: &Value,
+        notes: &mut Notes,
+    ) -> Result<()> {
+        let request = to_request(self.attributes(), config);
+        let reply = match actual {
+            None => api.send("POST", "/networks", &request)?,
+            Some(it) if it["firewall"] == request["firewall"] => it,
+            Some(it) => api.send(
+                "PUT",
+                "/firewall",
+                &json!({ "network": it["name"], "rules": request["firewall"] }),
+            )?,
+        };
+        notes.extend(items(&reply["problems"]).iter().map(|it| text(it).to_owned()));
+        Ok(())
+    }
+
+    fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
+        api.send("DELETE", &path("networks", actual), &Value::Null)
+    }
+}
+
+struct Pool;
+
+impl Kind for Pool {
+    fn attributes(&self) -> &'static [Attribute] {
+        &[
+            Attribute("id", Text, Output),
+            Attribute("name", Text, Required),
+            Attribute("description", Text, Zero),
+            Attribute("quota", Object(QUOTA), Zero),
+            Attribute("images", Set, Zero),
+            Attribute("networks", Set, Zero),
+            Attribute("storages", Set, Zero),
+        ]
+    }
+
+    fn fixed(&self) -> &'static [&'static str] {
+        &["/name"]
+    }
+
+    fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
+        Ok(named(api.list("/pools?", "pools")?, known))
+    }
+
+    fn write(&self, api: &Api, _: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
+        api.send("PUT", &path("pools", config), &to_request(self.attributes(), config)).map(drop)
+    }
+
+    fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
+        api.send("DELETE", &path("pools", actual), &Value::Null)
+    }
+}
+
+struct Policy;
+
+impl Kind for Policy {
+    fn attributes(&self) -> &'static [Attribute] {
+        &[
+            Attribute("id", Text, Output),
+            Attribute("name", Text, Required),
+            Attribute("repository", Text, Required),
+            Attribute("schedule", Text, Required),
+            Attribute("time_zone", Text, Zero),
+            Attribute("vms", Set, Zero),
+            Attribute("tags", Set, Zero),
+            Attribute("keep", Object(RETENTION), Zero),
+            Attribute("bytes_per_s", Number, Zero),
+            Attribute("together", Flag, Zero),
+            Attribute("no_freeze", Flag, Zero),
+            Attribute("verify_schedule", Text, Zero),
+            Attribute("copy_to", Text, Zero),
+            Attribute("copy_keep", Object(RETENTION), Zero),
+            Attribute("test_schedule", Text, Zero),
+            Attribute("test_wait_s", Number, Zero),
+        ]
+    }
+
+    fn fixed(&self) -> &'static [&'static str] {
+        &["/name"]
+    }
+
+    fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
+        let (found, vms) =
+            (named(api.list("/backup-policies?", "policies")?, known), items(&known["vms"]));
+        found
+            .map(|it| with_vm_ids(api, it, |name| vms.iter().any(is_id) && !vms.contains(name)))
+            .transpose()
+    }
+
+    fn write(&self, api: &Api, _: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
+        api.send("PUT", &path("backup-policies", config), &to_request(self.attributes(), config))
+            .map(drop)
+    }
+
+    fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
+        api.send("DELETE", &path("backup-policies", actual), &Value::Null)
+    }
+}
+
+struct Replication;
+
+impl Kind for Replication {
+    fn attributes(&self) -> &'static [Attribute] {
+        &[
+            Attribute("id", Text, Output),
+            Attribute("name", Text, Output),
+            Attribute("vms", Set, Required),
+            Attribute("site", Text, Required),
+            Attribute("group", Text, Unread),
+            Attribute("seed_repository", Text, Unread),
+            Attribute("settings", Object(REPLICATION), Free),
+            Attribute("paused", Flag, Zero),
+            Attribute("witness", Text, Zero),
+        ]
+    }
+
+    fn fixed(&self) -> &'static [&'static str] {
+        &["/site", "/group", "/vms"]
+    }
+
+    fn review(&self, _: &Api, _: &Value, config: &Value, _: &mut Notes) -> Result<()> {
+        let are_ids = items(&config["vms"]).iter().all(|it| is_id(it) || !is_known(it));
+        ensure!(
+            are_ids && config["vms"] != json!([]),
+            "give `vms` as IDs, such as bellwether_vm.web.id, which a rename keeps"
+        );
+        Ok(())
+    }
+
+    fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
+        let (all, word) = (
+            api.list("/replications?", "replications")?,
+            ["id", "name", "group"].iter().find_map(|it| known[it].as_str()),
+        );
+        let found = match word {
+            Some(word) => all.into_iter().find(|it| it["id"] == word || it["name"] == word),
+            None => {
+                let vm = Vm.find(api, &json!({ "id": known["vms"][0] }))?.unwrap_or_default();
+                all.into_iter().find(|it| items(&it["vms"]).contains(&vm["name"]))
+            }
+        };
+        found.map(|it| with_vm_ids(api, it, |_| true)).transpose()
+    }
+
+    fn write(&self, api: &Api, actual: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
+        let (request, mut actual) =
+            (to_request(self.attributes(), config), actual.unwrap_or_default());
+        let only =
+            |keys: &[&str]| Value::from_iter(keys.iter().map(|key| (*key, request[key].clone())));
+        let mut enable = only(&["site", "group", "seed_repository", "settings"]);
+        enable["vms"] = items(&config["vms"])
+            .iter()
+            .filter(|it| !items(&actual["vms"]).contains(it))
+            .cloned()
+            .collect();
+        if !items(&enable["vms"]).is_empty() {
+            actual = api.send("POST", "/replications", &enable)?;
+        }
+        let changed = Vec::from_iter(
+            ["settings", "paused", "witness"].into_iter().filter(|key| request[key] != actual[key]),
+        );
+        api.send("PATCH", &path("replications", &actual), &only(&changed)).map(drop)
+    }
+
+    fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
+        api.send("DELETE", &path("replications", actual), &Value::Null)
+    }
+}

@@ -1,0 +1,173 @@
+//! `bellwether_vm`. The cluster compares and changes the VM.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+
+use crate::api::{Api, unless_missing};
+use crate::lifecycle::{Kind, Notes};
+use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
+use crate::schema::Type::{Flag, List, Map, Number, Object, Objects, Secret, Set, Text, Word};
+use crate::schema::{Attribute, to_request};
+use crate::value::{is_known, items, text};
+
+const DISK: &[Attribute] = &[
+    Attribute("name", Text, Free),
+    Attribute("image", Text, Unread),
+    Attribute("size_mib", Number, Free),
+    Attribute("storage", Text, Free),
+    Attribute("bus", Word("virtio sata"), Free),
+    Attribute("iops", Number, Zero),
+    Attribute("mib_s", Number, Zero),
+];
+const NIC: &[Attribute] = &[
+    Attribute("network", Text, Required),
+    Attribute("mac", Text, Free),
+    Attribute("model", Word("virtio e1000"), Free),
+    Attribute("mbit_s", Number, Zero),
+];
+const CLOUD_INIT: &[Attribute] = &[
+    Attribute("hostname", Text, Unread),
+    Attribute("user", Text, Unread),
+    Attribute("ssh_keys", List, Unread),
+    Attribute("user_data", Secret, Unread),
+    Attribute("address", Text, Unread),
+    Attribute("gateway", Text, Unread),
+    Attribute("dns", List, Unread),
+];
+const ATTRIBUTES: &[Attribute] = &[
+    Attribute("id", Text, Output),
+    Attribute("name", Text, Required),
+    Attribute("state", Word("running stopped paused saved"), Chosen),
+    Attribute("description", Text, Zero),
+    Attribute("pool", Text, Chosen),
+    Attribute("vcpus", Number, Chosen),
+    Attribute("memory_mib", Number, Chosen),
+    Attribute("max_vcpus", Number, Chosen),
+    Attribute("max_memory_mib", Number, Chosen),
+    Attribute("firmware", Word("bios uefi"), Chosen),
+    Attribute("display", Word("none vga"), Chosen),
+    Attribute("tpm", Flag, Chosen),
+    Attribute("secure_boot", Flag, Chosen),
+    Attribute("cdrom", Text, Zero),
+    Attribute("kernel", Text, Chosen),
+    Attribute("cmdline", Text, Chosen),
+    Attribute("restart", Word("restart never"), Chosen),
+    Attribute("priority", Number, Zero),
+    Attribute("fault_tolerance", Word("off slow-down drop"), Chosen),
+    Attribute("encrypt", Flag, Chosen),
+    Attribute("tags", Map, Zero),
+    Attribute("anti_affinity", Map, Zero),
+    Attribute("possible_owners", Set, Zero),
+    Attribute("start_after", Set, Zero),
+    Attribute("disks", Objects(DISK), Zero),
+    Attribute("nics", Objects(NIC), Zero),
+    Attribute("os", Word("windows linux other"), Unread),
+    Attribute("cloud_init", Object(CLOUD_INIT), Unread),
+    Attribute("delete_disks", Flag, Unread),
+    Attribute("force_stop", Flag, Unread),
+    Attribute("disk_paths", Map, Output),
+    Attribute("addresses", List, Output),
+];
+const COLLECTIONS: [&str; 6] =
+    ["tags", "disks", "nics", "anti_affinity", "possible_owners", "start_after"];
+
+pub struct Vm;
+
+fn request(id: &Value, config: &Value) -> Value {
+    let mut definition = to_request(ATTRIBUTES, config);
+    if let Some(all) = definition.as_object_mut() {
+        all.retain(|key, _| !["delete_disks", "force_stop"].contains(&key.as_str()));
+    }
+    if let Some(data) = definition.pointer_mut("/cloud_init/user_data") {
+        *data = bellwether_types::hex::encode(text(data).as_bytes()).into();
+    }
+    json!({ "vm": id, "definition": definition, "clear": COLLECTIONS, "force": config["force_stop"] })
+}
+
+/// The disks that a destruction deletes. They come from the state, so none that was attached after the plan is among them.
+fn doomed(state: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    state["disk_paths"].as_object().into_iter().flatten().filter(|_| state["delete_disks"] == true)
+}
+
+impl Kind for Vm {
+    fn attributes(&self) -> &'static [Attribute] {
+        ATTRIBUTES
+    }
+
+    fn fixed(&self) -> &'static [&'static str] {
+        &["/os", "/cloud_init", "/disks/0/image"]
+    }
+
+    fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
+        let vm = known["id"].as_str().or(known["name"].as_str());
+        let definition =
+            json!({ "state": known["state"], "disks": known["disks"], "nics": known["nics"] });
+        let plan = unless_missing(api.send(
+            "POST",
+            "/definitions/plan",
+            &json!({ "vm": vm, "definition": definition }),
+        ))?;
+        // An earlier release lacks the route, and that must not pass for a deleted VM.
+        if plan.is_none() {
+            let probe =
+                api.send("POST", "/definitions/plan", &json!({ "definition": { "name": vm } }));
+            ensure!(
+                unless_missing(probe)?.is_some(),
+                "the provider needs release 0.3 on every controller"
+            );
+        }
+        Ok(plan.map(|mut plan| {
+            for key in ["id", "disk_paths", "addresses"] {
+                plan["current"][key] = plan[key].take();
+            }
+            plan["current"].take()
+        }))
+    }
+
+    fn review(&self, api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
+        if config.is_null() {
+            let names = Vec::from_iter(doomed(prior).map(|it| it.0.as_str())).join(", ");
+            let fate = if names.is_empty() {
+                "keeps its disks".into()
+            } else {
+                format!("deletes the disks {names}")
+            };
+            notes.push(format!("Destroying VM {} {fate}", text(&prior["name"])));
+        } else if is_known(config) && !prior.is_null() {
+            let plan = api.send("POST", "/definitions/plan", &request(&prior["id"], config))?;
+            ensure!(plan["problem"] == "", "{}", text(&plan["problem"]));
+            // Terraform shows a list by positions, which hides what happens to each disk.
+            let changes = Vec::from_iter(items(&plan["changes"]).iter().map(text)).join("; ");
+            if prior["disks"] != config["disks"] && !changes.is_empty() {
+                notes.push(format!("VM {}: {changes}", text(&prior["name"])));
+            }
+        }
+        Ok(())
+    }
+
+    fn write(
+        &self,
+        api: &Api,
+        actual: Option<Value>,
+        config: &Value,
+        notes: &mut Notes,
+    ) -> Result<()> {
+        let done = api.send(
+            "POST",
+            "/definitions/apply",
+            &request(&actual.unwrap_or_default()["id"], config),
+        )?;
+        notes.extend(
+            items(&done["notes"])
+                .iter()
+                .map(|it| format!("VM {}: {}", text(&config["name"]), text(it))),
+        );
+        Ok(())
+    }
+
+    fn delete(&self, api: &Api, _: &Value, state: &Value) -> Result<Value> {
+        let disks = Vec::from_iter(doomed(state).map(|it| it.1));
+        let body = json!({ "vm": state["id"], "definition": { "state": "absent" }, "force": state["force_stop"], "delete_disks": disks });
+        api.send("POST", "/definitions/apply", &body)
+    }
+}

@@ -1,0 +1,61 @@
+//! Who may do what with a definition. The guard checks only `vm.view` for it.
+
+use anyhow::{Result, ensure};
+use bellwether_cluster_tests::Options;
+use bellwether_cluster_tests::backup::Site;
+use bellwether_cluster_tests::rest::Rest;
+use serde_json::json;
+
+#[tokio::test]
+async fn each_change_in_a_definition_needs_its_own_permission() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    site.bell("pool create team").await?;
+    site.bell("vm create foreign --memory 64M --no-nic --disk size=1M").await?;
+    let (rest, tenant) = (
+        Rest::new(&site.cluster, 1)?,
+        site.bell("token create t --role operator --pool team").await?,
+    );
+    let viewer = rest.with_token(&site.cluster.token("v", "viewer").await?);
+    let tenant = rest.with_token(tenant["token"].as_str().unwrap_or_default());
+    let new = json!({ "memory_mib": 64, "disks": [{ "size_mib": 2 }, { "name": "data", "size_mib": 1 }] });
+    for (caller, mut definition, status, text) in [
+        (&viewer, new.clone(), 403, "vm.create"),
+        (&tenant, new.clone(), 200, "create disk data"),
+        (&viewer, json!({ "vcpus": 2 }), 403, "vm.edit"),
+        (&viewer, json!({ "state": "running" }), 403, "vm.power"),
+        (&viewer, json!({ "state": "absent" }), 403, "vm.delete"),
+        (
+            &viewer,
+            json!({ "disks": [{ "size_mib": 3 }, { "name": "data" }] }),
+            403,
+            "volume.manage",
+        ),
+        (&tenant, json!({ "pool": "", "memory_mib": 96 }), 403, "access.manage"),
+        (&tenant, json!({ "encrypt": true }), 403, "storage.manage"),
+        (&tenant, json!({ "kernel": "/boot/vmlinuz" }), 403, "host.paths"),
+        (
+            &tenant,
+            json!({ "disks": [{}, { "name": "foreign-0", "size_mib": 1 }] }),
+            409,
+            "foreign-0",
+        ),
+        (&tenant, json!({ "disks": [{}, {}] }), 409, "a name"),
+        (&tenant, new, 200, r#""changes":[]"#),
+        (&tenant, json!({ "disks": [{ "name": "data" }] }), 200, "detach disk web-0"),
+        (&tenant, json!({ "state": "absent" }), 200, "disk data is kept"),
+    ] {
+        definition["name"] = "web".into();
+        let reply =
+            caller.post("/api/v1/definitions/apply", json!({ "definition": definition })).await?;
+        ensure!(
+            reply.status == status && reply.text.contains(text),
+            "{definition}: {} {}",
+            reply.status,
+            reply.text
+        );
+    }
+    ensure!(
+        tenant.post("/api/v1/definitions/plan", json!({ "vm": "foreign" })).await?.status == 404
+    );
+    site.cluster.finish()
+}
