@@ -1,0 +1,7 @@
+namespace: bellwether
+name: cluster
+version: 0.3.0
+description: Manages a Bellwether cluster through its REST API.
+readme: README.md
+authors: [The Bellwether authors]
+license: [Apache-2.0]

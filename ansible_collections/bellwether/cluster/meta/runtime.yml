@@ -1,0 +1,3 @@
+requires_ansible: ">=2.14.0"
+action_groups:
+  all: [backup, checkpoint, node, power, vm]

@@ -1,0 +1,302 @@
+"""Create, change or delete a VM."""
+
+import json
+
+from ..module_utils.module import Run, main
+
+DOCUMENTATION = """
+module: vm
+short_description: Create, change or delete a VM
+description: An option that is left out stays as it is. Hardware changes may wait for the next stop.
+extends_documentation_fragment: bellwether.cluster.connection
+options:
+  name:
+    description: Letters, digits and hyphens.
+    type: str
+    required: true
+  state:
+    description: With C(present), the power state stays as it is, and a new VM is stopped.
+    type: str
+    choices: ["present", "running", "stopped", "paused", "saved", "absent"]
+    default: present
+  description:
+    description: One line of text.
+    type: str
+  pool:
+    description: The pool that the VM is in.
+    type: str
+  vcpus:
+    description: The number of vCPUs; 1 by default.
+    type: int
+  memory_mib:
+    description: The memory in MiB; 1024 by default.
+    type: int
+  max_vcpus:
+    description: The number of vCPUs to which the VM can grow while it runs.
+    type: int
+  max_memory_mib:
+    description: The memory to which the VM can grow while it runs.
+    type: int
+  firmware:
+    description: The kind of firmware.
+    type: str
+    choices: ["bios", "uefi"]
+  display:
+    description: The graphics adapter.
+    type: str
+    choices: ["none", "vga"]
+  tpm:
+    description: Whether the VM has a TPM.
+    type: bool
+  secure_boot:
+    description: Whether Secure Boot is on. It needs UEFI.
+    type: bool
+  cdrom:
+    description: The image in the CD drive; empty for none.
+    type: str
+  kernel:
+    description: The path of a kernel to boot directly.
+    type: str
+  cmdline:
+    description: The command line of that kernel.
+    type: str
+  restart:
+    description: Whether the VM is restarted after a failure.
+    type: str
+    choices: ["restart", "never"]
+  priority:
+    description: VMs with a higher priority are restarted first.
+    type: int
+  fault_tolerance:
+    description: Whether the VM has a standby, and what happens if that falls behind.
+    type: str
+    choices: ["off", "slow-down", "drop"]
+  encrypt:
+    description: Whether all writable disks are encrypted. They cannot be made plain again.
+    type: bool
+  tags:
+    description: Labels for selecting VMs.
+    type: dict
+  anti_affinity:
+    description: Its anti-affinity groups, each C(hard) or C(soft).
+    type: dict
+  possible_owners:
+    description: The nodes that may run it; empty for all.
+    type: list
+    elements: str
+  start_after:
+    description: The VMs that start before it.
+    type: list
+    elements: str
+  disks:
+    description: Its managed disks. One that is left out is detached, and keeps its data. Other disks are left alone.
+    type: list
+    elements: dict
+    suboptions:
+      name:
+        description: Only the first disk may lack a name. An unattached disk of this name is attached, instead of a new one.
+        type: str
+      image:
+        description: The image that a new disk is a copy of. Ignored later.
+        type: str
+      size_mib:
+        description: The size in MiB, rounded up. A disk can grow, but not shrink.
+        type: int
+      storage:
+        description: A change moves the disk.
+        type: str
+      bus:
+        description: How the guest sees it.
+        type: str
+        choices: ["virtio", "sata"]
+      iops:
+        description: The limit of requests per second; 0 for none.
+        type: int
+      mib_s:
+        description: The limit of MiB per second; 0 for none.
+        type: int
+  nics:
+    description: Its NICs. Each is recognised by its address, then by its network, then by its position.
+    type: list
+    elements: dict
+    suboptions:
+      network:
+        description: The name of its network.
+        type: str
+      mac:
+        description: By default the cluster chooses the address.
+        type: str
+      model:
+        description: How the guest sees it.
+        type: str
+        choices: ["virtio", "e1000"]
+      mbit_s:
+        description: The limit of Mbit per second; 0 for none.
+        type: int
+  os:
+    description: Chooses the hardware of a new VM. Ignored later.
+    type: str
+    choices: ["windows", "linux", "other"]
+  cloud_init:
+    description: The first boot of a new VM. Ignored later.
+    type: dict
+    suboptions:
+      hostname:
+        description: By default the VM's name.
+        type: str
+      user:
+        description: By default the image's user.
+        type: str
+      ssh_keys:
+        description: Public keys.
+        type: list
+        elements: str
+      user_data:
+        description: The text of a cloud-config file or a script.
+        type: str
+      address:
+        description: A static address, with its prefix length.
+        type: str
+      gateway:
+        description: The gateway for that address.
+        type: str
+      dns:
+        description: The DNS servers for that address.
+        type: list
+        elements: str
+  force:
+    description: To stop the VM, power it off instead of asking its guest.
+    type: bool
+    default: false
+  delete_disks:
+    description: With C(state=absent), also delete the VM's managed disks.
+    type: bool
+    default: false
+"""
+
+EXAMPLES = """
+- bellwether.cluster.vm:
+    name: web
+    memory_mib: 2048
+    disks: [{image: debian, size_mib: 20480}]
+    nics: [{network: default}]
+    state: running
+"""
+
+RETURN = """
+id:
+  description: The VM's ID.
+  type: str
+  returned: success
+addresses:
+  description: Its IP addresses.
+  type: list
+  returned: success
+vm:
+  description: Its settings.
+  type: dict
+  returned: success
+changes:
+  description: One line for each change.
+  type: list
+  returned: success
+"""
+
+ARGUMENTS = {
+    "name": {"type": "str", "required": True},
+    "state": {
+        "type": "str",
+        "choices": ["present", "running", "stopped", "paused", "saved", "absent"],
+        "default": "present",
+    },
+    "description": {"type": "str"},
+    "pool": {"type": "str"},
+    "vcpus": {"type": "int"},
+    "memory_mib": {"type": "int"},
+    "max_vcpus": {"type": "int"},
+    "max_memory_mib": {"type": "int"},
+    "firmware": {"type": "str", "choices": ["bios", "uefi"]},
+    "display": {"type": "str", "choices": ["none", "vga"]},
+    "tpm": {"type": "bool"},
+    "secure_boot": {"type": "bool"},
+    "cdrom": {"type": "str"},
+    "kernel": {"type": "str"},
+    "cmdline": {"type": "str"},
+    "restart": {"type": "str", "choices": ["restart", "never"]},
+    "priority": {"type": "int"},
+    "fault_tolerance": {"type": "str", "choices": ["off", "slow-down", "drop"]},
+    "encrypt": {"type": "bool"},
+    "tags": {"type": "dict"},
+    "anti_affinity": {"type": "dict"},
+    "possible_owners": {"type": "list", "elements": "str"},
+    "start_after": {"type": "list", "elements": "str"},
+    "disks": {
+        "type": "list",
+        "elements": "dict",
+        "options": {
+            "name": {"type": "str"},
+            "image": {"type": "str"},
+            "size_mib": {"type": "int"},
+            "storage": {"type": "str"},
+            "bus": {"type": "str", "choices": ["virtio", "sata"]},
+            "iops": {"type": "int"},
+            "mib_s": {"type": "int"},
+        },
+    },
+    "nics": {
+        "type": "list",
+        "elements": "dict",
+        "options": {
+            "network": {"type": "str"},
+            "mac": {"type": "str"},
+            "model": {"type": "str", "choices": ["virtio", "e1000"]},
+            "mbit_s": {"type": "int"},
+        },
+    },
+    "os": {"type": "str", "choices": ["windows", "linux", "other"]},
+    "cloud_init": {
+        "type": "dict",
+        "options": {
+            "hostname": {"type": "str"},
+            "user": {"type": "str"},
+            "ssh_keys": {"type": "list", "elements": "str", "no_log": False},
+            "user_data": {"type": "str", "no_log": True},
+            "address": {"type": "str"},
+            "gateway": {"type": "str"},
+            "dns": {"type": "list", "elements": "str"},
+        },
+    },
+    "force": {"type": "bool", "default": False},
+    "delete_disks": {"type": "bool", "default": False},
+}
+
+
+def work(run: Run) -> None:
+    wanted = dict(run.options)
+    request = {
+        "definition": wanted,
+        "force": wanted.pop("force"),
+        "clear": [key for key, it in wanted.items() if it in ([], {})],
+    }
+    if wanted["state"] == "present":
+        wanted["state"] = None
+    # YAML reads a tag such as `version: 2` as a number, and one without a value as null.
+    tags = (wanted["tags"] or {}).items()
+    wanted["tags"] = {
+        key: it or "" if it is None or isinstance(it, str) else json.dumps(it)
+        for key, it in tags
+    }
+    if first_boot := wanted["cloud_init"]:
+        wanted["cloud_init"] = {
+            **first_boot,
+            "user_data": (first_boot["user_data"] or "").encode().hex(),
+        }
+    if wanted.pop("delete_disks") and wanted["state"] == "absent":
+        request["delete_disks"] = list(
+            run.api.send("POST", "/definitions/plan", request)["disk_paths"].values()
+        )
+    run.define(request)
+
+
+if __name__ == "__main__":
+    main(ARGUMENTS, work)
