@@ -66,19 +66,3 @@ function Backup-BwVM {
         }
     }
 }
-
-function Get-BwReplication {
-    <#
-    .SYNOPSIS
-    Gets the replications to and from other sites, by their own name or that of a VM.
-    .EXAMPLE
-    Get-BwReplication | Where-Object { $_.AchievedRpoMs -gt $_.Settings.RpoMs }
-    #>
-    [CmdletBinding()]
-    [OutputType('Bellwether.Replication')]
-    param([Parameter(Position = 0)] [SupportsWildcards()] [string[]] $Name)
-    Invoke-Reported $PSCmdlet $Name {
-        Get-Paged /replications replications |
-            Where-Object { (@($_.name) + $_.vms).Where({ Test-Name $_ $Name }) } | ForEach-Object { ConvertTo-Object $_ Replication }
-    }
-}

@@ -15,6 +15,11 @@
         'Get-BwCluster', 'Get-BwNode', 'Suspend-BwNode', 'Resume-BwNode'
         'Get-BwTask', 'Wait-BwTask', 'Stop-BwTask', 'Get-BwEvent'
         'Get-BwBackup', 'Backup-BwVM', 'Get-BwReplication'
+        'Enable-BwVMReplication', 'Set-BwVMReplication', 'Suspend-BwVMReplication', 'Resume-BwVMReplication'
+        'Remove-BwVMReplication', 'Get-BwRecoveryPoint', 'Start-BwVMFailover', 'Stop-BwVMFailover'
+        'Get-BwRecoveryPlan', 'Set-BwRecoveryPlan', 'Remove-BwRecoveryPlan', 'Start-BwRecoveryPlan'
+        'Get-BwVMProtection', 'Protect-BwVM', 'Unprotect-BwVM', 'Invoke-BwCauRun'
+        'Suspend-BwFailover', 'Resume-BwFailover', 'Stop-BwCluster', 'Start-BwCluster'
     )
     CmdletsToExport      = @()
     VariablesToExport    = @()

@@ -12,6 +12,7 @@ class BellwetherException : System.Exception {
 # Set by Connect-Bellwether.
 $script:Connection = $null
 
-foreach ($part in 'Errors', 'Legacy', 'Http', 'Objects', 'Connection', 'Tasks', 'VM', 'Power', 'Transfer', 'Cluster', 'Backup') {
+foreach ($part in 'Errors', 'Legacy', 'Http', 'Objects', 'Connection', 'Tasks', 'VM', 'Power', 'Transfer', 'Cluster', 'Backup',
+    'Maintenance', 'Protection', 'Replication', 'Recovery') {
     . (Join-Path $PSScriptRoot "$part.ps1")
 }

@@ -1,7 +1,8 @@
 # Turns the API's JSON into pipeline objects, and finds the objects that a parameter names.
 
 # Fields whose keys are data, and so keep their spelling.
-$script:MapFields = 'tags', 'values', 'measures', 'managed_disks', 'anti_affinity', 'affinity', 'not_returned', 'node_releases'
+$script:MapFields = 'tags', 'values', 'measures', 'managed_disks', 'anti_affinity', 'affinity', 'not_returned', 'node_releases',
+'networks', 'addresses'
 # Fields that hold a time in Unix milliseconds, and the names of their DateTime properties.
 $script:TimeFields = @{
     at_ms = 'Time'; created_at_ms = 'Created'; ended_at_ms = 'Ended'; expires_ms = 'Expires'; last_backup_ms = 'LastBackup'
