@@ -59,9 +59,14 @@ export function dateTime(atMs: number): string {
   return local.toISOString().slice(0, 19).replace('T', ' ');
 }
 
+/** The cluster marks commands and names with backticks. */
+export function quoted(text: string): string {
+  return text.replace(/`([^`]*)`?/g, '“$1”');
+}
+
 /** Begins a text with a capital letter, unless its first word may be a name. */
 export function sentence(text: string): string {
-  return text.replace(/^[a-z](?=[a-z]*([ :,]|$))/, (first) => first.toUpperCase());
+  return quoted(text).replace(/^[a-z](?=[a-z]*([ :,]|$))/, (first) => first.toUpperCase());
 }
 
 /** The items of a text that are separated by commas or white space. */

@@ -1,8 +1,11 @@
 import assert from 'node:assert/strict';
+import { test } from 'node:test';
 import axe from 'axe-core';
 import { chromium, type Browser, type Locator, type Page } from 'playwright-core';
 import { consoleUrl, setting, TIMEOUT_MS } from './cluster.js';
 
+export const DESKTOP = { width: 1440, height: 900 };
+export const PHONE = { width: 375, height: 800 };
 export const SCHEMES = ['light', 'dark'] as const;
 
 /** Chromium logs every request that fails, and the tests make requests fail on purpose. */
@@ -22,7 +25,7 @@ export async function newTab(browser: Browser, node: number, provider?: string):
   const page = await browser.newPage({
     baseURL,
     ignoreHTTPSErrors: true,
-    viewport: { width: 1440, height: 900 },
+    viewport: DESKTOP,
     reducedMotion: 'reduce',
   });
   page.setDefaultTimeout(TIMEOUT_MS);
@@ -122,4 +125,34 @@ export async function inaccessible(page: Page): Promise<string[]> {
     }
   }
   return found;
+}
+
+/** node:test awaits the tests itself. */
+export function step(name: string, run: () => Promise<void>): void {
+  void test(name, run);
+}
+
+export const status = (page: Page, text: string) => page.locator('.page-title').getByText(text, { exact: true });
+export const dialog = (page: Page) => page.getByRole('dialog');
+
+export async function submit(page: Page, action: string): Promise<void> {
+  await button(dialog(page), action).click();
+  await dialog(page).waitFor({ state: 'detached' });
+}
+
+/** Lines with a backtick, and elements that reach beyond the screen of a phone. */
+export async function unreadable(page: Page): Promise<string[]> {
+  await page.setViewportSize(PHONE);
+  const found = await page.evaluate(async () => {
+    // Charts and terminals follow a new size in the next frames.
+    for (let frame = 0; frame < 3; frame++) await new Promise(requestAnimationFrame);
+    const all = [...document.querySelectorAll(':is(main, dialog) :not(.xterm *, svg *)')];
+    const clipped = all.filter((it) => it.getBoundingClientRect().right > innerWidth + 1).slice(0, 1);
+    return [
+      ...clipped.map((it) => `${it.tagName}.${it.className}: ${it.textContent.slice(0, 80)}`),
+      ...(document.body.innerText.match(/.*`.*/g) ?? []),
+    ];
+  });
+  await page.setViewportSize(DESKTOP);
+  return found.map((it) => `${page.url()}: ${it}`);
 }

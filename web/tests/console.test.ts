@@ -2,11 +2,13 @@
 
 import assert from 'node:assert/strict';
 import { createHmac } from 'node:crypto';
-import { after, afterEach, test } from 'node:test';
+import { after, afterEach } from 'node:test';
 import { gzipSync } from 'node:zlib';
 import type { Page, Request } from 'playwright-core';
+import { administer, removeHost } from './administration.js';
 import {
   button,
+  dialog,
   everyView,
   field,
   inaccessible,
@@ -15,7 +17,11 @@ import {
   newTab,
   problems,
   rest,
+  unreadable,
   settled,
+  status,
+  step,
+  submit,
   submitLogin,
   visit,
 } from './browser.js';
@@ -24,31 +30,19 @@ import { bell, consoleUrl, control, eventually, NODES, setting, withProvider } f
 const VM = 'browser-1';
 const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>';
 const PASSWORD = 'a password for tests';
-const FIRST_LOAD_BYTES_MAX = 300_000;
+const FIRST_LOAD_BYTES_MAX = 100_000;
 
 const browser = await launch();
 const admin = await newTab(browser, 1);
 after(() => browser.close());
 afterEach(() => assert.deepEqual(problems.splice(0), []));
 
-/** node:test awaits the tests itself. */
-function step(name: string, run: () => Promise<void>): void {
-  void test(name, run);
-}
-
 const numberOf = (name: string) => Number(name.slice(4));
 const heading = (page: Page, name: string) => page.getByRole('heading', { level: 1, name, exact: true });
-const status = (page: Page, text: string) => page.locator('.page-title').getByText(text, { exact: true });
-const dialog = (page: Page) => page.getByRole('dialog');
 const others = (node: number) => NODES.filter((it) => it !== node) as [number, number];
 
 async function vmNode(page: Page): Promise<number> {
   return numberOf((await rest<{ node: string }>(page, 'GET', `/vms/${VM}`)).node);
-}
-
-async function submit(page: Page, action: string): Promise<void> {
-  await button(dialog(page), action).click();
-  await dialog(page).waitFor({ state: 'detached' });
 }
 
 async function openFromMenu(page: Page, vm: string, item: string): Promise<void> {
@@ -113,6 +107,7 @@ step('a login refuses a wrong password, and the first load is small', async () =
   await submitLogin(admin, 'admin', setting('PASSWORD'));
   await admin.getByText('Ready to fail over').waitFor();
 
+  await admin.getByRole('link', { name: 'Create the recovery key' }).waitFor();
   const sizes = await Promise.all(files.map((request) => request.sizes()));
   const total = sizes.reduce((sum, size) => sum + size.responseBodySize, 0);
   assert(total > 10_000 && total <= FIRST_LOAD_BYTES_MAX, `the first load has ${total} bytes`);
@@ -379,13 +374,18 @@ step('a banner shows for as long as HA is off', async () => {
   const banner = admin.getByRole('region', { name: 'Failover', exact: true });
   await bell('cluster', 'ha', 'off', '--for', '1h', '--vm', VM);
   await banner.getByText('HA is off for 1 VM').waitFor();
-  await bell('cluster', 'ha', 'off', '--for', '1h');
+  await visit(admin, '/cluster');
+  await button(admin, 'Turn HA off…').click();
+  await submit(admin, 'Turn off');
   await banner.getByText('HA is off', { exact: true }).waitFor();
   assert.deepEqual(await inaccessible(admin), []);
-  await bell('cluster', 'ha', 'on');
-  await bell('cluster', 'ha', 'on', '--vm', VM);
+  await button(banner, 'Turn HA on').click();
+  await banner.getByText('HA is off for 1 VM').waitFor();
+  await button(banner, 'Turn HA on').click();
   await banner.waitFor({ state: 'detached' });
 });
+
+administer(admin, VM);
 
 step('a viewer sees no forbidden action', async () => {
   await rest(admin, 'POST', '/users', { name: 'watcher', password: PASSWORD, role: 'viewer' });
@@ -394,7 +394,7 @@ step('a viewer sees no forbidden action', async () => {
     /^(Create|Add|Edit|Delete|Remove|Migrate|Shut down|Power off|Drain|Take|Import|Export|Reboot|Reset|Validate|Set |Console|Access|Audit)/;
   for await (const path of everyView(page)) {
     if (path.startsWith('/account')) continue;
-    const offered = await page.locator('main button, .tabs a, .sidebar a').allTextContents();
+    const offered = await page.locator('main button:not(th > *), .tabs a, .sidebar a').allTextContents();
     assert.deepEqual(
       offered.filter((text) => forbidden.test(text)),
       [],
@@ -452,12 +452,12 @@ step('a login at an OpenID Connect provider returns to the view that was wanted'
   }),
 );
 
-step('no view has a serious accessibility violation, in light or dark', async () => {
+step('no view has a serious accessibility violation, in light or dark, or is clipped on a phone', async () => {
   const found = [];
   const seen = [];
   for await (const path of everyView(admin)) {
     seen.push(path);
-    found.push(...(await inaccessible(admin)));
+    found.push(...(await inaccessible(admin)), ...(await unreadable(admin)));
   }
   assert.deepEqual(found, []);
   for (const path of [`/vms/${VM}/console`, '/nodes/node1/vms', '/audit', '/account'])
@@ -479,10 +479,12 @@ step('the loss of a node is shown, with the failover and its timeline', async ()
     .getByRole('link', { name: `Fail over ${VM}` })
     .click();
   await status(page, 'Done').waitFor();
+  await page.getByText(/with .* of detection/).waitFor();
   await page.locator('.timeline li:has(.tone-ok)').getByText('proof:').first().waitFor();
   assert.deepEqual(await inaccessible(page), []);
   await visit(page, '/');
   await page.getByRole('heading', { name: /your attention/ }).waitFor();
+  assert.deepEqual(await unreadable(page), []);
   await control('power-on', lost);
   await healthy(page);
   await page.close();
@@ -529,3 +531,5 @@ step('the console says when there is no quorum, keeps its data, and recovers', a
   await settled(admin);
   assert.equal(await notice.count(), 0);
 });
+
+removeHost(admin);

@@ -1,8 +1,8 @@
-// Writes a picture of every view, in light and dark, to the directory that the first argument names, if any.
+// Writes a picture of every view, in light, in dark and on a phone, to the directory in the first argument, if any.
 
 import { join } from 'node:path';
 import type { Page } from 'playwright-core';
-import { button, everyView, launch, logIn, newTab, SCHEMES, settled, visit } from './browser.js';
+import { button, DESKTOP, PHONE, everyView, launch, logIn, newTab, SCHEMES, settled, visit } from './browser.js';
 
 const directory = process.argv[2] ?? '.build/screenshots';
 
@@ -13,6 +13,9 @@ const capture = async (page: Page, name: string) => {
     await page.emulateMedia({ colorScheme });
     await page.screenshot({ path: join(directory, `${name}-${colorScheme}.png`), caret: 'initial' });
   }
+  await page.setViewportSize(PHONE);
+  await page.screenshot({ path: join(directory, `${name}-phone.png`), caret: 'initial' });
+  await page.setViewportSize(DESKTOP);
 };
 
 const browser = await launch();

@@ -5,7 +5,7 @@ import { recentEvents } from '../state/live';
 import { useQuery, type Query } from '../state/query';
 import { useStore } from '../state/store';
 import { Card, Empty, Loaded, Table } from '../ui';
-import { allPages, usePage } from './paging';
+import { allPages } from './paging';
 import { Level, NodeLink, VmLink } from './states';
 
 /** Less than the change stream keeps, so that no event falls between the two. */
@@ -27,25 +27,22 @@ export function useEvents(about?: About): Query<ClusterEvent[]> {
 }
 
 export function EventTable({ events, size }: { events: ClusterEvent[]; size: number }) {
-  const { rows, pager } = usePage(events, size);
   return (
-    <>
-      <Table
-        label="Events"
-        rows={rows}
-        rowKey={(event) => event.seq}
-        empty={<Empty icon="event" title="No events" />}
-        columns={[
-          { title: 'Level', kind: 'actions', cell: (event) => <Level level={event.level} /> },
-          { title: 'Time', cell: (event) => <span class="muted">{dateTime(event.at_ms)}</span> },
-          { title: 'Event', kind: 'text', cell: (event) => sentence(event.text) },
-          { title: 'VM', cell: ({ vm }) => vm && <VmLink name={vm} /> },
-          rows.some(({ node }) => node) && { title: 'Node', cell: ({ node }) => node && <NodeLink name={node} /> },
-          { title: 'Task', kind: 'number', cell: ({ task }) => task > 0 && <a href={`/tasks/${task}`}>#{task}</a> },
-        ]}
-      />
-      {pager}
-    </>
+    <Table
+      label="Events"
+      rows={events}
+      size={size}
+      rowKey={(event) => event.seq}
+      empty={<Empty icon="event" title="No events" />}
+      columns={[
+        { title: 'Level', kind: 'actions', cell: (event) => <Level level={event.level} /> },
+        { title: 'Time', cell: (event) => <span class="muted">{dateTime(event.at_ms)}</span> },
+        { title: 'Event', kind: 'text', cell: (event) => sentence(event.text) },
+        { title: 'VM', cell: ({ vm }) => vm && <VmLink name={vm} /> },
+        events.some(({ node }) => node) && { title: 'Node', cell: ({ node }) => node && <NodeLink name={node} /> },
+        { title: 'Task', kind: 'number', cell: ({ task }) => task > 0 && <a href={`/tasks/${task}`}>#{task}</a> },
+      ]}
+    />
   );
 }
 

@@ -1,13 +1,13 @@
 import { api, ok } from '../api/client';
 import type { Task } from '../api/types';
-import { bytes, duration, sentence } from '../format';
+import { bytes, duration, quoted, sentence } from '../format';
 import { recentTasks } from '../state/live';
 import { useQuery } from '../state/query';
 import { useStore } from '../state/store';
 import { Empty, Meter, Table, Time } from '../ui';
 import { canCancel, CancelButton } from './cancel';
 import { taskOutcome, taskTitle } from './names';
-import { allPages, usePage } from './paging';
+import { allPages } from './paging';
 import { Outcome, Route } from './states';
 
 /** A task's progress changes without a change in the cluster. */
@@ -23,7 +23,7 @@ export function useTasks(filter: string[]) {
 
 /** How far a task is, or how it ended, in a few words. */
 export function taskProgress({ outcome, error, step, operation, activity, measures, fence_proof }: Task): string {
-  if (outcome === 'failed') return error;
+  if (outcome === 'failed') return quoted(error);
   if (outcome === 'running') {
     const copied = measures.disk_bytes ?? measures.precopy_bytes;
     const total = measures.disk_total_bytes;
@@ -46,49 +46,46 @@ export function TaskMeter({ task }: { task: Task }) {
 }
 
 export function TaskTable({ tasks, size }: { tasks: Task[]; size: number }) {
-  const { rows, pager } = usePage(tasks, size);
   return (
-    <>
-      <Table
-        label="Tasks"
-        rows={rows}
-        rowKey={(task) => task.id}
-        empty={
-          <Empty icon="task" title="No tasks">
-            Starts, migrations, failovers, copies and backups appear here, each with its timeline.
-          </Empty>
-        }
-        columns={[
-          {
-            title: 'Task',
-            cell: (task) => (
-              <a class="strong" href={`/tasks/${task.id}`}>
-                {taskTitle(task)}
-              </a>
-            ),
-          },
-          { title: 'Outcome', cell: (task) => <Outcome outcome={taskOutcome(task)} /> },
-          rows.some((task) => task.source || task.destination) && {
-            title: 'Nodes',
-            cell: (task) => <Route from={task.source} to={task.destination} />,
-          },
-          rows.some(hasMeter) && { title: 'Progress', cell: (task) => <TaskMeter task={task} /> },
-          { title: 'Details', kind: 'text', cell: taskProgress },
-          { title: 'Requested by', cell: (task) => task.requested_by },
-          { title: 'Started', cell: (task) => <Time ms={task.created_at_ms} /> },
-          {
-            title: 'Took',
-            kind: 'number',
-            cell: (task) => task.ended_at_ms > 0 && duration(task.ended_at_ms - task.created_at_ms),
-          },
-          rows.some(canCancel) && {
-            title: 'Actions',
-            kind: 'actions',
-            cell: (task) => <CancelButton small task={task} />,
-          },
-        ]}
-      />
-      {pager}
-    </>
+    <Table
+      label="Tasks"
+      rows={tasks}
+      size={size}
+      rowKey={(task) => task.id}
+      empty={
+        <Empty icon="task" title="No tasks">
+          Starts, migrations, failovers, copies and backups appear here, each with its timeline.
+        </Empty>
+      }
+      columns={[
+        {
+          title: 'Task',
+          cell: (task) => (
+            <a class="strong" href={`/tasks/${task.id}`}>
+              {taskTitle(task)}
+            </a>
+          ),
+        },
+        { title: 'Outcome', cell: (task) => <Outcome outcome={taskOutcome(task)} /> },
+        tasks.some((task) => task.source || task.destination) && {
+          title: 'Nodes',
+          cell: (task) => <Route from={task.source} to={task.destination} />,
+        },
+        tasks.some(hasMeter) && { title: 'Progress', cell: (task) => <TaskMeter task={task} /> },
+        { title: 'Details', kind: 'text', cell: taskProgress },
+        { title: 'Requested by', cell: (task) => task.requested_by },
+        { title: 'Started', cell: (task) => <Time ms={task.created_at_ms} /> },
+        {
+          title: 'Took',
+          kind: 'number',
+          cell: (task) => task.ended_at_ms > 0 && duration(task.ended_at_ms - task.created_at_ms),
+        },
+        tasks.some(canCancel) && {
+          title: 'Actions',
+          kind: 'actions',
+          cell: (task) => <CancelButton small task={task} />,
+        },
+      ]}
+    />
   );
 }

@@ -1,4 +1,5 @@
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from 'preact/hooks';
+import { quoted } from '../format';
 import { followChanges } from '../state/live';
 import { useQuery } from '../state/query';
 import { usePath } from '../state/router';
@@ -90,8 +91,8 @@ function Toasts() {
         <div key={id} class={`toast tone-${tone}`}>
           <Icon name={tone} />
           <div>
-            {text}
-            {detail && <small>{detail}</small>}
+            {quoted(text)}
+            {detail && <small>{quoted(detail)}</small>}
             {download && (
               <small>
                 <a download href={download}>

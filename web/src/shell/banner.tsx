@@ -7,6 +7,7 @@ import { savedStore } from '../state/saved';
 import { can, session } from '../state/session';
 import { useStore } from '../state/store';
 import { Notice } from '../ui';
+import { Remedy } from '../views/overview/remedy';
 
 /** Saved, because they are needed when nobody can be asked for them. */
 const consoles = savedStore('consoles', '');
@@ -68,7 +69,7 @@ function Shutdown({ status: { phase, task, by, since_ms } }: { status: Schema<'S
   }
   return (
     <Notice tone="error" title={phase === 'down' ? 'The cluster is shut down' : 'The cluster is shutting down'}>
-      No VM starts or fails over. {request} To bring the VMs back, run <code>bell cluster start</code>.
+      No VM starts or fails over. {request} <Remedy action="start-cluster" />
     </Notice>
   );
 }
@@ -80,8 +81,8 @@ function Suspensions({ all }: { all: Schema<'FailoverSuspension'>[] }) {
   if (cluster) {
     return (
       <Notice tone="warn" title="HA is off">
-        {cluster.requested_by} suspended failover and fencing until {dateTime(cluster.until_ms)}. To resume them sooner,
-        run <code>bell cluster ha on</code>.
+        {cluster.requested_by} suspended failover and fencing until {dateTime(cluster.until_ms)}.{' '}
+        <Remedy action="resume-failover" />
       </Notice>
     );
   }
@@ -90,8 +91,8 @@ function Suspensions({ all }: { all: Schema<'FailoverSuspension'>[] }) {
   return (
     <Notice tone="warn" title={`HA is off for ${plural(all.length, 'VM')}`}>
       Failover is suspended for {named.join(', ')}
-      {all.length > NAMED_MAX && ` and ${all.length - NAMED_MAX} more`}. To resume it sooner, run{' '}
-      <code>bell cluster ha on --vm VM</code>.
+      {all.length > NAMED_MAX && ` and ${all.length - NAMED_MAX} more`}.{' '}
+      <Remedy action="resume-failover" names={all.map((it) => it.vm)} />
     </Notice>
   );
 }

@@ -2,7 +2,7 @@ import type { ComponentType } from 'preact';
 import type { Permission } from '../api/types';
 import { useQuery } from '../state/query';
 import { can, canAnywhere } from '../state/session';
-import { Button, Loading, Notice, NotFound, Page, type IconName } from '../ui';
+import { Button, Loading, NotFound, Notice, Page, type IconName } from '../ui';
 import Overview from '../views/overview';
 import Vms from '../views/vms';
 
@@ -33,6 +33,7 @@ export const ROUTES: Route[] = [
   { name: 'plans', label: 'Recovery plans', icon: 'plan', group: 'Protection', allowed: needs('dr.view'), view: { load: () => import('../views/plans') } },
   { name: 'tasks', label: 'Tasks', icon: 'task', group: 'Activity', allowed: seesVms, view: { load: () => import('../views/tasks') } },
   { name: 'events', label: 'Events', icon: 'event', group: 'Activity', allowed: seesVms, view: { load: () => import('../views/events') } },
+  { name: 'cluster', label: 'Cluster', icon: 'shield', group: 'Administration', allowed: needs('cluster.view'), view: { load: () => import('../views/cluster') } },
   { name: 'access', label: 'Access', icon: 'users', group: 'Administration', allowed: needs('access.manage'), view: { load: () => import('../views/access') } },
   { name: 'audit', label: 'Audit log', icon: 'audit', group: 'Administration', allowed: needs('audit.view'), view: { load: () => import('../views/audit') } },
   { name: 'notifications', label: 'Notifications', icon: 'bell', group: 'Administration', allowed: needs('notification.manage'), view: { load: () => import('../views/notifications') } },

@@ -1,5 +1,5 @@
 import type { Task } from '../api/types';
-import { bytes } from '../format';
+import { bytes, quoted } from '../format';
 import { canCancel, CancelButton } from '../parts/cancel';
 import { taskOutcome, taskTitle } from '../parts/names';
 import { Outcome, Route } from '../parts/states';
@@ -68,7 +68,7 @@ function WorkRow({ work }: { work: Work }) {
       <span class="strong">{title}</span>
       <span>{running && !!total && <Meter label={title} value={done} max={total} tone="info" />}</span>
       <span class="muted" title={work.error}>
-        {running ? [step, done > 0 && bytes(done)].filter(Boolean).join(', ') : work.error}
+        {running ? [step, done > 0 && bytes(done)].filter(Boolean).join(', ') : quoted(work.error ?? '')}
       </span>
       {running ? (
         <Button small kind="quiet" onClick={work.cancel}>

@@ -66,7 +66,7 @@ export function Field(props: {
 }
 
 interface TextProps extends FieldProps<string> {
-  type?: 'text' | 'password' | 'url' | 'email' | 'datetime-local';
+  type?: 'text' | 'password' | 'url' | 'email' | 'time' | 'datetime-local';
   placeholder?: string;
   pattern?: string;
   minLength?: number;

@@ -94,9 +94,9 @@ export function Tabs({ tabs }: { tabs: ({ label: string; href: string; count?: n
 }
 
 /** Names and values. False entries are left out, and an empty value is a dash. */
-export function Facts({ items }: { items: ([string, ComponentChildren] | false)[] }) {
+export function Facts({ items, wide }: { wide?: boolean; items: ([string, ComponentChildren] | false)[] }) {
   return (
-    <dl class="facts">
+    <dl class={wide ? 'facts wide' : 'facts'}>
       {items
         .filter((item) => item !== false)
         .map(([name, value]) => (

@@ -1,6 +1,6 @@
 import type { ComponentChildren } from 'preact';
 import type { ApiError } from '../api/error';
-import { ago, dateTime, sentence } from '../format';
+import { ago, dateTime, quoted, sentence } from '../format';
 import type { Query } from '../state/query';
 import { createStore, useStore } from '../state/store';
 import { Icon, type IconName } from './icon';
@@ -67,7 +67,7 @@ export function Notice({
       <Icon name={tone} />
       <div>
         {title && <strong>{title}</strong>}
-        {children && <div>{children}</div>}
+        {children && <div>{typeof children === 'string' ? quoted(children) : children}</div>}
       </div>
     </div>
   );

@@ -27,7 +27,7 @@ function Matrix({ catalog }: { catalog: Catalog }) {
   ];
   const column = (role: Role) => ({
     title: role.name,
-    head: (
+    head: () => (
       <>
         {role.name} <Menu small label={`Actions for ${role.name}`} items={actions(role)} />
       </>

@@ -1,6 +1,6 @@
 import { api } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { dateTime, plural, words } from '../../format';
+import { dateTime, plural, quoted, words } from '../../format';
 import { act, toast, toastWarnings } from '../../state/toasts';
 import { startWork } from '../../state/work';
 import {
@@ -94,7 +94,7 @@ function showDamage(repository: string, damaged: Result['damaged']): void {
           { title: 'Backup', cell: (it) => <span class="mono">{it.id}</span> },
           { title: 'VM', cell: (it) => it.vm },
           { title: 'Time', cell: (it) => it.at_ms > 0 && dateTime(it.at_ms) },
-          { title: 'Problem', kind: 'text', cell: (it) => it.problem },
+          { title: 'Problem', kind: 'text', cell: (it) => quoted(it.problem) },
         ]}
       />
     </Dialog>,

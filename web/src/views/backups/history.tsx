@@ -1,13 +1,13 @@
 import { useState } from 'preact/hooks';
 import type { Schema } from '../../api/types';
-import { bytes, dateTime, duration } from '../../format';
+import { bytes, dateTime, duration, quoted } from '../../format';
 import { useQuery } from '../../state/query';
 import { path, setSearch, useSearch } from '../../state/router';
 import { can } from '../../state/session';
 import { startWork } from '../../state/work';
 import { Badge, Button, Card, Empty, Loaded, Menu, openDialog, SearchField, Select, Table } from '../../ui';
 import { confirmItem, dialogItem } from '../shared/actions';
-import { collect, Paged } from '../shared/lists';
+import { collect } from '../shared/lists';
 import { consistency, Restore, TestRestore, verify, type SectionProps } from './actions';
 import { Files } from './files';
 
@@ -46,11 +46,7 @@ export function History({ repositories }: SectionProps) {
       </div>
       <Card>
         <Loaded query={query}>
-          {(backups) => (
-            <Paged rows={backups.filter(matches).reverse()}>
-              {(rows) => <BackupTable rows={rows} onDeleted={onDeleted} />}
-            </Paged>
-          )}
+          {(backups) => <BackupTable rows={backups.filter(matches).reverse()} onDeleted={onDeleted} />}
         </Loaded>
       </Card>
     </>
@@ -58,16 +54,16 @@ export function History({ repositories }: SectionProps) {
 }
 
 function deletion({ id, vm_name: vm, at_ms, repository }: Backup, onDeleted: (id: string) => void) {
-  const route = path`/backups/${id}?repository=${repository}`;
+  const request = { method: 'DELETE', route: path`/backups/${id}?repository=${repository}` } as const;
   return confirmItem({
     action: 'Delete',
     subject: `backup ${id}`,
     consequence: `${vm ? `${vm} can no longer be restored to ${dateTime(at_ms)}.` : 'The backup is deleted permanently.'} Other backups stay complete.`,
-    run: () => startWork(`Delete backup ${id}`, { method: 'DELETE', route }, { then: () => onDeleted(id) }),
+    run: () => startWork(`Delete backup ${id}`, request, { then: () => onDeleted(id) }),
   });
 }
 
-function BackupTable({ rows, onDeleted }: { rows: Backup[]; onDeleted: (id: string) => void }) {
+export function BackupTable({ rows, onDeleted }: { rows: Backup[]; onDeleted: (id: string) => void }) {
   const actions = (it: Backup) => (
     <div class="row">
       {can('backup.restore') && !it.problem && (
@@ -110,7 +106,7 @@ function BackupTable({ rows, onDeleted }: { rows: Backup[]; onDeleted: (id: stri
             it.problem ? (
               <>
                 <Badge tone="error">Unreadable</Badge>
-                <small>{it.problem}</small>
+                <small>{quoted(it.problem)}</small>
               </>
             ) : (
               <>

@@ -1,8 +1,9 @@
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { lines, MIB, plural, sentence, words } from '../../format';
+import { lines, MIB, plural, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { can } from '../../state/session';
+import { act } from '../../state/toasts';
 import {
   Badge,
   Card,
@@ -14,19 +15,19 @@ import {
   SelectField,
   Table,
   TextArea,
-  TextField,
   Time,
   useForm,
 } from '../../ui';
 import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
-import { NameField, ScheduleFields } from '../shared/fields';
+import { NameField } from '../shared/fields';
 import { Links, vmLink } from '../shared/lists';
+import { describeSchedule, SchedulePicker, TimeZoneField, VmPicker } from '../shared/pickers';
 import { RepositoryField, type SectionProps } from './actions';
 import './policies.css';
 
 type Policy = Schema<'BackupPolicy'>;
 
-const PERIODS = ['last', 'hourly', 'daily', 'weekly', 'monthly'] as const;
+export const PERIODS = ['last', 'hourly', 'daily', 'weekly', 'monthly'] as const;
 
 function retention({ keep }: Policy): string {
   const kept = PERIODS.flatMap((period) =>
@@ -46,6 +47,15 @@ export function Policies({ repositories }: SectionProps) {
     !can('backup.manage')
       ? []
       : [
+          {
+            label: 'Run now',
+            icon: 'play' as const,
+            onSelect: () =>
+              act(
+                () => api.POST('/backup-policies/{name}/run', { params: { path: { name: policy.name } }, body: {} }),
+                'The run has begun',
+              ),
+          },
           dialogItem('Edit', 'edit', <EditPolicy repositories={repositories} policy={policy} />),
           confirmItem({
             action: 'Delete',
@@ -78,7 +88,7 @@ export function Policies({ repositories }: SectionProps) {
                 title: 'Schedule',
                 cell: (it) => (
                   <>
-                    <span class="mono">{it.schedule}</span>
+                    {describeSchedule(it.schedule)}
                     <small>
                       Next <Time ms={it.next_run_ms} />
                     </small>
@@ -139,7 +149,7 @@ function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }
   const { values, bind } = useForm({
     name: policy?.name ?? '',
     repository: policy?.repository ?? repositories[0]?.name ?? '',
-    vms: policy?.vms.join(', ') ?? '',
+    vms: policy?.vms ?? [],
     tags: policy?.tags.join('\n') ?? '',
     schedule: policy?.schedule ?? '30 2 * * *',
     time_zone: policy?.time_zone ?? Intl.DateTimeFormat().resolvedOptions().timeZone,
@@ -160,7 +170,6 @@ function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }
   const { name, mibPerS, ...rest } = values;
   const body = {
     ...rest,
-    vms: words(rest.vms),
     tags: lines(rest.tags),
     keep: keep.values,
     copy_keep: rest.copy_to ? copies.values : all,
@@ -179,7 +188,7 @@ function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }
         <RepositoryField repositories={repositories} {...bind('repository')} />
       </div>
       <div class="fields">
-        <TextArea label="VMs" rows={2} hint="Names, separated by commas" {...bind('vms')} />
+        <VmPicker label="VMs" {...bind('vms')} />
         <TextArea
           label="And VMs with any of these tags"
           rows={2}
@@ -187,7 +196,8 @@ function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }
           {...bind('tags')}
         />
       </div>
-      <ScheduleFields label="Schedule" required schedule={bind('schedule')} zone={bind('time_zone')} />
+      <SchedulePicker label="Schedule" required {...bind('schedule')} />
+      <TimeZoneField {...bind('time_zone')} />
       <div class="fields retention">
         {PERIODS.map((period) => (
           <NumberField key={period} label={`Keep ${period}`} placeholder="None" {...keep.bind(period)} />
@@ -213,11 +223,11 @@ function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }
         </div>
       )}
       <div class="fields">
-        <TextField label="Test restores" placeholder="Never" hint="Such as @weekly" {...bind('test_schedule')} />
+        <SchedulePicker label="Test restores" {...bind('test_schedule')} />
         <NumberField label="Wait for the guest agent (s)" placeholder="600" {...bind('test_wait_s')} />
       </div>
       <div class="fields">
-        <TextField label="Verify the repository" placeholder="Never" {...bind('verify_schedule')} />
+        <SchedulePicker label="Verify the repository" {...bind('verify_schedule')} />
         <NumberField label="Bandwidth limit (MiB/s)" step="any" placeholder="No limit" {...bind('mibPerS')} />
       </div>
       <Checkbox label="Back up all its VMs at one instant" {...bind('together')} />

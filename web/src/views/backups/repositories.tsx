@@ -18,6 +18,7 @@ import {
 import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { CaField, NameField } from '../shared/fields';
 import { CopyBackups, verify, type SectionProps } from './actions';
+import { Prune } from './prune';
 import { ChangeCredentials, ChangeKey, useKey } from './secrets';
 
 type Repository = Schema<'Repository'>;
@@ -33,6 +34,7 @@ export function Repositories({ repositories }: SectionProps) {
     can('backup.manage') &&
       repositories.length > 1 &&
       dialogItem('Copy backups', 'backup', <CopyBackups repositories={repositories} from={name} />),
+    can('backup.manage') && dialogItem('Prune', 'trash', <Prune repository={name} />),
     can('backup.manage') && dialogItem('Change key', 'edit', <ChangeKey name={name} />),
     can('backup.manage') &&
       !!location?.s3_url &&

@@ -20,7 +20,7 @@ import {
   type Option,
 } from '../../ui';
 import { confirmItem, dialogItem, rowMenu } from '../shared/actions';
-import { Paged, Tags, vmLink } from '../shared/lists';
+import { Tags, vmLink } from '../shared/lists';
 import { BackUp, consistency, type SectionProps } from './actions';
 
 type Row = Schema<'VmBackupStatus'>;
@@ -80,9 +80,7 @@ export function Status({ repositories }: SectionProps) {
             />
           </div>
           <Card>
-            <Paged rows={vms.filter(matches)}>
-              {(rows) => <StatusTable rows={rows} repositories={repositories} />}
-            </Paged>
+            <StatusTable rows={vms.filter(matches)} repositories={repositories} />
           </Card>
         </>
       )}

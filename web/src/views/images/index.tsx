@@ -44,7 +44,7 @@ export default function Images() {
               rowKey={(it) => it.name}
               empty={empty}
               columns={[
-                { title: 'Name', cell: (it) => <VolumeName volume={it} /> },
+                { title: 'Name', cell: (it) => <VolumeName volume={it} />, sort: (it) => it.name },
                 { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
                 { title: 'Storage', cell: storageLink },
                 { title: 'Source', kind: 'text', cell: (it) => it.source },

@@ -4,9 +4,9 @@ import { count, plural, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { navigate, path, usePath } from '../../state/router';
 import { can } from '../../state/session';
-import { Badge, Button, Card, Empty, Facts, Loaded, Menu, Notice, NotFound, openDialog, Page, Table } from '../../ui';
+import { Badge, Button, Card, Empty, Facts, Loaded, Menu, NotFound, Notice, openDialog, Page, Table } from '../../ui';
 import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
-import { Paged, vmLink } from '../shared/lists';
+import { vmLink } from '../shared/lists';
 import { AddForward, CreateNetwork, EditFirewall, KINDS, type Network } from './dialogs';
 
 export default function Networks() {
@@ -143,24 +143,20 @@ function Detail({ network }: { network: Network }) {
       </div>
       {network.kind === 'nat' && <Forwards network={network} />}
       <Card title="Members">
-        <Paged rows={network.members}>
-          {(rows) => (
-            <Table
-              label="Members"
-              rows={rows}
-              empty={
-                <Empty icon="vm" title="No VM is on this network">
-                  Choose it when you create a VM or add a NIC.
-                </Empty>
-              }
-              columns={[
-                { title: 'VM', cell: (it) => <a href={vmLink(it.vm)}>{it.vm}</a> },
-                routed && { title: 'Address', cell: (it) => <span class="mono">{it.address}</span> },
-                { title: 'MAC address', cell: (it) => <span class="mono">{it.mac}</span> },
-              ]}
-            />
-          )}
-        </Paged>
+        <Table
+          label="Members"
+          rows={network.members}
+          empty={
+            <Empty icon="vm" title="No VM is on this network">
+              Choose it when you create a VM or add a NIC.
+            </Empty>
+          }
+          columns={[
+            { title: 'VM', cell: (it) => <a href={vmLink(it.vm)}>{it.vm}</a> },
+            routed && { title: 'Address', cell: (it) => <span class="mono">{it.address}</span> },
+            { title: 'MAC address', cell: (it) => <span class="mono">{it.mac}</span> },
+          ]}
+        />
       </Card>
     </Page>
   );

@@ -3,10 +3,13 @@ import { api, ok } from '../../api/client';
 import type { Node } from '../../api/types';
 import { plural } from '../../format';
 import { useQuery } from '../../state/query';
+import { navigate } from '../../state/router';
 import { can } from '../../state/session';
 import { act, toast } from '../../state/toasts';
 import { Checkbox, Confirm, FormDialog, Loaded, Notice, openDialog, TextField, useForm, type MenuItem } from '../../ui';
+import { dialogItem } from '../shared/actions';
 import { ForecastView, useForecast, WhatIf } from './forecast';
+import { removeMember } from './members';
 
 const about = (node: Node) => ({ params: { path: { node: node.name } }, body: {} });
 
@@ -45,6 +48,7 @@ export function nodeActions(node: Node): (MenuItem | false)[] {
         danger: true,
         onSelect: () => openDialog(<ConfirmDown node={node} />),
       },
+    can('cluster.manage') && node.vms.length === 0 && dialogItem('Remove', 'trash', <RemoveNode node={node} />),
   ];
 }
 
@@ -78,7 +82,7 @@ function Drain({ node }: { node: Node }) {
   );
 }
 
-function Resume({ node }: { node: Node }) {
+export function Resume({ node }: { node: Node }) {
   const cluster = useQuery(() => ok(api.GET('/cluster')), [], { live: false });
   const [choice, setChoice] = useState<boolean>();
   const drained = node.returning_vms.length;
@@ -106,7 +110,7 @@ function Resume({ node }: { node: Node }) {
   );
 }
 
-function ConfirmDown({ node }: { node: Node }) {
+export function ConfirmDown({ node }: { node: Node }) {
   const forecast = useForecast({ nodes_down: [node.name] });
   const confirm = () => api.POST('/nodes/{node}/confirm-down', { ...about(node), body: { confirm: node.name } });
   return (
@@ -131,5 +135,19 @@ function Labels({ node }: { node: Node }) {
         <TextField label="Rack" {...bind('rack')} />
       </div>
     </FormDialog>
+  );
+}
+
+export function RemoveNode({ node: { name } }: { node: Node }) {
+  return (
+    <Confirm
+      title={`Remove node ${name}?`}
+      action="Remove"
+      typed={name}
+      onSubmit={() => removeMember('agent', name).then(() => navigate('/nodes'))}
+    >
+      Drain it first, unless it is down. It can come back only by joining again. If the host is a controller too, remove
+      that separately.
+    </Confirm>
   );
 }

@@ -7,7 +7,8 @@ import { NodePhase } from '../../parts/states';
 import { Usage } from '../../parts/usage';
 import { useQuery } from '../../state/query';
 import { path, usePath } from '../../state/router';
-import { Badge, Button, Card, Facts, Loaded, Notice, Page, Stat, Table, Tabs } from '../../ui';
+import { Badge, Card, Facts, Loaded, Notice, Page, Stat, Table, Tabs } from '../../ui';
+import { Buttons } from '../shared/actions';
 import { VmBrowser } from '../vms/list';
 import { nodeActions } from './actions';
 
@@ -23,17 +24,12 @@ export function NodePage({ name }: { name: string }) {
   const params = { path: { node: name } };
   const query = useQuery(() => ok(api.GET('/nodes/{node}', { params })), [name], { everyMs: REFRESH_MS });
   const base = path`/nodes/${name}`;
-  const actions = (query.data ? nodeActions(query.data) : []).filter((item) => item !== false);
   return (
     <Page
       title={name}
       parent={{ label: 'Nodes', href: '/nodes' }}
       badge={query.data && <NodePhase phase={query.data.phase} />}
-      actions={actions.map(({ label, icon, danger, onSelect }) => (
-        <Button key={label} icon={icon} kind={danger ? 'danger' : 'plain'} onClick={onSelect}>
-          {label}
-        </Button>
-      ))}
+      actions={query.data && <Buttons items={nodeActions(query.data)} />}
     >
       <Loaded query={query}>
         {(node) => (

@@ -1,11 +1,10 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Node, Schema } from '../../api/types';
-import { duration, mib, plural, sentence } from '../../format';
-import { usePage } from '../../parts/paging';
+import { duration, mib, plural, quoted, sentence } from '../../format';
 import { NodePhase, Route } from '../../parts/states';
 import { useQuery } from '../../state/query';
-import { Dialog, Loaded, Notice, SelectField, Stat, Table } from '../../ui';
+import { Dialog, Loaded, Notice, SelectField, Stat, Table, usePage } from '../../ui';
 
 type Scenario = Schema<'WhatIfRequestInput'>;
 type Forecast = Schema<'Forecast'>;
@@ -83,7 +82,7 @@ export function ForecastView({ forecast }: { forecast: Forecast }) {
           rows={stuck.rows}
           columns={[
             { title: 'VM', cell: (it) => <span class="strong">{it.vm}</span> },
-            { title: 'Why it has no node', kind: 'text', cell: (it) => it.reason },
+            { title: 'Why it has no node', kind: 'text', cell: (it) => quoted(it.reason) },
           ]}
         />
       )}

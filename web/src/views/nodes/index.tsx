@@ -7,10 +7,12 @@ import { useQuery } from '../../state/query';
 import { path, usePath } from '../../state/router';
 import { can } from '../../state/session';
 import { Badge, Button, Card, Empty, Loaded, Menu, openDialog, Page, Table, Tag } from '../../ui';
+import { AddButton, rowMenu } from '../shared/actions';
 import { nodeActions } from './actions';
-import { LiveValidation, Validation } from './validation';
 import { NodePage, place, REFRESH_MS } from './detail';
 import { WhatIf } from './forecast';
+import { AddHost, controllerRemoval } from './members';
+import { LiveValidation, Validation } from './validation';
 
 export default function Nodes() {
   const [, name] = usePath();
@@ -36,9 +38,12 @@ function NodeList() {
           Support bundle
         </a>
       )}
-      <Button kind="primary" icon="flask" onClick={() => openDialog(<WhatIf />)}>
+      <Button icon="flask" onClick={() => openDialog(<WhatIf />)}>
         What if…
       </Button>
+      <AddButton allowed={can('cluster.manage')} dialog={<AddHost />}>
+        Add host
+      </AddButton>
     </>
   );
   return (
@@ -57,11 +62,7 @@ function NodeTable({ nodes }: { nodes: Node[] }) {
       label="Nodes"
       rows={nodes}
       rowKey={(node) => node.id}
-      empty={
-        <Empty icon="node" title="No nodes yet">
-          Add a host with <code>bell setup</code>.
-        </Empty>
-      }
+      empty={<Empty icon="node" title="No nodes yet" />}
       columns={[
         {
           title: 'Node',
@@ -79,8 +80,8 @@ function NodeTable({ nodes }: { nodes: Node[] }) {
             node.quarantine_left_s > 0 && <Badge tone="warn">Quarantined</Badge>,
           ],
         },
-        { title: 'Memory', cell: (node) => <MemoryMeter node={node} /> },
-        { title: 'vCPUs', cell: (node) => <VcpuMeter node={node} /> },
+        { title: 'Memory', cell: (node) => <MemoryMeter node={node} />, sort: (node) => node.memory_used_mib },
+        { title: 'vCPUs', cell: (node) => <VcpuMeter node={node} />, sort: (node) => node.vcpus_used },
         { title: 'VMs', kind: 'number', cell: (node) => count(node.vms.length) },
         { title: 'Fence proofs', cell: (node) => <Proofs node={node} /> },
         nodes.some(place) && { title: 'Location', cell: place },
@@ -140,6 +141,12 @@ function Controllers() {
                 title: 'Console',
                 cell: ({ web_url }) => web_url.startsWith('https://') && <a href={web_url}>{web_url}</a>,
               },
+              rowMenu(
+                (it: Schema<'ControllerStatus'>) => `controller ${it.member?.name}`,
+                ({ member }) => [
+                  can('cluster.manage') && !!member && controllers.length > 1 && controllerRemoval(member.name),
+                ],
+              ),
             ]}
           />
         )}

@@ -1,6 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { sentence } from '../../format';
+import { quoted, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { toastWarnings } from '../../state/toasts';
 import { startWork } from '../../state/work';
@@ -9,20 +9,30 @@ import { Badge, Dialog, FormDialog, Loaded, Loading, openDialog, Table, type Ton
 /** The worst first. */
 const VERDICTS: Record<string, Tone> = { failed: 'error', warning: 'warn', ok: 'ok', off: 'neutral' };
 
+/** One finding for all hosts that have the same. */
+function byProblem(items: Schema<'Finding'>[]) {
+  const all = new Map<string, Schema<'Finding'>>();
+  for (const item of items) {
+    const key = [item.verdict, item.check, item.text].join();
+    all.set(key, { ...item, node: [all.get(key)?.node, item.node].filter(Boolean).join(', ') });
+  }
+  return [...all.values()];
+}
+
 function Findings({ items }: { items: Schema<'Finding'>[] }) {
   const rank = ({ verdict }: { verdict: string }) => Object.keys(VERDICTS).indexOf(verdict);
   return (
     <Table
       label="Findings"
-      rows={items.toSorted((a, b) => rank(a) - rank(b))}
+      rows={byProblem(items).sort((a, b) => rank(a) - rank(b))}
       columns={[
         {
           title: 'Result',
           cell: ({ verdict }) => <Badge tone={VERDICTS[verdict]}>{verdict === 'ok' ? 'OK' : sentence(verdict)}</Badge>,
         },
-        { title: 'Host', cell: (it) => it.node },
+        { title: 'Hosts', kind: 'text', cell: (it) => it.node },
         { title: 'Check', cell: (it) => it.check },
-        { title: 'Details', kind: 'text', cell: (it) => it.text },
+        { title: 'Details', kind: 'text', cell: (it) => quoted(it.text) },
       ]}
     />
   );

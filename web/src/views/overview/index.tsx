@@ -2,15 +2,30 @@ import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { count, mib, plural, sentence } from '../../format';
 import { MemoryMeter } from '../../parts/capacity';
-import { usePage } from '../../parts/paging';
 import { Level, levelTone, NodeLink, NodePhase, VM_STATES, VmState } from '../../parts/states';
 import { connection, recentEvents } from '../../state/live';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { can } from '../../state/session';
 import { useStore } from '../../state/store';
-import { Button, Card, Empty, Icon, Loaded, Meter, Page, Stat, Table, Time, type IconName, type Tone } from '../../ui';
+import {
+  Button,
+  Card,
+  Empty,
+  Icon,
+  Loaded,
+  Meter,
+  Page,
+  Stat,
+  Table,
+  Time,
+  usePage,
+  type IconName,
+  type Tone,
+} from '../../ui';
 import { CreateVmButton } from '../vms/create';
+import { NextSteps } from './next-steps';
+import { Remedy } from './remedy';
 
 type Summary = Schema<'Overview'>;
 
@@ -28,6 +43,7 @@ export default function Overview() {
             <Protection summary={summary} />
             <div class="columns">
               <div class="stack">
+                {summary.vms_total === 0 && can('cluster.manage') && <NextSteps hosts={summary.controllers_total} />}
                 {summary.attention.length > 0 && <Attention items={summary.attention} />}
                 <Activity />
               </div>
@@ -152,11 +168,14 @@ function Attention({ items }: { items: Schema<'Attention'>[] }) {
                 <span class="strong">{sentence(item.text)}</span>
                 <small>{sentence(item.remedy)}</small>
               </div>
-              {href && (
-                <Button small href={href}>
-                  View
-                </Button>
-              )}
+              <div class="row">
+                <Remedy action={item.action} names={item.nodes.length > 0 ? item.nodes : [item.name]} />
+                {href && (
+                  <Button small href={href}>
+                    View
+                  </Button>
+                )}
+              </div>
             </li>
           );
         })}
@@ -222,7 +241,7 @@ function Nodes({ summary }: { summary: Summary }) {
         columns={[
           { title: 'Node', cell: (node) => <NodeLink name={node.name} /> },
           { title: 'State', cell: (node) => <NodePhase phase={node.phase} /> },
-          { title: 'Memory', cell: (node) => <MemoryMeter node={node} /> },
+          { title: 'Memory', cell: (node) => <MemoryMeter node={node} />, sort: (node) => node.memory_used_mib },
           { title: 'VMs', kind: 'number', cell: (node) => count(node.vms.length) },
         ]}
       />

@@ -5,7 +5,8 @@ import { words } from '../../format';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { Button, Card, Checkbox, Confirm, FormDialog, NumberField, TextArea, TextField, useForm } from '../../ui';
-import { NameField, ScheduleFields, formatPairs, parsePairs } from '../shared/fields';
+import { formatPairs, NameField, parsePairs } from '../shared/fields';
+import { SchedulePicker, TimeZoneField } from '../shared/pickers';
 import { GateField, KeepField, Preview, recover, useDryRun } from './run-parts';
 
 export type Plan = Schema<'RecoveryPlan'>;
@@ -138,7 +139,8 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
         <TextArea label="Network mapping" rows={2} hint="THEIRS=OURS, one on each line" {...bind('networks')} />
         <TextArea label="New addresses" rows={2} hint="VM=ADDRESS, one on each line" {...bind('addresses')} />
       </div>
-      <ScheduleFields label="Test automatically" schedule={bind('drill_schedule')} zone={bind('time_zone')} />
+      <SchedulePicker label="Test automatically" {...bind('drill_schedule')} />
+      {values.drill_schedule && <TimeZoneField {...bind('time_zone')} />}
     </FormDialog>
   );
 }

@@ -1,4 +1,6 @@
 import type { ComponentChildren } from 'preact';
+import { ok } from '../../api/client';
+import { navigate } from '../../state/router';
 import { Button, Confirm, Menu, openDialog, type IconName, type MenuItem } from '../../ui';
 
 /** The button that opens a view's main dialog. It is hidden unless the user is `allowed` to. */
@@ -55,4 +57,25 @@ export function rowMenu<Row>(name: (row: Row) => string, items: (row: Row) => (M
     kind: 'actions' as const,
     cell: (row: Row) => <Menu small label={`Actions for ${name(row)}`} items={items(row)} />,
   };
+}
+
+/** Menu items as buttons. */
+export function Buttons({ items, small }: { items: (MenuItem | false)[]; small?: boolean }) {
+  return (
+    <>
+      {items
+        .filter((item) => item !== false)
+        .map(({ label, icon, danger, onSelect }) => (
+          <Button key={label} small={small} icon={icon} kind={danger ? 'danger' : 'plain'} onClick={onSelect}>
+            {label}
+          </Button>
+        ))}
+    </>
+  );
+}
+
+/** Shows the page of the task that a reply names, if it names one. */
+export async function followTask(call: Promise<{ data?: { task: number } }>): Promise<void> {
+  const { task } = await ok(call);
+  if (task) navigate(`/tasks/${task}`);
 }

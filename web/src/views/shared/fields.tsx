@@ -71,31 +71,6 @@ export function PoolField(bound: Bound) {
   return <SelectField label="Applies to" options={[['', 'The whole cluster'], ...pools]} {...bound} />;
 }
 
-export function ScheduleFields({
-  label,
-  required,
-  schedule,
-  zone,
-}: {
-  label: string;
-  required?: boolean;
-  schedule: Bound;
-  zone: Bound;
-}) {
-  return (
-    <div class="fields">
-      <TextField
-        label={label}
-        required={required}
-        hint="Cron, such as 30 2 * * *, or @daily"
-        placeholder={required ? '' : 'Never'}
-        {...schedule}
-      />
-      <TextField label="Time zone" hint="Such as Europe/Berlin" placeholder="UTC" {...zone} />
-    </div>
-  );
-}
-
 export function formatPairs(pairs: Record<string, string>): string {
   return Object.entries(pairs)
     .map(([key, value]) => `${key}=${value}`)

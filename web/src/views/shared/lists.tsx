@@ -1,29 +1,14 @@
-import type { ComponentChildren } from 'preact';
 import { stream } from '../../api/stream';
 import { count } from '../../format';
-import { usePage } from '../../parts/paging';
 import { path } from '../../state/router';
 import { Tag } from '../../ui';
 import './shared.css';
-
-const PAGE_ROWS = 100;
 
 /** All messages of an operation that streams a list. */
 export async function collect<Item>(route: string): Promise<Item[]> {
   const items: Item[] = [];
   for await (const item of stream<Item>('GET', route)) items.push(item);
   return items;
-}
-
-/** Renders a long list one page at a time. */
-export function Paged<Row>({ rows, children }: { rows: Row[]; children: (rows: Row[]) => ComponentChildren }) {
-  const page = usePage(rows, PAGE_ROWS);
-  return (
-    <>
-      {children(page.rows)}
-      {page.pager}
-    </>
-  );
 }
 
 export function vmLink(name: string): string {

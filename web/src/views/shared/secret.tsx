@@ -23,7 +23,7 @@ export function showSecret(title: string, label: string, value: string, usage: C
 }
 
 /** Hands a file to the browser's downloads. */
-export function saveFile(name: string, parts: string[]): void {
+export function saveFile(name: string, parts: BlobPart[]): void {
   const link = document.createElement('a');
   link.href = URL.createObjectURL(new Blob(parts));
   link.download = name;

@@ -5,9 +5,9 @@ import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { can } from '../../state/session';
 import { Badge, Card, Empty, Facts, Loaded, Menu, Notice, Page, Stat, Table } from '../../ui';
-import { confirmItem, dialogItem, rowMenu } from '../shared/actions';
-import { collect, Links, Paged, vmLink } from '../shared/lists';
 import { consistency } from '../backups/actions';
+import { confirmItem, dialogItem, rowMenu } from '../shared/actions';
+import { collect, Links, vmLink } from '../shared/lists';
 import { Failover, TestFailover } from './recovery';
 import { actions, direction, Rpo, State } from './replications';
 import type { Replication } from './settings';
@@ -118,31 +118,27 @@ function Points({ replication }: { replication: Replication }) {
     <Card title="Recovery points">
       <Loaded query={query}>
         {(points) => (
-          <Paged rows={points.toReversed()}>
-            {(rows) => (
-              <Table
-                label="Recovery points"
-                rows={rows}
-                rowKey={(it) => it.number}
-                empty={empty}
-                columns={[
-                  {
-                    title: 'Point',
-                    cell: (it) => (
-                      <>
-                        {it.number} {it.kind === 'unreplicated' && <Badge tone="warn">Unreplicated writes</Badge>}
-                      </>
-                    ),
-                  },
-                  { title: 'Time', cell: (it) => dateTime(it.at_ms) },
-                  { title: 'Unchanged until', cell: (it) => it.until_ms > it.at_ms && dateTime(it.until_ms) },
-                  { title: 'Consistency', cell: (it) => consistency(it.consistency) },
-                  { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
-                  rowMenu((it: Point) => `point ${it.number}`, pointActions),
-                ]}
-              />
-            )}
-          </Paged>
+          <Table
+            label="Recovery points"
+            rows={points.toReversed()}
+            rowKey={(it) => it.number}
+            empty={empty}
+            columns={[
+              {
+                title: 'Point',
+                cell: (it) => (
+                  <>
+                    {it.number} {it.kind === 'unreplicated' && <Badge tone="warn">Unreplicated writes</Badge>}
+                  </>
+                ),
+              },
+              { title: 'Time', cell: (it) => dateTime(it.at_ms) },
+              { title: 'Unchanged until', cell: (it) => it.until_ms > it.at_ms && dateTime(it.until_ms) },
+              { title: 'Consistency', cell: (it) => consistency(it.consistency) },
+              { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
+              rowMenu((it: Point) => `point ${it.number}`, pointActions),
+            ]}
+          />
         )}
       </Loaded>
     </Card>

@@ -3,9 +3,8 @@ import { bytes, duration, plural, sentence } from '../../format';
 import { path } from '../../state/router';
 import { can } from '../../state/session';
 import { act } from '../../state/toasts';
-import { Badge, Empty, Meter, Table, Tag, type Tone, type MenuItem } from '../../ui';
+import { Badge, Empty, Meter, Table, Tag, type MenuItem, type Tone } from '../../ui';
 import { confirmItem, dialogItem, rowMenu } from '../shared/actions';
-import { Paged } from '../shared/lists';
 import { Failover, Switchover, TestFailover } from './recovery';
 import { AddVms, DisableReplication, EditReplication, type Replication } from './settings';
 
@@ -96,43 +95,39 @@ export function Replications({ replications }: { replications: Replication[] }) 
     </Empty>
   );
   return (
-    <Paged rows={replications}>
-      {(rows) => (
-        <Table
-          label="Replications"
-          rows={rows}
-          rowKey={(it) => it.id}
-          empty={empty}
-          columns={[
-            {
-              title: 'Name',
-              cell: (it) => (
-                <>
-                  <a class="strong" href={path`/sites/replications/${it.id}`}>
-                    {it.name}
-                  </a>{' '}
-                  {it.vms.length > 1 && <Tag>{plural(it.vms.length, 'VM')}</Tag>}
-                </>
-              ),
-            },
-            { title: 'Direction', cell: direction },
-            {
-              title: 'State',
-              kind: 'text',
-              cell: (it) => (
-                <>
-                  <State replication={it} />
-                  {(it.problem || it.failover_problem) && <small>{sentence(it.problem || it.failover_problem)}</small>}
-                </>
-              ),
-            },
-            { title: 'RPO', cell: (it) => <Rpo replication={it} /> },
-            { title: 'Backlog', kind: 'number', cell: (it) => bytes(it.backlog_bytes) },
-            { title: 'Link rate', kind: 'number', cell: (it) => `${bytes(it.link_bytes_per_s)}/s` },
-            rowMenu((it: Replication) => it.name, actions),
-          ]}
-        />
-      )}
-    </Paged>
+    <Table
+      label="Replications"
+      rows={replications}
+      rowKey={(it) => it.id}
+      empty={empty}
+      columns={[
+        {
+          title: 'Name',
+          cell: (it) => (
+            <>
+              <a class="strong" href={path`/sites/replications/${it.id}`}>
+                {it.name}
+              </a>{' '}
+              {it.vms.length > 1 && <Tag>{plural(it.vms.length, 'VM')}</Tag>}
+            </>
+          ),
+        },
+        { title: 'Direction', cell: direction },
+        {
+          title: 'State',
+          kind: 'text',
+          cell: (it) => (
+            <>
+              <State replication={it} />
+              {(it.problem || it.failover_problem) && <small>{sentence(it.problem || it.failover_problem)}</small>}
+            </>
+          ),
+        },
+        { title: 'RPO', cell: (it) => <Rpo replication={it} /> },
+        { title: 'Backlog', kind: 'number', cell: (it) => bytes(it.backlog_bytes) },
+        { title: 'Link rate', kind: 'number', cell: (it) => `${bytes(it.link_bytes_per_s)}/s` },
+        rowMenu((it: Replication) => it.name, actions),
+      ]}
+    />
   );
 }

@@ -1,7 +1,8 @@
 import { useState } from 'preact/hooks';
-import { api } from '../../api/client';
+import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { MIB, words } from '../../format';
+import { useQuery } from '../../state/query';
 import { navigate } from '../../state/router';
 import { Checkbox, Confirm, FormDialog, NumberField, SelectField, TextField, useForm } from '../../ui';
 import { NameField } from '../shared/fields';
@@ -89,11 +90,25 @@ export function AddVms({ replication: { name, site } }: { replication: Replicati
 
 export function EditReplication({ replication }: { replication: Replication }) {
   const { fields, settings } = useSettings(replication.settings);
-  const save = () =>
-    api.PATCH('/replications/{name}', { params: { path: { name: replication.id } }, body: { settings } });
+  const [witness, setWitness] = useState(replication.witness);
+  const sites =
+    useQuery(() => ok(api.GET('/sites')))
+      .data?.sites.map((it) => it.name)
+      .filter((it) => it !== replication.site) ?? [];
+  const body = { settings, witness: witness === replication.witness ? undefined : witness };
+  const save = () => api.PATCH('/replications/{name}', { params: { path: { name: replication.id } }, body });
   return (
     <FormDialog title={`Edit the replication of ${replication.name}`} action="Save" onSubmit={save}>
       {fields}
+      {sites.length > 0 && (
+        <SelectField
+          label="Witness"
+          hint="With a third site as its witness, failover is automatic."
+          options={[['', 'None'], ...sites]}
+          value={witness}
+          onChange={setWitness}
+        />
+      )}
     </FormDialog>
   );
 }

@@ -1,7 +1,7 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { bytes, sentence } from '../../format';
+import { bytes, quoted, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { can } from '../../state/session';
 import { startWork } from '../../state/work';
@@ -126,7 +126,7 @@ function Devices({ health }: { health: string }) {
             { title: 'Status', cell: (it) => badge(it.state) },
             { title: 'Size', kind: 'number', cell: (it) => it.bytes > 0 && bytes(it.bytes) },
             { title: 'Used', kind: 'number', cell: (it) => it.used_bytes > 0 && bytes(it.used_bytes) },
-            { title: 'Details', kind: 'text', cell: (it) => it.detail },
+            { title: 'Details', kind: 'text', cell: (it) => quoted(it.detail) },
             rowMenu(nameOf, (it) => actions(it, disks)),
           ]}
         />

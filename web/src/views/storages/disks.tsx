@@ -22,7 +22,7 @@ import {
 } from '../../ui';
 import { dialogItem, rowMenu } from '../shared/actions';
 import { NameField, StorageField, usePools } from '../shared/fields';
-import { Links, Paged, vmLink } from '../shared/lists';
+import { Links, vmLink } from '../shared/lists';
 import { keyExport } from './encryption';
 import { deletion, storageLink, useVolumes, VolumeName, type Volume } from './volumes';
 
@@ -45,9 +45,7 @@ export function Disks({ storage }: { storage?: string }) {
       title="Managed disks"
       actions={<SearchField label="Search disks" value={search} onChange={(q) => setSearch({ q })} />}
     >
-      <Loaded query={query}>
-        {(disks) => <Paged rows={disks.filter(matches)}>{(rows) => <DiskTable disks={rows} empty={empty} />}</Paged>}
-      </Loaded>
+      <Loaded query={query}>{(disks) => <DiskTable disks={disks.filter(matches)} empty={empty} />}</Loaded>
     </Card>
   );
 }
@@ -66,7 +64,7 @@ function DiskTable({ disks, empty }: { disks: Volume[]; empty: ComponentChildren
       rowKey={(it) => it.name}
       empty={empty}
       columns={[
-        { title: 'Name', cell: (it) => <VolumeName volume={it} /> },
+        { title: 'Name', cell: (it) => <VolumeName volume={it} />, sort: (it) => it.name },
         { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
         {
           title: 'Used by',
@@ -118,7 +116,9 @@ export function CreateDisk({ storage = '' }: { storage?: string }) {
       </div>
       <div class="fields">
         <StorageField pool={values.pool} {...bind('storage')} />
-        {all.length > 0 && <SelectField label="Pool" options={pools} {...bind('pool')} />}</div><Checkbox label="Encrypt it" {...bind('encrypt')} />
+        {all.length > 0 && <SelectField label="Pool" options={pools} {...bind('pool')} />}
+      </div>
+      <Checkbox label="Encrypt it" {...bind('encrypt')} />
     </FormDialog>
   );
 }

@@ -11,7 +11,8 @@ const TONES = { current: 'ok', former: 'warn', unusable: 'error' } as const;
 
 export function encryptionDefault({ name, encrypt }: Schema<'Storage'>, edited: () => void) {
   const action = encrypt ? 'Stop encrypting new disks' : 'Encrypt new disks';
-  const set = () => api.PUT('/storages/{name}/encryption', { params: { path: { name } }, body: { encrypt: !encrypt } }).then(edited);
+  const set = () =>
+    api.PUT('/storages/{name}/encryption', { params: { path: { name } }, body: { encrypt: !encrypt } }).then(edited);
   const dialog = (
     <FormDialog title={`${action} on ${name}?`} action={action} onSubmit={set}>
       <p>This also applies to new replicas. Existing disks do not change.</p>
@@ -21,13 +22,18 @@ export function encryptionDefault({ name, encrypt }: Schema<'Storage'>, edited: 
 }
 
 export function keyExport({ name, encrypted }: Schema<'Volume'>) {
-  return encrypted && can('access.manage') && confirmItem({
-    action: 'Export the key',
-    subject: `of ${name}`,
-    icon: 'key',
-    consequence: 'Anyone who has this file and can read the storage can read the disk.',
-    run: async () => saveFile(`${name}.key`, [(await ok(api.POST('/disk-keys/export', { body: { disk: name } }))).key]),
-  });
+  return (
+    encrypted &&
+    can('access.manage') &&
+    confirmItem({
+      action: 'Export the key',
+      subject: `of ${name}`,
+      icon: 'key',
+      consequence: 'Anyone who has this file and can read the storage can read the disk.',
+      run: async () =>
+        saveFile(`${name}.key`, [(await ok(api.POST('/disk-keys/export', { body: { disk: name } }))).key]),
+    })
+  );
 }
 
 export function DiskKeys() {
@@ -38,8 +44,13 @@ export function DiskKeys() {
       <Loaded query={query}>
         {({ files, problems }) => (
           <>
-            {problems.map((it) => <Notice key={it} tone="error" title={sentence(it)} />)}
-            <Table label="Disk keys" rows={files} empty={<Empty icon="key" title="No encrypted disks found" />}
+            {problems.map((it) => (
+              <Notice key={it} tone="error" title={sentence(it)} />
+            ))}
+            <Table
+              label="Disk keys"
+              rows={files}
+              empty={<Empty icon="key" title="No encrypted disks found" />}
               columns={[
                 { title: 'File', kind: 'text', cell: (it) => it.path },
                 { title: 'Recovery key', cell: (it) => <Badge tone={TONES[it.state]}>{sentence(it.state)}</Badge> },

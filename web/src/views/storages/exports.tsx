@@ -30,7 +30,7 @@ export function Exports() {
         rows={rows}
         rowKey={(it) => it.name}
         columns={[
-          { title: 'Name', cell: (it) => <VolumeName volume={it} /> },
+          { title: 'Name', cell: (it) => <VolumeName volume={it} />, sort: (it) => it.name },
           { title: 'OVA', cell: downloadLink },
           { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
           { title: 'Storage', cell: storageLink },

@@ -5,6 +5,8 @@ import { bytes, plural, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { navigate, path, usePath } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
+import { toastWarnings } from '../../state/toasts';
+import { startWork } from '../../state/work';
 import {
   Badge,
   Button,
@@ -22,10 +24,10 @@ import {
   TextField,
   useForm,
 } from '../../ui';
-import { AddButton, confirmItem, rowMenu } from '../shared/actions';
+import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { NameField } from '../shared/fields';
 import { Ceph } from './ceph';
-import { Disks, CreateDisk } from './disks';
+import { CreateDisk, Disks } from './disks';
 import { DiskKeys, encryptionDefault } from './encryption';
 import { Exports } from './exports';
 
@@ -148,7 +150,16 @@ function Detail({ storage, edited }: { storage: Storage; edited: () => void }) {
       <AddButton allowed={can('volume.manage')} dialog={<CreateDisk storage={storage.name} />}>
         Create disk
       </AddButton>
-      <Menu label="More actions" items={[encryptionDefault(storage, edited), removal(storage, edited)]} />
+      <Menu
+        label="More actions"
+        items={[
+          encryptionDefault(storage, edited),
+          can('storage.manage') &&
+            storage.name === 'default' &&
+            dialogItem('Move', 'migrate', <MoveStorage edited={edited} />),
+          removal(storage, edited),
+        ]}
+      />
     </>
   );
   return (
@@ -202,6 +213,29 @@ function AddStorage({ edited }: { edited: () => void }) {
         pattern="/.*"
         placeholder="/mnt/fast"
         hint="A shared directory that is mounted at this path on every node. Each node checks it first."
+        {...bind('path')}
+      />
+    </FormDialog>
+  );
+}
+
+function MoveStorage({ edited }: { edited: () => void }) {
+  const { values, bind } = useForm({ path: '' });
+  const then = ({ notes }: Schema<'WorkProgress'>) => {
+    toastWarnings(notes);
+    edited();
+  };
+  return (
+    <FormDialog
+      title="Move the default storage"
+      action="Move"
+      onSubmit={() => startWork('Move the default storage', { route: '/cluster/move-storage', body: values }, { then })}
+    >
+      <TextField
+        label="New path"
+        required
+        pattern="/.*"
+        hint="An empty directory that every node mounts. Stop all VMs first."
         {...bind('path')}
       />
     </FormDialog>

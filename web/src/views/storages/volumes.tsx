@@ -19,7 +19,8 @@ export function useVolumes(kind: 'disk' | 'image' | 'export') {
 export function VolumeName({ volume: { name, state, encrypted } }: { volume: Volume }) {
   return (
     <>
-      <span class="strong">{name}</span> {state !== 'ready' && <Badge tone="busy">{sentence(state)}</Badge>}{encrypted && <Tag>Encrypted</Tag>}
+      <span class="strong">{name}</span> {state !== 'ready' && <Badge tone="busy">{sentence(state)}</Badge>}
+      {encrypted && <Tag>Encrypted</Tag>}
     </>
   );
 }

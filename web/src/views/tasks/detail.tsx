@@ -36,13 +36,13 @@ export function TaskPage({ id }: { id: number }) {
       }
     >
       <Loaded query={query}>
-        {({ events }) =>
+        {({ events, last_contact_ms }) =>
           task && (
             <>
               {task.error && <Notice tone={task.cancelled ? 'info' : 'error'} title={sentence(task.error)} />}
-              <Figures task={task} />
+              <Figures task={task} heardMs={last_contact_ms} />
               <Downtime measures={task.measures} />
-              <Timeline task={task} events={events} />
+              <Timeline task={task} events={events} heardMs={last_contact_ms} />
               <PreCopy measures={task.measures} />
             </>
           )
@@ -52,7 +52,7 @@ export function TaskPage({ id }: { id: number }) {
   );
 }
 
-function Figures({ task }: { task: Task }) {
+function Figures({ task, heardMs }: { task: Task; heardMs: number }) {
   const { outage_us, predicted_outage_us } = task.measures;
   const took = Math.max(0, (task.ended_at_ms || now()) - task.created_at_ms);
   return (
@@ -62,8 +62,14 @@ function Figures({ task }: { task: Task }) {
         <Stat label="Nodes" value={<Route from={task.source} to={task.destination} />} />
       )}
       {task.via && <Stat label="Path" value={sentence(task.via)} />}
+      {heardMs > 0 && task.outcome !== 'failed' && (
+        <Stat label="Whole outage" value={duration(task.created_at_ms - heardMs + took)}>
+          From the node's last contact, with {duration(task.created_at_ms - heardMs)} of detection
+        </Stat>
+      )}
       <Stat label="Duration" value={duration(took)}>
         {task.outcome === 'running' && taskProgress(task)}
+        {task.kind === 'failover' && task.outcome === 'done' && "Without the detection and the guest's boot"}
         <TaskMeter task={task} />
       </Stat>
       {outage_us !== undefined && (

@@ -1,5 +1,5 @@
 import type { ClusterEvent, Task } from '../../api/types';
-import { clock, duration } from '../../format';
+import { clock, duration, quoted } from '../../format';
 import { levelTone } from '../../parts/states';
 import { Card, Icon, type IconName, type Tone } from '../../ui';
 
@@ -11,7 +11,7 @@ interface Moment {
 }
 
 /** The task's log and the events around it, in order. */
-function moments(task: Task, events: ClusterEvent[]): Moment[] {
+function moments(task: Task, events: ClusterEvent[], heardMs: number): Moment[] {
   const logged = task.log.map(({ at_ms, text, is_proof }): Moment =>
     is_proof ? { at_ms, text, tone: 'ok', icon: 'protected' } : { at_ms, text, tone: 'neutral', icon: 'right' },
   );
@@ -26,6 +26,7 @@ function moments(task: Task, events: ClusterEvent[]): Moment[] {
   const causes = around.filter((moment) => moment.at_ms <= task.created_at_ms);
   const effects = around.filter((moment) => moment.at_ms > task.created_at_ms);
   const all = [...causes, ...logged, ...effects];
+  if (heardMs) all.push({ at_ms: heardMs, text: `last contact with ${task.source || 'its node'}`, tone: 'warn' });
   if (task.outcome === 'done') all.push({ at_ms: task.ended_at_ms, text: 'the task is done', tone: 'ok' });
   if (task.cancelled)
     all.push({ at_ms: task.ended_at_ms, text: 'the task was cancelled', tone: 'neutral', icon: 'close' });
@@ -38,9 +39,9 @@ function percent(part: number, whole: number): string {
 }
 
 /** Each step has a bar for the time since the line before it. Earlier events have none: they would dwarf the steps. */
-export function Timeline({ task, events }: { task: Task; events: ClusterEvent[] }) {
-  const all = moments(task, events);
-  const first = task.created_at_ms;
+export function Timeline({ task, events, heardMs }: { heardMs: number; task: Task; events: ClusterEvent[] }) {
+  const all = moments(task, events, heardMs);
+  const first = heardMs || task.created_at_ms;
   const span = (all.at(-1)?.at_ms ?? 0) - first;
   return (
     <Card
@@ -57,7 +58,7 @@ export function Timeline({ task, events }: { task: Task; events: ClusterEvent[] 
               <span class={`mark tone-${tone}`}>
                 <Icon name={icon ?? tone} />
               </span>
-              <span>{text}</span>
+              <span>{quoted(text)}</span>
               <svg class="tone-info" aria-hidden="true">
                 {at_ms > previous && (
                   <rect

@@ -123,9 +123,15 @@ export function openWhenReady(name: string) {
   };
 }
 
+/** An ISO, which is known by the name of its file, goes into the CD drive. Its installer needs a screen and a disk. */
+function suiting(image?: Schema<'Volume'>): Partial<Values> {
+  const from_cd = /[.-]iso(\.(xz|gz|zst))?$/im.test(`${image?.name}\n${image?.source}`);
+  return { from_cd, display: from_cd ? 'vga' : 'none', disk_gib: from_cd ? 32 : 0 };
+}
+
 function CreateForm({ all }: { all: Resources }) {
-  const { values: typed, set, bind } = useForm(BLANK);
   const pools = poolsToCreateIn(all);
+  const { values: typed, set, bind } = useForm({ ...BLANK, ...suiting(within(all, pick('', pools)).images[0]) });
   const pool = pick(typed.pool, pools);
   const { images, networks, storages } = within(all, pool);
   const networkNames = networks.map((it) => it.name);
@@ -161,6 +167,7 @@ function CreateForm({ all }: { all: Resources }) {
           label="Image"
           options={images.map((it) => [it.name, `${it.name} (${bytes(it.bytes)})`])}
           {...choice('image')}
+          onChange={(image) => set({ image, ...suiting(images.find((it) => it.name === image)) })}
         />
         {pools.some(Boolean) && (
           <SelectField

@@ -99,6 +99,7 @@ function Sections({ seen, base }: { seen: Seen; base: string }) {
           { label: 'Hardware', href: `${base}/hardware` },
           { label: 'Placement', href: `${base}/placement` },
           { label: 'Checkpoints', href: `${base}/checkpoints`, count: vm.checkpoints.length },
+          { label: 'Protection', href: `${base}/protection` },
           { label: 'Activity', href: `${base}/activity` },
         ]}
       />
@@ -110,6 +111,7 @@ function Sections({ seen, base }: { seen: Seen; base: string }) {
       {tab === 'hardware' && <Hardware seen={seen} />}
       {tab === 'placement' && <Placement seen={seen} />}
       {tab === 'checkpoints' && <Checkpoints vm={vm} />}
+      {tab === 'protection' && <Protection seen={seen} />}
       {tab === 'activity' && <Activity vm={vm} />}
     </>
   );
@@ -144,6 +146,11 @@ function Screen({ vm }: { vm: Vm }) {
 function Console({ vm }: { vm: Vm }) {
   const query = useQuery(() => import('./terminal'), [], { live: false });
   return <Loaded query={query}>{({ VmTerminal }) => <VmTerminal vm={vm} />}</Loaded>;
+}
+
+function Protection({ seen }: { seen: Seen }) {
+  const query = useQuery(() => import('./protection'), [], { live: false });
+  return <Loaded query={query}>{({ VmProtection }) => <VmProtection seen={seen} />}</Loaded>;
 }
 
 function Activity({ vm }: { vm: Vm }) {

@@ -1,6 +1,6 @@
-import { api, ok } from '../../api/client';
+import { api, BASE, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { bytes, GIB } from '../../format';
+import { bytes, GIB, MIB } from '../../format';
 import { nameOf } from '../../parts/names';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
@@ -23,7 +23,8 @@ import {
   TextField,
   useForm,
 } from '../../ui';
-import { changeHardware, type Seen } from './requests';
+import { confirmItem } from '../shared/actions';
+import { about, changeHardware, isOff, type Seen } from './requests';
 import { pick, useResources, volumes, within } from './resources';
 
 type Disk = Schema<'Disk'>;
@@ -49,7 +50,11 @@ export function Disks({ seen }: { seen: Seen }) {
   const volume = (disk: Disk) => managed?.find((it) => it.path === disk.path);
   const editable = can('vm.edit', vm.pool);
   const add = editable && (
-    <Button small icon="plus" onClick={() => openDialog(<AddDisk seen={seen} encrypt={!!managed?.some((it) => it.encrypted)} />)}>
+    <Button
+      small
+      icon="plus"
+      onClick={() => openDialog(<AddDisk seen={seen} encrypt={!!managed?.some((it) => it.encrypted)} />)}
+    >
       Add disk
     </Button>
   );
@@ -68,6 +73,18 @@ export function Disks({ seen }: { seen: Seen }) {
           { title: 'Access', cell: (disk) => (disk.read_only ? 'Read only' : 'Read and write') },
           { title: 'Encrypted', cell: (disk) => volume(disk)?.encrypted && 'Yes' },
           { title: 'Limits', cell: limits },
+          can('vm.export', vm.pool) &&
+            (isOff(vm) || vm.state === 'saved') && {
+              title: 'Raw file',
+              cell: (disk) => (
+                <a
+                  download={`${volume(disk)?.name ?? 'disk'}.raw`}
+                  href={BASE + path`/vms/${vm.id}/disk-data?path=${disk.path}`}
+                >
+                  Download
+                </a>
+              ),
+            },
           editable && {
             title: 'Actions',
             kind: 'actions',
@@ -102,7 +119,21 @@ function DiskMenu({ seen, disk, volume }: { seen: Seen; disk: Disk; volume: Volu
             onSelect: () => openDialog(<Grow volume={volume} />),
           },
         { label: 'Set limits…', onSelect: () => openDialog(<Limits seen={seen} disk={disk} />) },
-        can('storage.manage') && !disk.read_only && { label: 'Move or encrypt…', onSelect: () => openDialog(<Move vm={seen.vm} disk={disk} />) },
+        can('storage.manage') &&
+          !disk.read_only && {
+            label: 'Move or encrypt…',
+            onSelect: () => openDialog(<Move vm={seen.vm} disk={disk} />),
+          },
+        can('host.paths') &&
+          !isOff(seen.vm) &&
+          confirmItem({
+            action: 'Accept the replaced file',
+            subject: `of ${name}`,
+            icon: 'check',
+            consequence:
+              'The guest continues on the file that is now at this path. Unless that is an exact copy, its file systems will be damaged.',
+            run: () => api.POST('/vms/{vm}/accept-disk', { ...about(seen.vm), body: { path: disk.path } }),
+          }),
         { label: 'Detach…', danger: true, onSelect: detach },
       ]}
     />
@@ -131,13 +162,22 @@ function Move({ vm, disk }: { vm: Vm; disk: Disk }) {
   const resources = useResources().data;
   const { values, bind } = useForm({ storage: '', encrypt: false, all: false, keep_source: false, mib_s: 0 });
   const { mib_s, ...rest } = values;
-  const body = { ...rest, disk: values.all ? '' : disk.path, bytes_per_s: mib_s * 2 ** 20 };
+  const body = { ...rest, disk: values.all ? '' : disk.path, bytes_per_s: mib_s * MIB };
   const title = `Move or encrypt ${diskName(vm, disk)}`;
-  const move = () => startWork<Schema<'WorkProgress'>>(title, { route: path`/vms/${vm.id}/move-disk`, body }, { then: (it) => toastWarnings(it.move_notes) });
+  const move = () =>
+    startWork<Schema<'WorkProgress'>>(
+      title,
+      { route: path`/vms/${vm.id}/move-disk`, body },
+      { then: (it) => toastWarnings(it.move_notes) },
+    );
   return (
     <FormDialog title={title} action="Start" disabled={!values.storage && !values.encrypt} onSubmit={move}>
       <div class="fields">
-        <SelectField label="Storage" options={[['', 'The same'], ...(resources ? within(resources, vm.pool).storages : [])]} {...bind('storage')} />
+        <SelectField
+          label="Storage"
+          options={[['', 'The same'], ...(resources ? within(resources, vm.pool).storages : [])]}
+          {...bind('storage')}
+        />
         <NumberField label="Limit (MiB/s)" placeholder="No limit" {...bind('mib_s')} />
       </div>
       <Checkbox label="Encrypt it" hint="Older copies stay plain, and are listed at the end." {...bind('encrypt')} />
@@ -173,7 +213,14 @@ function AddDisk({ seen, encrypt }: { seen: Seen; encrypt: boolean }) {
   const mayCreate = can('volume.manage', vm.pool);
 
   const create = async () => {
-    const body = { name: values.name, bytes: values.gib * GIB, storage, pool: vm.pool, encrypt: values.encrypt, keep_running: true };
+    const body = {
+      name: values.name,
+      bytes: values.gib * GIB,
+      storage,
+      pool: vm.pool,
+      encrypt: values.encrypt,
+      keep_running: true,
+    };
     const path = (await ok(api.POST('/disks', { body }))).volume?.path ?? '';
     // If attaching fails, the next attempt uses this disk.
     set({ path });
@@ -200,7 +247,9 @@ function AddDisk({ seen, encrypt }: { seen: Seen; encrypt: boolean }) {
           <TextField label="Name" required {...bind('name')} />
           <div class="fields">
             <NumberField label="Size (GiB)" required min={1} {...bind('gib')} />
-            <SelectField label="Storage" options={storages} {...bind('storage')} value={storage} /></div><Checkbox label="Encrypt it" {...bind('encrypt')} />
+            <SelectField label="Storage" options={storages} {...bind('storage')} value={storage} />
+          </div>
+          <Checkbox label="Encrypt it" {...bind('encrypt')} />
         </>
       )}
     </FormDialog>

@@ -1,14 +1,14 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { mib, plural, sentence } from '../../format';
+import { mib, plural, quoted, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
-import { Pager } from '../../parts/paging';
+import { allPages } from '../../parts/paging';
 import { NodeLink, VM_STATES, VmState } from '../../parts/states';
 import { useQuery, useSettled } from '../../state/query';
 import { path, setSearch, useSearch } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
-import { Button, Card, Empty, Loaded, Menu, SearchField, Select, Table, Time, type Column } from '../../ui';
+import { Button, Card, Empty, Loaded, Menu, Pager, SearchField, Select, Table, Time, type Column } from '../../ui';
 import { BULK_PERMISSIONS, vmActions } from './actions';
 import { CreateVmButton } from './create';
 
@@ -23,9 +23,10 @@ export function VmBrowser({ node }: { node?: string }) {
   const search = useSearch();
   const typed = Object.fromEntries(FILTERS.map((name) => [name, search.get(name) ?? ''])) as Filter;
   const filter = { ...typed, search: useSettled(typed.search.trim()), node: node ?? typed.node };
-  const { query, first, total, onPrevious, onNext } = usePages(filter);
+  const [isSorted, setSorted] = useState(false);
+  const { query, first, total, onPrevious, onNext } = usePages(filter, isSorted);
   const [selected, setSelected] = useState<string[]>([]);
-  // Actions apply only to what is visible.
+  // Actions apply only to what the list has.
   const chosen = query.data?.vms.filter((vm) => selected.includes(vm.id)) ?? [];
   const isFiltered = Object.values(typed).some(Boolean);
 
@@ -43,10 +44,12 @@ export function VmBrowser({ node }: { node?: string }) {
               <Table
                 label="Virtual machines"
                 rows={vms}
+                size={PAGE_SIZE}
+                onSort={setSorted}
                 rowKey={(vm) => vm.id}
                 empty={isFiltered ? <NoMatch /> : <NoVms node={node} />}
                 columns={[
-                  BULK_PERMISSIONS.some(canAnywhere) && selection(vms, selected, setSelected),
+                  BULK_PERMISSIONS.some(canAnywhere) && selection(selected, setSelected),
                   ...columns(vms, !node && vms.some((vm) => vm.node)),
                 ]}
               />
@@ -59,15 +62,21 @@ export function VmBrowser({ node }: { node?: string }) {
   );
 }
 
-function usePages({ tag, ...filter }: Filter) {
-  const key = JSON.stringify([tag, filter]);
+/** The controller sorts only by name, so any other order needs all VMs as one page. */
+function usePages({ tag, ...filter }: Filter, isSorted: boolean) {
+  const key = JSON.stringify([tag, filter, isSorted]);
   const [turned, setTurned] = useState({ key, tokens: [] as string[], total: 0 });
   const tokens = turned.key === key ? turned.tokens : [];
   // The controller refuses a state that it does not know.
   const state = filter.state as Vm['state'];
   const request = { ...filter, state, tags: tag ? [tag] : [], page_size: PAGE_SIZE, page_token: tokens.at(-1) };
-  const load = (): Promise<Schema<'FindVmsReply'>> => ok(api.GET('/vms', { params: { query: request } }));
-  const query = useQuery(load, [request], { keep: true });
+  const get = (page = {}): Promise<Schema<'FindVmsReply'>> =>
+    ok(api.GET('/vms', { params: { query: { ...request, ...page } } }));
+  const getAll = async () => {
+    const vms = (await allPages((page_token) => get({ page_token, page_size: 1000 }))).flatMap((it) => it.vms);
+    return { vms, total: vms.length, next_page_token: '' };
+  };
+  const query = useQuery(isSorted ? getAll : get, [request, isSorted], { keep: true });
   // Only the first page has the total.
   const total = tokens.length > 0 ? turned.total : query.loading ? undefined : query.data?.total;
   const turn = (to: string[]) => () => !query.loading && setTurned({ key, tokens: to, total: total ?? 0 });
@@ -121,7 +130,7 @@ function Bulk({ vms, onClear }: { vms: Vm[]; onClear: () => void }) {
   );
 }
 
-function selection(vms: Vm[], selected: string[], select: (ids: string[]) => void): Column<Vm> {
+function selection(selected: string[], select: (ids: string[]) => void): Column<Vm> {
   const box = (label: string, ids: string[]) => {
     const checked = ids.every((id) => selected.includes(id));
     const others = selected.filter((id) => !ids.includes(id));
@@ -137,10 +146,11 @@ function selection(vms: Vm[], selected: string[], select: (ids: string[]) => voi
   return {
     title: 'Select',
     kind: 'actions',
-    head: box(
-      'Select all on this page',
-      vms.map((vm) => vm.id),
-    ),
+    head: (vms) =>
+      box(
+        'Select all on this page',
+        vms.map((vm) => vm.id),
+      ),
     cell: (vm) => box(`Select ${nameOf(vm)}`, [vm.id]),
   };
 }
@@ -158,7 +168,7 @@ function columns(vms: Vm[], withNode: boolean): (Column<Vm> | false)[] {
     {
       title: 'State',
       cell: (vm) => (
-        <span title={vm.pending || vm.reason}>
+        <span title={quoted(vm.pending || vm.reason)}>
           <VmState state={vm.state} />
         </span>
       ),

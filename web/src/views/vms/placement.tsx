@@ -1,6 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Node, Schema, Vm } from '../../api/types';
-import { duration, mib, sentence, words } from '../../format';
+import { duration, mib, quoted, sentence, words } from '../../format';
 import { nameOf } from '../../parts/names';
 import { NodeLink } from '../../parts/states';
 import { useQuery } from '../../state/query';
@@ -86,7 +86,8 @@ function Why({ explanation: { node, placed, next, nodes } }: { explanation: Sche
           {
             title: 'Details',
             kind: 'text',
-            cell: (it) => (it.could_take_it ? `${mib(it.memory_free_mib)} and ${it.vcpus_free} vCPUs free` : it.reason),
+            cell: (it) =>
+              it.could_take_it ? `${mib(it.memory_free_mib)} and ${it.vcpus_free} vCPUs free` : quoted(it.reason),
           },
         ]}
       />

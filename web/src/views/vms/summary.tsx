@@ -1,6 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { lines, mib, plural, sentence } from '../../format';
+import { lines, mib, plural, quoted, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { NodeLink } from '../../parts/states';
 import { useQuery } from '../../state/query';
@@ -84,12 +84,12 @@ function ProtectionStatus({ status }: { status: Schema<'ProtectionStatus'> | nul
   const [tone, label] = PROTECTION_STATES[status?.state ?? ''] ?? ['warn', 'Unknown'];
   return (
     <>
-      <Badge tone={tone}>{label}</Badge> {status?.detail}
+      <Badge tone={tone}>{label}</Badge> {quoted(status?.detail ?? '')}
     </>
   );
 }
 
-function Protection({ seen }: { seen: Seen }) {
+export function Protection({ seen }: { seen: Seen }) {
   const { vm } = seen;
   const explanation = useExplanation(vm).data;
   const load = () => ok(api.GET('/protection', { params: { query: { vms: [vm.id] } } }));

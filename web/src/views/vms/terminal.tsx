@@ -76,8 +76,10 @@ export function VmTerminal({ vm }: { vm: Vm }) {
   up.current = isUp(vm);
 
   useEffect(() => {
-    const route = path`/vms/${vm.id}/console?hvc0=${`${!!port}`}`;
-    return screen.current ? attach(screen.current, route, { wanted: () => up.current, onOpen, onNotice }) : undefined;
+    const socketRoute = path`/vms/${vm.id}/console?hvc0=${`${!!port}`}`;
+    return screen.current
+      ? attach(screen.current, socketRoute, { wanted: () => up.current, onOpen, onNotice })
+      : undefined;
   }, [vm.id, port]);
 
   return (

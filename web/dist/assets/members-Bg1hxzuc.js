@@ -1,0 +1,1 @@
+export{n as controllerRemoval}from"./members-BPLTwrX8.js";

@@ -1,0 +1,82 @@
+import { useState } from 'preact/hooks';
+import { api, ok } from '../../api/client';
+import { nameOf } from '../../parts/names';
+import { useQuery, useSettled } from '../../state/query';
+import { CheckList, SearchField, SelectField, TextField, type Option } from '../../ui';
+
+interface Props<T> {
+  label: string;
+  value: T;
+  onChange: (value: T) => void;
+}
+
+const OFFERED_MAX = 30;
+
+/** Chooses VMs by name. Those that are chosen stay listed, whatever the search. */
+export function VmPicker(props: Props<string[]>) {
+  const [text, setText] = useState('');
+  const query = { search: useSettled(text), page_size: OFFERED_MAX };
+  const found = useQuery(() => ok(api.GET('/vms', { params: { query } })), [query], { live: false, keep: true }).data;
+  const options = [...new Set([...(found?.vms.map(nameOf) ?? []), ...props.value])];
+  return (
+    <div class="stack">
+      <CheckList {...props} options={options} hint={options.length === 0 && 'No VM found.'} />
+      {(text || found?.next_page_token) && <SearchField label="Find more VMs" value={text} onChange={setText} />}
+    </div>
+  );
+}
+
+const DAYS = ['Sunday', 'Monday', 'Tuesday', 'Wednesday', 'Thursday', 'Friday', 'Saturday'];
+/** By the last three fields of a cron expression. */
+const REPEATS = new Map([
+  ['* * *', 'Every day'],
+  ['* * 1-5', 'Monday to Friday'],
+  ...DAYS.map((day, at) => [`* * ${at}`, `Every ${day}`] as const),
+  ['1 * *', 'The first of each month'],
+]);
+const ALIASES = new Map([
+  ['@daily', '0 0 * * *'],
+  ['@weekly', '0 0 * * 0'],
+  ['@monthly', '0 0 1 * *'],
+]);
+
+function parse(schedule: string) {
+  const [, minute = '30', hour = '2', days = ''] = /^(\d+) (\d+) (.*)$/.exec(ALIASES.get(schedule) ?? schedule) ?? [];
+  return { days: REPEATS.has(days) ? days : '', time: `${hour.padStart(2, '0')}:${minute.padStart(2, '0')}` };
+}
+
+export function describeSchedule(schedule: string): string {
+  const { days, time } = parse(schedule);
+  return days ? `${REPEATS.get(days)} at ${time}` : schedule;
+}
+
+export function SchedulePicker({ label, required, value, onChange }: Props<string> & { required?: boolean }) {
+  const { days, time } = parse(value);
+  const [isCron, setCron] = useState(!days && !['', '@hourly'].includes(value));
+  const write = (at: string, on: string) => onChange(`${at.split(':').map(Number).reverse().join(' ')} ${on}`);
+  const choose = (choice: string) => {
+    setCron(choice === 'cron');
+    if (REPEATS.has(choice)) write(time, choice);
+    else if (choice !== 'cron') onChange(choice);
+  };
+  const options: Option[] = [['', 'Never'], ['@hourly', 'Every hour'], ...REPEATS, ['cron', 'A cron expression']];
+  return (
+    <div class="fields">
+      <SelectField
+        label={label}
+        options={options.slice(required ? 1 : 0)}
+        value={isCron ? 'cron' : days || value}
+        onChange={choose}
+      />
+      {isCron && <TextField label="Expression" required placeholder="30 2 * * *" value={value} onChange={onChange} />}
+      {!isCron && days && (
+        <TextField label="At" type="time" required value={time} onChange={(at) => at && write(at, days)} />
+      )}
+    </div>
+  );
+}
+
+export function TimeZoneField(bound: Omit<Props<string>, 'label'>) {
+  const zones = new Set([bound.value || 'UTC', 'UTC', ...Intl.supportedValuesOf('timeZone')]);
+  return <SelectField label="Time zone" options={[...zones]} {...bound} value={bound.value || 'UTC'} />;
+}

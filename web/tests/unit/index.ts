@@ -1,0 +1,3 @@
+import './coverage.test';
+import './sorting.test';
+import './work.test';
