@@ -16,7 +16,7 @@
         'Get-BwTask', 'Wait-BwTask', 'Stop-BwTask', 'Get-BwEvent'
         'Get-BwBackup', 'Backup-BwVM', 'Get-BwReplication'
         'Enable-BwVMReplication', 'Set-BwVMReplication', 'Suspend-BwVMReplication', 'Resume-BwVMReplication'
-        'Remove-BwVMReplication', 'Get-BwRecoveryPoint', 'Start-BwVMFailover', 'Stop-BwVMFailover'
+        'Remove-BwVMReplication', 'Get-BwRecoveryPoint', 'Remove-BwRecoveryPoint', 'Start-BwVMFailover', 'Stop-BwVMFailover'
         'Get-BwRecoveryPlan', 'Set-BwRecoveryPlan', 'Remove-BwRecoveryPlan', 'Start-BwRecoveryPlan'
         'Get-BwVMProtection', 'Protect-BwVM', 'Unprotect-BwVM', 'Invoke-BwCauRun'
         'Suspend-BwFailover', 'Resume-BwFailover', 'Stop-BwCluster', 'Start-BwCluster'

@@ -170,7 +170,9 @@ function Invoke-Api {
         # A throttled login must not be repeated, and a stream cannot be resumed.
         if ($failure.Code -eq 'rate_limited' -and -not $Connection.Token) { throw $failure }
         if ($call.IsStreaming -or ($failure.Code -eq 'outcome_unknown' -and ($OnMessage -or $Upload))) { throw $failure }
-        if ($failure.Code -eq 'outcome_unknown') { $unknown = $failure }
+        # A repeat gets no details, so keep the first cause.
+        if ($attempt -eq 1) { $cause = $failure.Message }
+        if ($failure.Code -eq 'outcome_unknown') { $unknown = Get-Failure outcome_unknown $cause $failure.Remedy }
         $Connection.Current = ($Connection.Current + 1) % $count
         if ($attempt % $count) { continue }
         # A later refusal does not show that an earlier attempt had no effect.

@@ -14,7 +14,7 @@ function Invoke-BwCauRun {
     param(
         [string] $Command,
         [switch] $Reboot,
-        [string[]] $Node,
+        [ValidateNotNullOrEmpty()] [string[]] $Node,
         [switch] $Resume,
         [uint32] $StepTimeoutSec,
         [switch] $NoWait
@@ -22,7 +22,7 @@ function Invoke-BwCauRun {
     Invoke-Reported $PSCmdlet $null {
         $run = @{ command = $Command; reboot = [bool] $Reboot; nodes = $Node; resume = [bool] $Resume; step_timeout_s = $StepTimeoutSec }
         $plan = Invoke-Api POST /cluster/maintenance/plan $run
-        foreach ($warning in $plan.warnings) { Write-Warning $warning }
+        foreach ($warning in @($plan.warnings; $plan.hosts.ForEach({ $_.obstacles }))) { Write-Warning $warning }
         if (-not $PSCmdlet.ShouldProcess($plan.hosts.node -join ', then ', 'Maintain the hosts')) { return }
         Complete-Request (Invoke-Api POST /cluster/maintenance $run) -NoWait:$NoWait
     }
@@ -38,7 +38,7 @@ function Suspend-BwFailover {
     [CmdletBinding(SupportsShouldProcess)]
     param(
         [Parameter(Mandatory)] [timespan] $Duration,
-        [string] $VMName
+        [ValidateNotNullOrEmpty()] [string] $VMName
     )
     Invoke-Reported $PSCmdlet $VMName {
         if (-not $PSCmdlet.ShouldProcess($VMName ? $VMName : 'the cluster', 'Suspend failover')) { return }
@@ -55,7 +55,7 @@ function Resume-BwFailover {
     #>
     [CmdletBinding(SupportsShouldProcess)]
     param(
-        [string] $VMName
+        [ValidateNotNullOrEmpty()] [string] $VMName
     )
     Invoke-Reported $PSCmdlet $VMName {
         if (-not $PSCmdlet.ShouldProcess($VMName ? $VMName : 'the cluster', 'Resume failover')) { return }

@@ -1,7 +1,7 @@
 # A run has a report even if it fails.
 function Invoke-Recovery([string] $Activity, [string] $Path, [hashtable] $Body) {
     $result = Invoke-Work $Activity $Path $Body
-    foreach ($warning in $result.warnings) { Write-Warning $warning }
+    foreach ($warning in @($result.warnings; $result.report.notes) -ne $null) { Write-Warning $warning }
     if ($result.report) { ConvertTo-Object $result.report RecoveryReport }
     if ($result.report.error) { throw (Get-Failure task_failed $result.report.error 'see Get-BwReplication and Get-BwEvent') }
 }
@@ -15,7 +15,7 @@ function Start-BwVMFailover {
     .PARAMETER AsTest
     Starts isolated copies at this site.
     .PARAMETER Unplanned
-    A failover to this site, which loses what was not replicated.
+    A failover to this site, which loses what was not replicated. First make sure that the VMs do not run at the other.
     .PARAMETER RecoveryPoint
     A number from Get-BwRecoveryPoint. The default is the newest.
     .EXAMPLE
@@ -135,7 +135,7 @@ function Start-BwRecoveryPlan {
     .PARAMETER AsTest
     Starts isolated copies at this site.
     .PARAMETER Unplanned
-    A failover to this site, which loses what was not replicated.
+    A failover to this site, which loses what was not replicated. First make sure that the VMs do not run at the other.
     .EXAMPLE
     (Start-BwRecoveryPlan shop -AsTest).VMs
     #>

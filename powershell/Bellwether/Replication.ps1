@@ -124,7 +124,7 @@ function Remove-BwVMReplication {
     )
     process {
         Invoke-Reported $PSCmdlet $Name {
-            if (-not $PSCmdlet.ShouldProcess($Name, 'End the replication, and delete the replica')) { return }
+            if (-not $PSCmdlet.ShouldProcess($Name, 'End the replication, also for the rest of its group, and delete the replicas')) { return }
             $null = Invoke-Api DELETE (Format-Path '/replications/{0}' $Name)
         }
     }
@@ -145,6 +145,26 @@ function Get-BwRecoveryPoint {
     process {
         Invoke-Reported $PSCmdlet $Name {
             Get-Paged (Format-Path '/replications/{0}/points' $Name) items | ForEach-Object { ConvertTo-Object $_ RecoveryPoint }
+        }
+    }
+}
+
+function Remove-BwRecoveryPoint {
+    <#
+    .SYNOPSIS
+    Deletes a point that was kept, such as the writes that a failover has left behind.
+    .EXAMPLE
+    Get-BwRecoveryPoint db-1 | Where-Object Kind -eq unreplicated | Remove-BwRecoveryPoint db-1
+    #>
+    [CmdletBinding(SupportsShouldProcess, ConfirmImpact = 'High')]
+    param(
+        [Parameter(Mandatory, Position = 0)] [Alias('VMName')] [string] $Name,
+        [Parameter(Mandatory, Position = 1, ValueFromPipelineByPropertyName)] [uint64] $Number
+    )
+    process {
+        Invoke-Reported $PSCmdlet $Name {
+            if (-not $PSCmdlet.ShouldProcess($Name, "Delete the recovery point $Number")) { return }
+            $null = Invoke-Api DELETE (Format-Path "/replications/{0}/points/$Number" $Name)
         }
     }
 }

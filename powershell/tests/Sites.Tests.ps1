@@ -22,8 +22,15 @@ Test-Case 'a replication is changed, tested, failed over and removed' {
     while ((Get-BwReplication db).State -ne 'replicating') { Start-Sleep 1 }
     Connect-Bellwether @east
     Start-BwVMFailover db -AsTest -RecoveryPoint (Get-BwRecoveryPoint db)[0].Number -Confirm:$false | Stop-BwVMFailover
+    Connect-Bellwether @west
+    Stop-BwVM db -TurnOff
+    Connect-Bellwether @east
     Assert-Equal (Start-BwVMFailover db -Unplanned -Confirm:$false).Mode failover
+    if ((Get-BwVM db).Desired -ne 'running') { Start-BwVM db }
     while ((Get-BwReplication db).State -ne 'replicating') { Start-Sleep 1 }
+    Connect-Bellwether @west
+    Get-BwRecoveryPoint db | Where-Object Kind -eq unreplicated | Remove-BwRecoveryPoint db -Confirm:$false
+    Connect-Bellwether @east
     Remove-BwVMReplication db -Confirm:$false
     while (Get-BwReplication) { Start-Sleep 1 }
     Assert-Failure not_found { Get-BwVMProtection nobody }

@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this the request is repeated, which finds longer work still under way.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(300);
 const REPLY_BYTES_MAX: u64 = 256 << 20;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ATTEMPTS_MAX: usize = 60;
 const TRANSIENT: [&str; 5] =
     ["no_quorum", "unavailable", "outcome_unknown", "rate_limited", "aborted"];

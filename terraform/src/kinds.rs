@@ -1,11 +1,11 @@
 //! The kinds of resources and data sources.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bellwether_types::VmId;
 use bellwether_types::network::FirewallRule;
 use serde_json::{Value, json};
 
-use crate::api::{Api, Refusal, escape};
+use crate::api::{Api, RETRY_DELAY, escape};
 use crate::lifecycle::{Kind, Notes};
 use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
 use crate::schema::Type::{Flag, List, Number, Object, Objects, Secret, Set, Text, Word};
@@ -105,7 +105,7 @@ impl Kind for Image {
         ]
     }
 
-    fn fixed(&self) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value) -> &'static [&'static str] {
         &["/name", "/url", "/checksum", "/format", "/storage"]
     }
 
@@ -115,12 +115,12 @@ impl Kind for Image {
 
     fn write(&self, api: &Api, actual: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
         match actual {
-            Some(image) if image["state"] == "ready" => Ok(()),
-            Some(image) => {
-                api.get(&format!("/tasks/{}/wait", image["task"]))?;
-                let (message, remedy) =
-                    ("the image is still being imported".into(), "apply again".into());
-                Err(Refusal { code: "aborted".into(), message, remedy }.into())
+            Some(mut image) => {
+                while image["state"] != "ready" {
+                    std::thread::sleep(RETRY_DELAY);
+                    image = self.find(api, config)?.context("its import has failed; see `bell task list --all`")?;
+                }
+                Ok(())
             }
             None => {
                 ensure!(!config["url"].is_null(), "a new image needs a `url`");
@@ -154,7 +154,7 @@ impl Kind for Network {
         ]
     }
 
-    fn fixed(&self) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value) -> &'static [&'static str] {
         &["/name", "/kind", "/bridge", "/vlan", "/subnet", "/range", "/mtu"]
     }
 
@@ -213,7 +213,7 @@ impl Kind for Pool {
         ]
     }
 
-    fn fixed(&self) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value) -> &'static [&'static str] {
         &["/name"]
     }
 
@@ -254,7 +254,7 @@ impl Kind for Policy {
         ]
     }
 
-    fn fixed(&self) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value) -> &'static [&'static str] {
         &["/name"]
     }
 
@@ -293,11 +293,17 @@ impl Kind for Replication {
         ]
     }
 
-    fn fixed(&self) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value) -> &'static [&'static str] {
         &["/site", "/group", "/vms"]
     }
 
-    fn review(&self, _: &Api, _: &Value, config: &Value, _: &mut Notes) -> Result<()> {
+    fn review(&self, _: &Api, prior: &Value, config: &Value, _: &mut Notes) -> Result<()> {
+        let group = &config["group"];
+        ensure!(items(&config["vms"]).len() < 2 || !group.is_null(), "several VMs need a `group`");
+        ensure!(
+            prior.is_null() || group.is_null() || *group == prior["name"],
+            "this replication is not the group {group}; destroy it first"
+        );
         let are_ids = items(&config["vms"]).iter().all(|it| is_id(it) || !is_known(it));
         ensure!(
             are_ids && config["vms"] != json!([]),

@@ -14,7 +14,12 @@ pub trait Kind: Sync {
     fn attributes(&self) -> &'static [Attribute];
 
     /// JSON pointers to the values that the cluster cannot change in place. A set among them may grow.
-    fn fixed(&self) -> &'static [&'static str];
+    fn fixed(&self, next: &Value) -> &'static [&'static str];
+
+    /// The outputs that an update can change.
+    fn unsettled(&self, _prior: &Value, _next: &Value) -> Vec<&'static str> {
+        Vec::new()
+    }
 
     /// Finds the object that a state or a configuration stands for.
     fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>>;
@@ -60,7 +65,7 @@ impl Change<'_> {
         if next == prior {
             return Ok((next, replace));
         }
-        for pointer in kind.fixed().iter().filter(|_| !prior.is_null()) {
+        for pointer in kind.fixed(&next).iter().filter(|_| !prior.is_null()) {
             let [old, new] = [&prior, &next].map(|it| it.pointer(pointer).unwrap_or(&Value::Null));
             let has_grown = old.is_array() && items(old).iter().all(|it| items(new).contains(it));
             if old == new || new.is_null() || has_grown {
@@ -83,7 +88,7 @@ impl Change<'_> {
             let is_open = if prior.is_null() {
                 matches!(mode, Mode::Chosen | Mode::Output)
             } else {
-                mode == Mode::Output && name != "id"
+                kind.unsettled(&prior, &next).contains(&name)
             };
             if is_open && config[name].is_null() {
                 next[name] = UNKNOWN.into();
@@ -108,14 +113,33 @@ impl Change<'_> {
                 "{name} already exists; if it is yours, perhaps from an apply that was killed, import it with the ID {id}"
             );
         }
+        if !prior.is_null() {
+            let now = read(kind, api, &prior)?;
+            ensure!(
+                ["disks", "nics"].iter().all(|it| items(&now[it]).len() == items(&prior[it]).len()),
+                "its devices have changed since the plan; plan again"
+            );
+        }
+        let mut is_repeat = false;
         let written = api.patiently(|| {
             let actual = kind.find(api, known)?;
             ensure!(
                 actual.is_some() || prior.is_null(),
                 "it was deleted since the plan; plan again"
             );
-            kind.write(api, actual, &config, notes)
+            let may_race = std::mem::replace(&mut is_repeat, true) && actual.is_none();
+            match kind.write(api, actual, &config, notes) {
+                // A new leader has resumed the first attempt meanwhile.
+                Err(error) if may_race && code_of(&error) == "already_exists" => {
+                    kind.write(api, kind.find(api, known)?, &config, notes)
+                }
+                result => result,
+            }
         });
+        // Terraform replaces a tainted VM without asking for a plan of its destruction.
+        if let Some(deletes) = next.get_mut("delete_disks").filter(|_| written.is_err()) {
+            *deletes = Value::Null;
+        }
         if written.as_ref().is_err_and(|it| !prior.is_null() || code_of(it) == "already_exists") {
             return written;
         }

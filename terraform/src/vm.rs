@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::api::{Api, unless_missing};
+use crate::api::{Api, escape, unless_missing};
 use crate::lifecycle::{Kind, Notes};
 use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
 use crate::schema::Type::{Flag, List, Map, Number, Object, Objects, Secret, Set, Text, Word};
@@ -57,7 +57,7 @@ const ATTRIBUTES: &[Attribute] = &[
     Attribute("encrypt", Flag, Chosen),
     Attribute("tags", Map, Zero),
     Attribute("anti_affinity", Map, Zero),
-    Attribute("possible_owners", Set, Zero),
+    Attribute("possible_owners", Set, Chosen),
     Attribute("start_after", Set, Zero),
     Attribute("disks", Objects(DISK), Zero),
     Attribute("nics", Objects(NIC), Zero),
@@ -68,8 +68,6 @@ const ATTRIBUTES: &[Attribute] = &[
     Attribute("disk_paths", Map, Output),
     Attribute("addresses", List, Output),
 ];
-const COLLECTIONS: [&str; 6] =
-    ["tags", "disks", "nics", "anti_affinity", "possible_owners", "start_after"];
 
 pub struct Vm;
 
@@ -81,7 +79,12 @@ fn request(id: &Value, config: &Value) -> Value {
     if let Some(data) = definition.pointer_mut("/cloud_init/user_data") {
         *data = bellwether_types::hex::encode(text(data).as_bytes()).into();
     }
-    json!({ "vm": id, "definition": definition, "clear": COLLECTIONS, "force": config["force_stop"] })
+    let all = definition.as_object().into_iter().flatten();
+    let clear = Vec::from_iter(
+        all.filter(|it| it.0 != "cloud_init" && [json!([]), json!({})].contains(it.1))
+            .map(|it| it.0),
+    );
+    json!({ "vm": id, "definition": definition, "clear": clear, "force": config["force_stop"] })
 }
 
 /// The disks that a destruction deletes. They come from the state, so none that was attached after the plan is among them.
@@ -94,8 +97,12 @@ impl Kind for Vm {
         ATTRIBUTES
     }
 
-    fn fixed(&self) -> &'static [&'static str] {
-        &["/os", "/cloud_init", "/disks/0/image"]
+    fn fixed(&self, next: &Value) -> &'static [&'static str] {
+        if next["disks"][0]["name"].is_null() {
+            &["/os", "/cloud_init", "/disks/0/image"]
+        } else {
+            &["/os", "/cloud_init"]
+        }
     }
 
     fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
@@ -124,23 +131,66 @@ impl Kind for Vm {
         }))
     }
 
+    fn unsettled(&self, prior: &Value, next: &Value) -> Vec<&'static str> {
+        let sources = [("addresses", ["nics", "state"]), ("disk_paths", ["disks", "encrypt"])];
+        sources
+            .into_iter()
+            .filter(|it| it.1.iter().any(|key| prior[key] != next[key]))
+            .map(|it| it.0)
+            .collect()
+    }
+
     fn review(&self, api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
+        let name = text(if prior.is_null() { &config["name"] } else { &prior["name"] });
+        let image = |it: &&Value| it["name"].is_string() && it["image"].is_string();
+        for (old, new) in items(&prior["disks"])
+            .iter()
+            .filter(image)
+            .flat_map(|old| items(&config["disks"]).iter().filter(image).map(move |new| (old, new)))
+        {
+            ensure!(
+                old["name"] != new["name"] || old["image"] == new["image"],
+                "disk {} keeps its data; for another image, give it another name",
+                old["name"]
+            );
+        }
         if config.is_null() {
+            let checkpoints =
+                api.get(&format!("/vms/{}", escape(&prior["id"])))?["checkpoints"].take();
+            ensure!(items(&checkpoints).is_empty(), "VM {name} has checkpoints; delete them first");
             let names = Vec::from_iter(doomed(prior).map(|it| it.0.as_str())).join(", ");
             let fate = if names.is_empty() {
                 "keeps its disks".into()
             } else {
                 format!("deletes the disks {names}")
             };
-            notes.push(format!("Destroying VM {} {fate}", text(&prior["name"])));
-        } else if is_known(config) && !prior.is_null() {
-            let plan = api.send("POST", "/definitions/plan", &request(&prior["id"], config))?;
-            ensure!(plan["problem"] == "", "{}", text(&plan["problem"]));
-            // Terraform shows a list by positions, which hides what happens to each disk.
-            let changes = Vec::from_iter(items(&plan["changes"]).iter().map(text)).join("; ");
-            if prior["disks"] != config["disks"] && !changes.is_empty() {
-                notes.push(format!("VM {}: {changes}", text(&prior["name"])));
+            notes.push(format!("Destroying VM {name} {fate}"));
+        } else if prior.is_null() {
+            for disk in items(&config["disks"])
+                .iter()
+                .map(|it| &it["name"])
+                .filter(|it| it.is_string() && is_known(it))
+            {
+                if !api
+                    .list(&format!("/volumes?kind=disk&filter=name={}&", escape(disk)), "volumes")?
+                    .is_empty()
+                {
+                    notes.push(format!("VM {name} gets the existing disk {} with its data, unless that is deleted first", text(disk)));
+                }
             }
+        } else if is_known(&config["disks"]) {
+            // Terraform shows a list by positions, which hides what happens to each disk.
+            let definition =
+                json!({ "disks": config["disks"], "encrypt": config["encrypt"].as_bool() });
+            let plan = api.send(
+                "POST",
+                "/definitions/plan",
+                &json!({ "vm": prior["id"], "definition": definition, "clear": ["disks"] }),
+            )?;
+            ensure!(plan["problem"] == "", "{}", text(&plan["problem"]));
+            notes.extend(
+                items(&plan["changes"]).iter().map(|it| format!("VM {name}: {}", text(it))),
+            );
         }
         Ok(())
     }

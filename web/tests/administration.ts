@@ -69,7 +69,7 @@ export function administer(page: Page, vm: string): void {
     await rest(page, 'POST', '/repositories', {
       name: 'nas',
       location: { path: scratch('repository') },
-      secrets: { key: 'a key for the browser test' },
+      secrets: { key: '5a'.repeat(32) },
     });
     await bell('backup', 'create', 'big');
     await open(page, '/backups/policies', 'Add policy');
@@ -98,12 +98,14 @@ export function administer(page: Page, vm: string): void {
   });
 
   step('two drained nodes are one entry, whose remedy resumes them', async () => {
-    for (const node of ['node2', 'node3']) await bell('node', 'drain', node);
+    const home = (await rest<{ node: string }>(page, 'GET', `/vms/${vm}`)).node;
+    const idle = ['node1', 'node2', 'node3'].filter((it) => it !== home);
+    for (const node of idle) await bell('node', 'drain', node);
     await visit(page, '/');
-    await page.getByText('Each of the nodes node2, node3 is in maintenance').waitFor();
-    await open(page, '/', 'Resume…', 'node2');
+    await page.getByText(`Each of the nodes ${idle.join(', ')} is in maintenance`).waitFor();
+    await open(page, '/', 'Resume…', idle[0]);
     await submit(page, 'Resume');
-    await page.getByText('Node node3 is in maintenance').waitFor();
+    await page.getByText(`Node ${idle[1]} is in maintenance`).waitFor();
     await button(page, 'Resume…').click();
     await submit(page, 'Resume');
   });

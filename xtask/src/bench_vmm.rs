@@ -35,6 +35,9 @@ pub struct Args {
     /// The disk's size [default: 1024]
     #[arg(long, value_name = "MIB")]
     size: Option<String>,
+    /// Encrypt the disk; QEMU opens the same file with its LUKS driver
+    #[arg(long)]
+    encrypt: bool,
     /// The directory in which the disk is created; it must support direct I/O [default: /tmp]
     #[arg(long, value_name = "DIR")]
     storage: Option<String>,
@@ -55,7 +58,7 @@ pub fn bench(args: &Args) -> Result<()> {
         ("size", &args.size),
         ("storage", &args.storage),
     ];
-    let arguments = forwarded(&[("json", args.json), ("quick", args.quick)], &options);
+    let arguments = forwarded(&[("json", args.json), ("quick", args.quick), ("encrypt", args.encrypt)], &options);
     let mut program = Command::new(Profile::Release.directory().join(PROGRAM));
     run(program.args(arguments).env("PATH", qemu::search_path()?))
 }

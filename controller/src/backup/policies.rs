@@ -67,13 +67,15 @@ impl AdminApi {
                 "the cluster is shut down; run `bell cluster start` first",
             ));
         }
-        if !before.is_running {
-            lock(&self.controller.part::<Requests>().0).insert(name.clone(), before.last_at);
-            let has_begun = |state: &State| {
-                runs(state).is_none_or(|it| it.last_at != before.last_at).then_some(())
-            };
-            while_leading(&self.controller, until(&self.controller, has_begun)).await?;
+        if before.is_running {
+            return Err(Status::failed_precondition(format!(
+                "policy {name} is already running; wait for that run"
+            )));
         }
+        lock(&self.controller.part::<Requests>().0).insert(name.clone(), before.last_at);
+        let has_begun =
+            |state: &State| runs(state).is_none_or(|it| it.last_at != before.last_at).then_some(());
+        while_leading(&self.controller, until(&self.controller, has_begun)).await?;
         Ok(v1::Done {})
     }
 }

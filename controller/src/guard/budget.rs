@@ -74,6 +74,10 @@ pub fn admit(call: &Call) -> Result<(), Status> {
     if !caller.rights.has(Permission::AccessManage) {
         budgets.check(&(Budget::Failures, account(call)), now_ms)?;
     }
+    // A definition that changes nothing succeeds for any viewer, and is audited.
+    if operation.method.name() == "DefineVm" {
+        note_failure(call);
+    }
     if operation.permission == rights::SELF {
         let key = (Budget::OwnAccount, account(call));
         budgets.check(&key, now_ms)?;

@@ -25,11 +25,11 @@ pub const ERROR_CHARS_MAX: usize = 512;
 /// The request fields from which the audit entry takes its target if the URL path names none, in order of preference.
 const TARGET_FIELDS: [&str; 13] = [
     "/name",
-    "/definition/name",
     "/spec/name",
     "/vm/spec/name",
     "/header/name",
     "/vm",
+    "/definition/name",
     "/user",
     "/group",
     "/network",

@@ -67,7 +67,7 @@ function WorkRow({ work }: { work: Work }) {
       <Outcome outcome={outcome} />
       <span class="strong">{title}</span>
       <span>{running && !!total && <Meter label={title} value={done} max={total} tone="info" />}</span>
-      <span class="muted" title={work.error}>
+      <span class="muted" title={quoted(work.error ?? '')}>
         {running ? [step, done > 0 && bytes(done)].filter(Boolean).join(', ') : quoted(work.error ?? '')}
       </span>
       {running ? (

@@ -130,5 +130,5 @@ export function Stat({
 
 export function orDash(value: ComponentChildren): ComponentChildren {
   const empty = value === '' || value === false || value == null || (Array.isArray(value) && value.length === 0);
-  return empty ? <span class="muted">–</span> : value;
+  return empty ? <span class="muted none">–</span> : value;
 }

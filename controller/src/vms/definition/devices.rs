@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bellwether_core::storage::catalog::{Volume, VolumeKind};
 use bellwether_proto::v1;
 use bellwether_schema::compare::{pair_nics, pair_up};
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
 
 use super::plan::{Plan, compare, or};
@@ -49,6 +50,24 @@ impl Plan {
                 let path = api.find_volume(VolumeKind::Disk, new.name()).unwrap_or_default().path;
                 match volume_at(&path) {
                     Some(volume) => {
+                        if api
+                            .controller
+                            .state()
+                            .users_of(&path)
+                            .any(|vm| vm.id.to_string() != self.vm.id)
+                        {
+                            self.problem = Some(format!(
+                                "disk {} belongs to another VM; choose another name",
+                                volume.name
+                            ));
+                        }
+                        if definition.encrypt() && self.current.encrypt() && !is_encrypted(&path) {
+                            self.moves.push(v1::MoveDiskRequest {
+                                disk: volume.name.clone(),
+                                encrypt: true,
+                                ..Default::default()
+                            });
+                        }
                         self.found.0.push(format!("attach the existing disk {}", volume.name));
                         self.compare_volume(new, &volume, &mut Default::default());
                     }

@@ -56,6 +56,7 @@ pub async fn run(api: &AdminApi, mut request: v1::DefineVmRequest) -> Result<v1:
     notes.extend(Box::pin(change(api, plan)).await?);
     set_power(api, &request, goal).await?;
     let after = Plan::new(api, &request).await?.into_message();
+    notes.extend(after.changes.iter().map(|it| format!("still differs: {it}")));
     Ok(v1::VmPlan { changes, notes: [notes, after.notes].concat(), ..after })
 }
 

@@ -27,15 +27,19 @@ serve_scoped! {
     }
 }
 
-/// Makes a repeated request wait for the first, by the VM's name.
+/// The VM's name, the caller, and whether the request is a forced stop.
+type Key = (String, String, bool);
+type Turn = Arc<Mutex<Option<(Option<v1::VmDefinition>, Status)>>>;
+
+/// Makes a repeated request wait for the first, and share its failure.
 #[derive(Default)]
-struct Turns(std::sync::Mutex<BTreeMap<String, Arc<Mutex<()>>>>);
+struct Turns(std::sync::Mutex<BTreeMap<Key, Turn>>);
 
 impl Turns {
-    fn of(&self, name: String) -> Arc<Mutex<()>> {
+    fn of(&self, key: Key) -> Turn {
         let mut all = lock(&self.0);
         all.retain(|_, it| Arc::strong_count(it) > 1);
-        Arc::clone(all.entry(name).or_default())
+        Arc::clone(all.entry(key).or_default())
     }
 }
 
@@ -48,12 +52,23 @@ impl AdminApi {
         let name = self.defined_vm(&request)?.map(|vm| vm.spec.name.clone());
         let name =
             name.or(request.definition.as_ref().and_then(|it| it.name.clone())).unwrap_or_default();
-        let (api, turn) =
-            (self.clone(), self.controller.part::<Turns>().of(name).lock_owned().await);
+        // A forced stop must not wait for the request that it is meant to end.
+        let is_urgent =
+            request.force && request.definition.as_ref().is_some_and(|it| it.state() == "stopped");
+        let mut turn = self
+            .controller
+            .part::<Turns>()
+            .of((name, self.by.clone(), is_urgent))
+            .lock_owned()
+            .await;
+        if let Some((_, status)) = turn.take().filter(|it| it.0 == request.definition) {
+            return Err(status);
+        }
         // A client that disconnects must not drop a handler halfway.
+        let (api, definition) = (self.clone(), request.definition.clone());
         let work = async move {
-            let _turn = turn;
-            while_leading(&api.controller, Box::pin(execute::run(&api, request))).await
+            let done = while_leading(&api.controller, Box::pin(execute::run(&api, request))).await;
+            done.inspect_err(|status| *turn = Some((definition, status.clone())))
         };
         tokio::spawn(work).await.map_err(|error| Status::internal(error.to_string()))?
     }

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use bellwether_core::access::auth::Permission;
+use bellwether_core::vm::hardware::changed;
+use bellwether_core::vm::hardware::drives::cd_in;
 use bellwether_proto::v1;
 use bellwether_schema::compare::{Differences, pairs, spelled_out};
 use bellwether_types::encryption::is_encrypted;
@@ -75,6 +77,11 @@ impl Plan {
                 .unwrap_or_default();
             plan.vm = api.describe(&api.controller.state(), &vm);
             plan.spec = spelled_out(&plan.vm, &settings.spec.unwrap_or_default());
+            // Like the other settings, the CD counts as it will be after the next stop.
+            let cd = cd_in(&changed(&vm, &vm.changes).spec, false);
+            let image =
+                cd.and_then(|it| Some(api.controller.state().volume_at(&it.path)?.name.clone()));
+            plan.vm.cdrom_image = image.unwrap_or_default();
             rules = settings.rules.unwrap_or_default();
             state =
                 if plan.vm.state == "paused" { &plan.vm.state } else { &plan.vm.desired }.clone();
@@ -99,6 +106,10 @@ impl Plan {
         }
         let is_given =
             |key: &str, count: usize| count > 0 || request.clear.iter().any(|it| it == key);
+        let is_id = |word: &String| api.find_vm(word).is_ok_and(|vm| vm.spec.name != *word);
+        if wanted.start_after.iter().any(is_id) {
+            plan.problem = Some("`start_after` has an ID; give the VM's name".into());
+        }
         plan.compare_settings(&wanted);
         plan.compare_lists(&wanted, rules, is_given);
         plan.compare_disks(api, &wanted, is_given("disks", wanted.disks.len()));
@@ -254,6 +265,8 @@ impl Plan {
     }
 
     pub fn into_message(self) -> v1::VmPlan {
+        let down = (!self.vm.pending.is_empty())
+            .then(|| format!("it is not running: {}", self.vm.pending));
         v1::VmPlan {
             current: (!self.is_new()).then_some(self.current),
             id: self.vm.id,
@@ -263,6 +276,7 @@ impl Plan {
                 .next_changes
                 .iter()
                 .map(|it| format!("waits for the VM's next stop: {it}"))
+                .chain(down)
                 .collect(),
             problem: self.problem.unwrap_or_default(),
             disk_paths: self

@@ -15,6 +15,7 @@ async fn each_change_in_a_definition_needs_its_own_permission() -> Result<()> {
         Rest::new(&site.cluster, 1)?,
         site.bell("token create t --role operator --pool team").await?,
     );
+    let admin = rest.with_token(&site.cluster.token("a", "admin").await?);
     let viewer = rest.with_token(&site.cluster.token("v", "viewer").await?);
     let tenant = rest.with_token(tenant["token"].as_str().unwrap_or_default());
     let new = json!({ "memory_mib": 64, "disks": [{ "size_mib": 2 }, { "name": "data", "size_mib": 1 }] });
@@ -38,6 +39,13 @@ async fn each_change_in_a_definition_needs_its_own_permission() -> Result<()> {
             json!({ "disks": [{}, { "name": "foreign-0", "size_mib": 1 }] }),
             409,
             "foreign-0",
+        ),
+        (&viewer, json!({ "vcpus": 1 }), 200, r#""changes":[]"#),
+        (
+            &admin,
+            json!({ "disks": [{}, { "name": "foreign-0", "size_mib": 9 }] }),
+            409,
+            "another VM",
         ),
         (&tenant, json!({ "disks": [{}, {}] }), 409, "a name"),
         (&tenant, new, 200, r#""changes":[]"#),

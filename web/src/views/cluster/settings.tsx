@@ -9,7 +9,7 @@ type Values = Schema<'ClusterSettings'>;
 
 const SETTINGS: Record<keyof Values, { label: string; hint?: string; options?: string[] }> = {
   reserve_nodes: { label: 'Nodes in reserve', hint: 'A start is refused unless this many nodes could still fail.' },
-  reserve_domain: { label: 'Reserve for the loss of a', options: ['none', 'site', 'rack'] },
+  reserve_domain: { label: 'Site or rack in reserve', options: ['none', 'site', 'rack'] },
   host_shutdown: { label: "At a host's shutdown", options: ['stop', 'migrate-or-save', 'migrate-or-shut-down'] },
   migrate_via: { label: 'Migrate through', options: ['storage', 'network'] },
   migration_network: { label: 'Migration network', hint: "A subnet, or none for the nodes' own addresses." },

@@ -9,7 +9,7 @@ export function NextSteps({ hosts }: { hosts: number }) {
   const images = useQuery(() => ok(api.GET('/volumes', { params: { query: { kind: 'image' } } }))).data?.volumes;
   const repositories = useQuery(can('backup.view') && (() => ok(api.GET('/repositories')))).data?.repositories;
   const steps = [
-    ['Add hosts', '/nodes', 'With three, the cluster survives the loss of any one.', hosts >= 3],
+    ['Add hosts', '/nodes', 'With three controllers, the cluster survives the loss of any one.', hosts >= 3],
     ['Create the recovery key', '/cluster', 'The cluster then backs up its configuration.', cluster?.recovery?.has_key],
     ['Import an image', '/images', 'A cloud image or an ISO, from a file or a URL.', images?.length],
     ['Add a backup repository', '/backups', 'On other hardware than the disks of the VMs.', repositories?.length],
@@ -21,9 +21,7 @@ export function NextSteps({ hosts }: { hosts: number }) {
         {steps.map(([title, href, why, isDone]) => (
           <li key={title}>
             <div>
-              <a class="strong" href={href}>
-                {title}
-              </a>
+              <a href={href}>{title}</a>
               <small>{why}</small>
             </div>
             {!!isDone && <Badge tone="ok">Done</Badge>}

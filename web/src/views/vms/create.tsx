@@ -167,7 +167,10 @@ function CreateForm({ all }: { all: Resources }) {
           label="Image"
           options={images.map((it) => [it.name, `${it.name} (${bytes(it.bytes)})`])}
           {...choice('image')}
-          onChange={(image) => set({ image, ...suiting(images.find((it) => it.name === image)) })}
+          onChange={(image) => {
+            const preset = suiting(images.find((it) => it.name === image));
+            set({ image, ...(preset.from_cd !== values.from_cd && preset) });
+          }}
         />
         {pools.some(Boolean) && (
           <SelectField

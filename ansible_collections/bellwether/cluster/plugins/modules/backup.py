@@ -73,6 +73,8 @@ def newest(run: Run, vm: str) -> Json:
 def work(run: Run) -> None:
     vm, max_age_s = run.api.idle_vm(run.options["vm"])["id"], run.options["max_age_s"]
     last = run.result["backup"] = newest(run, vm)
+    if run.result["changed"] and run.result["diff"]["before"]["backup"] != last.get("id"):
+        return  # An interrupted attempt has succeeded.
     is_recent = max_age_s > 0 and last and last["at_ms"] / 1000 > STARTED - max_age_s
     if not is_recent and run.changes(
         {"backup": last.get("id")}, {"backup": "a new one"}
