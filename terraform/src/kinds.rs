@@ -118,7 +118,9 @@ impl Kind for Image {
             Some(mut image) => {
                 while image["state"] != "ready" {
                     std::thread::sleep(RETRY_DELAY);
-                    image = self.find(api, config)?.context("its import has failed; see `bell task list --all`")?;
+                    image = self
+                        .find(api, config)?
+                        .context("its import has failed; see `bell task list --all`")?;
                 }
                 Ok(())
             }

@@ -166,6 +166,20 @@ impl Kind for Vm {
             };
             notes.push(format!("Destroying VM {name} {fate}"));
         } else if prior.is_null() {
+            if is_known(&config["name"]) {
+                let plan = api.send(
+                    "POST",
+                    "/definitions/plan",
+                    &json!({ "definition": { "name": name } }),
+                )?;
+                ensure!(plan["problem"] == "", "{}", text(&plan["problem"]));
+                let loses_encryption =
+                    plan["current"]["encrypt"] == true && config["encrypt"].is_null();
+                ensure!(
+                    !loses_encryption,
+                    "VM {name} is encrypted; set `encrypt` for its replacement, or import it"
+                );
+            }
             for disk in items(&config["disks"])
                 .iter()
                 .map(|it| &it["name"])

@@ -58,7 +58,10 @@ pub fn bench(args: &Args) -> Result<()> {
         ("size", &args.size),
         ("storage", &args.storage),
     ];
-    let arguments = forwarded(&[("json", args.json), ("quick", args.quick), ("encrypt", args.encrypt)], &options);
+    let arguments = forwarded(
+        &[("json", args.json), ("quick", args.quick), ("encrypt", args.encrypt)],
+        &options,
+    );
     let mut program = Command::new(Profile::Release.directory().join(PROGRAM));
     run(program.args(arguments).env("PATH", qemu::search_path()?))
 }

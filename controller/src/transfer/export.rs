@@ -49,7 +49,7 @@ impl AdminApi {
         request.vm = vm.id.to_string();
         if vm.has_encrypted_disk() {
             return Err(Status::failed_precondition(format!(
-                "VM {0} is encrypted, and an OVA would put its plaintext on a storage; download its disks, or use \
+                "VM {0} is encrypted, and an OVA would put its plaintext on a storage; download its disks in the console, or use \
                  `bell backup export`",
                 vm.spec.name
             )));

@@ -282,6 +282,9 @@ fn select(
             _ if is_kept && root.as_ref().is_some_and(|root| disk.path.starts_with(root)) => {
                 notes.push(format!("disk {path} is already on storage {storage}"));
             }
+            Some(_) if stays && disk.read_only => {
+                notes.push(format!("stays plain: the read-only disk {path}"))
+            }
             Some(why) => notes.push(format!("disk {path} stays where it is: {why}")),
             None => sources.push(path),
         }

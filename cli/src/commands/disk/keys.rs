@@ -36,7 +36,7 @@ pub async fn check(session: &Session<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(Exit::Refused, "the recovery key is not known to open every encrypted disk")
-        .remedy("keep any former recovery key, follow the warnings, and check again"))
+        .remedy("a rotation takes a moment; keep the former recovery key, fix any warnings, and check again"))
 }
 
 pub async fn export(session: &Session<'_>, disk: String, to: &Path) -> Result<(), Failure> {

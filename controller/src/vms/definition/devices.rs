@@ -61,7 +61,10 @@ impl Plan {
                                 volume.name
                             ));
                         }
-                        if definition.encrypt() && self.current.encrypt() && !is_encrypted(&path) {
+                        if definition.encrypt()
+                            && (self.current.encrypt() || self.is_new())
+                            && !is_encrypted(&path)
+                        {
                             self.moves.push(v1::MoveDiskRequest {
                                 disk: volume.name.clone(),
                                 encrypt: true,

@@ -153,7 +153,8 @@ async fn create(
         }),
         new_disks: plan.new_disks,
         edit: Some(plan.edit),
-        encrypt: wanted.encrypt(),
+        // An existing plain disk is encrypted afterwards.
+        encrypt: wanted.encrypt() && !plan.moves.iter().any(|it| it.encrypt),
         cloud_init: wanted.cloud_init,
         keep_running: true,
         ..Default::default()

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bellwether_core::access::auth::Permission;
+use bellwether_core::storage::catalog::check_name;
 use bellwether_core::vm::hardware::changed;
 use bellwether_core::vm::hardware::drives::cd_in;
 use bellwether_proto::v1;
@@ -69,6 +70,7 @@ impl Plan {
             )));
         }
         let (mut state, mut rules) = ("absent".to_owned(), v1::VmChanges::default());
+        let mut is_elsewhere = false;
         if let Some(vm) = api.defined_vm(request)? {
             let settings = api
                 .get_vm_settings(v1::VmRequest { vm: vm.id.to_string() })
@@ -86,7 +88,8 @@ impl Plan {
             state =
                 if plan.vm.state == "paused" { &plan.vm.state } else { &plan.vm.desired }.clone();
             // While the other site runs the VM, its copy here is meant to be stopped.
-            if wanted.state() == "running" && !api.controller.state().is_owned(vm.id) {
+            is_elsewhere = !api.controller.state().is_owned(vm.id);
+            if wanted.state() == "running" && is_elsewhere {
                 state = "running".into();
             }
         } else {
@@ -114,6 +117,15 @@ impl Plan {
         plan.compare_lists(&wanted, rules, is_given);
         plan.compare_disks(api, &wanted, is_given("disks", wanted.disks.len()));
         plan.compare_nics(&wanted.nics, is_given("nics", wanted.nics.len()));
+        if let Some(Err(refused)) = plan.name.as_ref().map(|name| check_name("VM", name)) {
+            plan.problem = Some(refused.text);
+        }
+        if is_elsewhere && (!plan.found.0.is_empty() || !matches!(wanted.state(), "" | "running")) {
+            plan.problem = Some(format!(
+                "VM {} belongs to the other site now; change it there",
+                plan.spec.name
+            ));
+        }
         Ok(plan)
     }
 

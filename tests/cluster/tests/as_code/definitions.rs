@@ -9,6 +9,7 @@ use serde_json::json;
 #[tokio::test]
 async fn each_change_in_a_definition_needs_its_own_permission() -> Result<()> {
     let site = Site::without_repository(Options::patient(1)).await?;
+    site.new_recovery_key().await?;
     site.bell("pool create team").await?;
     site.bell("vm create foreign --memory 64M --no-nic --disk size=1M").await?;
     let (rest, tenant) = (
@@ -51,6 +52,12 @@ async fn each_change_in_a_definition_needs_its_own_permission() -> Result<()> {
         (&tenant, new, 200, r#""changes":[]"#),
         (&tenant, json!({ "disks": [{ "name": "data" }] }), 200, "detach disk web-0"),
         (&tenant, json!({ "state": "absent" }), 200, "disk data is kept"),
+        (
+            &admin,
+            json!({ "pool": "team", "encrypt": true, "disks": [{ "name": "data" }] }),
+            200,
+            ".luks",
+        ),
     ] {
         definition["name"] = "web".into();
         let reply =

@@ -183,6 +183,11 @@ async fn replicates(desk: &Desk) -> Result<()> {
         desk.pair.state(owner, "shop", &["replicating"]).await?;
         desk.east().bell(line).await?;
         is_unchanged(desk).await?;
+        if owner == EAST {
+            desk.edit(MAIN, "state      = \"running", "state = \"paused")?;
+            desk.run(APPLY, 1, "belongs to the other site").await?;
+            desk.edit(MAIN, "paused", "running")?;
+        }
     }
     fs::remove_file(desk.home.join("more.tf"))?;
     desk.run(APPLY, 0, "1 destroyed").await.map(drop)

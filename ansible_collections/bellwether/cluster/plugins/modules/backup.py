@@ -2,7 +2,7 @@
 
 import time
 
-from ..module_utils.api import Json
+from ..module_utils.api import ApiError, Json
 from ..module_utils.module import Run, main
 
 DOCUMENTATION = """
@@ -71,6 +71,8 @@ def newest(run: Run, vm: str) -> Json:
 
 
 def work(run: Run) -> None:
+    if run.options["max_age_s"] < 0:
+        raise ApiError("invalid_argument", "max_age_s must be 0 or more")
     vm, max_age_s = run.api.idle_vm(run.options["vm"])["id"], run.options["max_age_s"]
     last = run.result["backup"] = newest(run, vm)
     if run.result["changed"] and run.result["diff"]["before"]["backup"] != last.get("id"):
