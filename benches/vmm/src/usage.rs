@@ -66,7 +66,7 @@ impl CpuTimes {
 fn thread(directory: &str) -> Option<Thread> {
     let name = fs::read_to_string(format!("{directory}/comm")).ok()?;
     let times = fs::read_to_string(format!("{directory}/schedstat")).ok()?;
-    let is_vcpu = name.starts_with("vcpu") || name.trim_end().ends_with("/KVM");
+    let is_vcpu = name.starts_with("vcpu") || name.starts_with("CPU ");
     Some(Thread { is_vcpu, ns: times.split(' ').next()?.parse().ok()? })
 }
 
