@@ -191,7 +191,7 @@ pub struct NodeKeysApi(pub Arc<Controller>);
 
 impl NodeKeysApi {
     /// A removed node still has a valid certificate, and a witness has no use for keys.
-    fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
+    fn check_caller<T>(&self, request: Request<T>) -> Result<T, Status> {
         let caller = request.extensions().get::<ConnectInfo>().and_then(|it| it.identity.as_ref());
         if caller
             .is_some_and(|it| self.0.state().compute_nodes().any(|node| node.id == NodeId(it.id)))
@@ -211,7 +211,7 @@ impl NodeKeys for NodeKeysApi {
         &self,
         request: Request<v1::KeyFile>,
     ) -> Result<Response<v1::KeyFile>, Status> {
-        let path = self.admit(request)?.path;
+        let path = self.check_caller(request)?.path;
         let id = KeyId::of(&path)
             .ok_or_else(|| Status::invalid_argument("the file's name has no key ID"))?;
         wrap(&self.0.state(), path, &DiskKey::generate(id)?).map(Response::new)
@@ -221,7 +221,7 @@ impl NodeKeys for NodeKeysApi {
         &self,
         request: Request<v1::KeyFile>,
     ) -> Result<Response<v1::DiskKey>, Status> {
-        let file = self.admit(request)?;
+        let file = self.check_caller(request)?;
         reveal(&self.0.state(), &file).map(Response::new)
     }
 }
