@@ -26,10 +26,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this the request is repeated, which finds longer work still under way.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(300);
 const REPLY_BYTES_MAX: u64 = 256 << 20;
-pub const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ATTEMPTS_MAX: usize = 60;
 const TRANSIENT: [&str; 5] =
     ["no_quorum", "unavailable", "outcome_unknown", "rate_limited", "aborted"];
+
+#[expect(clippy::disallowed_methods, reason = "nothing tells a client when a retry will succeed")]
+pub fn back_off() {
+    std::thread::sleep(RETRY_DELAY);
+}
 
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
@@ -109,7 +114,7 @@ impl Api {
                     if TRANSIENT.contains(&code_of(&error))
                         && !self.is_stopping.load(Ordering::Relaxed) =>
                 {
-                    std::thread::sleep(RETRY_DELAY)
+                    back_off()
                 }
                 result => return result,
             }

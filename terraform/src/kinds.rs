@@ -5,7 +5,7 @@ use bellwether_types::VmId;
 use bellwether_types::network::FirewallRule;
 use serde_json::{Value, json};
 
-use crate::api::{Api, RETRY_DELAY, escape};
+use crate::api::{Api, back_off, escape};
 use crate::lifecycle::{Kind, Notes};
 use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
 use crate::schema::Type::{Flag, List, Number, Object, Objects, Secret, Set, Text, Word};
@@ -117,7 +117,7 @@ impl Kind for Image {
         match actual {
             Some(mut image) => {
                 while image["state"] != "ready" {
-                    std::thread::sleep(RETRY_DELAY);
+                    back_off();
                     image = self
                         .find(api, config)?
                         .context("its import has failed; see `bell task list --all`")?;

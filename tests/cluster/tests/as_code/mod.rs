@@ -52,7 +52,7 @@ fn at_a_desk(test: &str, body: impl AsyncFnOnce(&mut Desk) -> Result<()>) {
     };
     own_network::in_a_network_of_its_own(test, || {
         own_network::run(std::process::Command::new("ip").args(["link", "set", "lo", "up"]));
-        tokio::runtime::Runtime::new().unwrap().block_on(run).unwrap();
+        tokio::runtime::Runtime::new().expect("a runtime").block_on(run).expect("the test passes");
     });
 }
 
