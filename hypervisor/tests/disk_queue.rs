@@ -320,8 +320,8 @@ fn failed_requests_wait_and_the_others_complete() {
 #[test]
 fn no_disk_io_is_submitted_once_the_vcpu_gate_denies_permission() {
     const SLOTS: u16 = 64;
-    // With this request size, all slots together hold twice the data that the device allows in flight at once.
-    const BYTES: u64 = 128 << 10;
+    // With this request size, all slots together hold at least twice the data that the device allows in flight at once.
+    const BYTES: u64 = 512 << 10;
     for words in WAYS {
         let image = image(u64::from(SLOTS) * BYTES);
         let mut driver = Driver::new(SLOTS, BYTES);

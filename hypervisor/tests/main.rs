@@ -15,6 +15,7 @@ mod disk_errors;
 mod disk_files;
 mod disk_move;
 mod disk_queue;
+mod disk_vectored;
 mod driver;
 mod e1000;
 mod fencing;

@@ -1,5 +1,5 @@
 //! The host services other than file access that a VMM needs: Unix and TCP sockets, writing its exit record
-//! (`exit.json`), and the sector size of a disk.
+//! (`exit.json`), and the properties of a disk's storage.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -14,7 +14,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket
 use serde::{Deserialize, Serialize};
 
 use crate::tcp::{self, Ports};
-use crate::{Grants, Serve, Service, call, is_jailed, refused};
+use crate::{Grants, Serve, Service, call, is_jailed, refused, stable_pages};
 
 /// The names of the NBD sockets on which a VMM serves point-in-time views of its disks, for backups and replication.
 const POINT_SOCKETS: [&str; 4] = ["api.nbd", "api.nb1", "api.nb2", "api.nb3"];
@@ -31,6 +31,7 @@ pub enum Request {
     RecordExit(Vec<u8>),
     ListenTcp(Ports),
     ConnectTcp(SocketAddr),
+    ToleratesUnstablePages,
 }
 
 /// Has the jailer write the VMM's exit record, `exit.json`, of at most 8 KiB. The VMM gets no descriptor for the file,
@@ -62,6 +63,17 @@ pub fn sector_bytes(file: &File) -> Option<u64> {
         call::<_, Option<u64>>(Service::Host, &Request::SectorBytes, &[file.as_fd()]).ok()?.0
     } else {
         sector_bytes_here(file)
+    }
+}
+
+/// Whether memory may change while direct I/O on `file` uses it. Other storage would get wrong checksums or parity.
+pub fn tolerates_unstable_pages(file: &File) -> bool {
+    if is_jailed() {
+        let request = Request::ToleratesUnstablePages;
+        call::<_, Option<u64>>(Service::Host, &request, &[file.as_fd()])
+            .is_ok_and(|it| it.0 == Some(1))
+    } else {
+        stable_pages::is_tolerant(file)
     }
 }
 
@@ -105,6 +117,12 @@ impl Serve for HostService {
             Request::SectorBytes => {
                 return Ok((fds.pop().and_then(|fd| sector_bytes_here(&fd.into())), Vec::new()));
             }
+            Request::ToleratesUnstablePages => {
+                return Ok((
+                    fds.pop().map(|fd| stable_pages::is_tolerant(&fd.into()).into()),
+                    Vec::new(),
+                ));
+            }
             Request::RecordExit(record) => {
                 let home = home(grants).filter(|_| record.len() <= EXIT_BYTES_MAX);
                 write_exit(home.ok_or_else(|| refused("this exit record"))?, &record)?;
@@ -143,16 +161,18 @@ fn connect_here(path: &Path) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn sector_bytes_here(file: &File) -> Option<u64> {
+/// The sysfs directory of the whole block device that holds `file`.
+pub(crate) fn device_of(file: &File) -> Option<PathBuf> {
     let metadata = file.metadata().ok()?;
     let is_device = metadata.file_type().is_block_device();
     let device = if is_device { metadata.rdev() } else { metadata.dev() };
-    let directory = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+    let directory = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
     // A partition uses the queue of its disk.
-    ["queue", "../queue"].into_iter().find_map(|queue| {
-        let text = fs::read_to_string(format!("{directory}/{queue}/logical_block_size"));
-        text.ok()?.trim().parse().ok()
-    })
+    [".", ".."].into_iter().map(|it| directory.join(it)).find(|it| it.join("queue").exists())
+}
+
+fn sector_bytes_here(file: &File) -> Option<u64> {
+    fs::read_to_string(device_of(file)?.join("queue/logical_block_size")).ok()?.trim().parse().ok()
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub mod fs;
 mod grants;
 pub mod host;
 mod server;
+mod stable_pages;
 mod sys;
 pub mod tcp;
 mod vmm_files;

@@ -2,13 +2,16 @@
 
 use std::iter::repeat_with;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use bellwether_statefile::PAGE_SIZE;
 use vm_memory::bitmap::{Bitmap, NewBitmap, RefSlice, WithBitmapSlice};
+use vm_memory::{GuestAddress, GuestMemoryBackend, MmapRegion};
 
 use crate::dirty::DirtyWords;
 use crate::mapping::Mapping;
+use crate::ram::{Content, GuestMemory};
 
 /// The number of bitmap words in a group, which shares one flag in `marks`. A group covers 16 MiB of memory.
 const GROUP_WORDS: usize = 64;
@@ -27,12 +30,28 @@ pub struct DirtyBitmap {
     /// Keeps the region's mapping alive. vm-memory does not take ownership of a mapping that it did not create, so this
     /// crate has to store the mapping. Of this crate's values, only this bitmap lives as long as the region.
     _mapping: Option<Mapping>,
+    /// The memory's [`Content`], for devices, which have only the regions.
+    content: Arc<AtomicU8>,
+}
+
+/// Like [`crate::GuestRam::is_whole`], for devices.
+pub fn is_whole(memory: &GuestMemory) -> bool {
+    memory
+        .iter()
+        .all(|it| MmapRegion::bitmap(it).content.load(Ordering::Acquire) == Content::Whole as u8)
+}
+
+/// Records that a system call has written to a range of one region. No dirty log sees the kernel's writes.
+pub fn mark_dirty(memory: &GuestMemory, address: GuestAddress, len: usize) {
+    if let Some((region, offset)) = memory.to_region_addr(address) {
+        MmapRegion::bitmap(region).mark_dirty(offset.0 as usize, len);
+    }
 }
 
 impl DirtyBitmap {
     /// Creates the bitmap for a region of `length` bytes, and takes ownership of the region's mapping.
-    pub(crate) fn keeping(mapping: Mapping, length: usize) -> Self {
-        Self { _mapping: Some(mapping), ..Self::with_len(length) }
+    pub(crate) fn keeping(mapping: Mapping, length: usize, content: Arc<AtomicU8>) -> Self {
+        Self { _mapping: Some(mapping), content, ..Self::with_len(length) }
     }
 
     /// Returns and clears all bits set before the call. A concurrent write is reported by this call or the next.
@@ -66,7 +85,7 @@ impl NewBitmap for DirtyBitmap {
             pages,
             words: repeat_with(AtomicU64::default).take(words).collect(),
             marks: repeat_with(AtomicBool::default).take(words.div_ceil(GROUP_WORDS)).collect(),
-            _mapping: None,
+            ..Self::default()
         }
     }
 }

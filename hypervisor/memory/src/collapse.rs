@@ -48,7 +48,8 @@ pub fn collapse_in_background(
             }
             match scan(&ram, &may_work) {
                 Ok(scan) => {
-                    scanned_at_bytes = bytes.filter(|_| scan.is_complete && scan.refused == 0);
+                    scanned_at_bytes =
+                        bytes.filter(|_| scan.is_complete && scan.refused + scan.busy == 0);
                     pause += scan.pause();
                 }
                 Err(error) => return tracing::warn!(%error, "guest memory keeps its small pages"),
@@ -63,13 +64,15 @@ pub fn collapse_in_background(
 struct Scan {
     collapsed: u32,
     refused: u32,
+    /// Blocks with pinned pages, as during disk I/O. They do not end the scan.
+    busy: u32,
     sparse: u32,
     is_complete: bool,
 }
 
 impl Scan {
     fn pause(&self) -> Duration {
-        let is_refused = self.refused > 0 && self.collapsed == 0;
+        let is_refused = self.refused + self.busy > 0 && self.collapsed == 0;
         PAUSE_PER_BLOCK * self.sparse + PAUSE_AFTER_REFUSALS * u32::from(is_refused)
     }
 }
@@ -104,11 +107,15 @@ fn scan(ram: &GuestRam, may_work: impl Fn() -> bool) -> Result<Scan, RamError> {
             }
             if ram.resident_pages(region, offset)? < pages_min {
                 scan.sparse += 1;
-            } else if ram.make_huge(region, offset).is_ok() {
-                *block = Block::Huge;
-                scan.collapsed += 1;
-            } else {
-                scan.refused += 1;
+                continue;
+            }
+            match ram.make_huge(region, offset) {
+                Ok(()) => {
+                    *block = Block::Huge;
+                    scan.collapsed += 1;
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => scan.busy += 1,
+                Err(_) => scan.refused += 1,
             }
         }
     }
@@ -137,7 +144,7 @@ mod tests {
     }
 
     fn complete(collapsed: u32, sparse: u32) -> Scan {
-        Scan { collapsed, sparse, refused: 0, is_complete: true }
+        Scan { collapsed, sparse, refused: 0, busy: 0, is_complete: true }
     }
 
     #[test]
@@ -159,7 +166,7 @@ mod tests {
         assert_eq!(scan(&ram, || true).unwrap(), complete(0, 1));
         ram.memory().write_obj(7u8, GuestAddress(PAGE_SIZE)).unwrap();
         let again = scan(&ram, || true).unwrap();
-        assert_eq!((again.collapsed + again.refused, again.sparse), (1, 0));
+        assert_eq!((again.collapsed + again.refused + again.busy, again.sparse), (1, 0));
     }
 
     #[test]

@@ -43,7 +43,7 @@ mod wanted;
 mod workers;
 
 pub use ahead::{Ahead, AheadError, AheadStats};
-pub use bitmap::DirtyBitmap;
+pub use bitmap::{DirtyBitmap, is_whole, mark_dirty};
 pub use collapse::collapse_in_background;
 pub use dirty::{DirtyLog, DirtyWords, PageSet, collect_dirty, dirty_words, take_dirty};
 pub use free::FreePages;

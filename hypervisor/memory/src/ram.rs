@@ -77,7 +77,7 @@ pub struct GuestRam {
     memfd: Arc<File>,
     memory: GuestMemory,
     regions: Vec<MappedRegion>,
-    content: AtomicU8,
+    content: Arc<AtomicU8>,
     is_huge_forbidden: AtomicBool,
     /// How much at the end is not yet added to the guest, and so holds no data.
     spare_bytes: AtomicU64,
@@ -115,15 +115,15 @@ impl GuestRam {
     pub fn with_regions(regions: &[MemoryRegion]) -> Result<Self, RamError> {
         let size = check_regions(regions)?;
         let memfd = Arc::new(create_memfd(size)?);
+        let content = Arc::new(AtomicU8::new(Content::Whole as u8));
         let (mut mapped, mut places) = (Vec::new(), Vec::new());
         for (guest, file_offset) in regions.iter().zip(file_offsets(regions)) {
-            let region = map_region(*guest, Arc::clone(&memfd), file_offset)?;
+            let region = map_region(*guest, Arc::clone(&memfd), file_offset, Arc::clone(&content))?;
             places.push(MappedRegion { guest: *guest, file_offset, host: region.as_ptr().addr() });
             mapped.push(region);
         }
         let bad = |_| bad_region(&MemoryRegion { start: 0, length: size }, "regions overlap");
         let memory = GuestMemory::from_regions(mapped).map_err(bad)?;
-        let content = AtomicU8::new(Content::Whole as u8);
         let blocks = Mutex::new(vec![Block::Unknown; size.div_ceil(HUGE_PAGE) as usize]);
         Ok(Self {
             memfd,
@@ -482,12 +482,14 @@ fn map_region(
     guest: MemoryRegion,
     memfd: Arc<File>,
     file_offset: u64,
+    content: Arc<AtomicU8>,
 ) -> Result<GuestRegion, RamError> {
     let failed = |source| RamError::Map { start: guest.start, source };
     let length = guest.length as usize;
     let mapping = Mapping::new(&memfd, file_offset, length).map_err(failed)?;
     let start = mapping.as_ptr();
-    let builder = MmapRegionBuilder::new_with_bitmap(length, DirtyBitmap::keeping(mapping, length))
+    let bitmap = DirtyBitmap::keeping(mapping, length, content);
+    let builder = MmapRegionBuilder::new_with_bitmap(length, bitmap)
         .with_file_offset(FileOffset::from_arc(memfd, file_offset))
         .with_mmap_prot(mapping::PROTECTION)
         .with_mmap_flags(mapping::FLAGS);

@@ -99,14 +99,26 @@ impl Driver {
         self.put_chain(slot, kind, 0, Some((range, 16, 0)));
     }
 
-    fn put_chain(&mut self, slot: u16, kind: u32, sector: u64, data: Option<(u64, u32, u16)>) {
+    /// Adds a request whose data is in several buffers. No other request may be in flight.
+    pub fn put_scattered(&mut self, kind: u32, buffers: &[(u64, u32)]) {
+        let flags = if kind == READ { DEVICE_WRITES } else { 0 };
+        self.put_chain(0, kind, 0, buffers.iter().map(|&(address, len)| (address, len, flags)));
+    }
+
+    fn put_chain(
+        &mut self,
+        slot: u16,
+        kind: u32,
+        sector: u64,
+        data: impl IntoIterator<Item = (u64, u32, u16)>,
+    ) {
         let header = self.base + HEADERS + u64::from(slot) * HEADER_BYTES;
         self.write(header, u64::from(kind));
         self.write(header + 8, sector);
         self.write(header + 32, u64::MAX);
         let first = slot * 3;
         let status = (header + 32, 1, DEVICE_WRITES);
-        let chain = [Some((header, 16, 0)), data, Some(status)].into_iter().flatten();
+        let chain = [(header, 16, 0)].into_iter().chain(data).chain([status]);
         let chain: Vec<_> = chain.collect();
         for (index, (address, len, flags)) in (first..).zip(&chain) {
             let is_last = usize::from(index - first) + 1 == chain.len();

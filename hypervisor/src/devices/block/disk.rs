@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use bellwether_broker::fs::sync_all;
-use bellwether_broker::host::sector_bytes;
+use bellwether_broker::host::{sector_bytes, tolerates_unstable_pages};
 use bellwether_broker::is_jailed;
 use bellwether_claim::DiskLock;
 use bellwether_image::{ImageError, Qcow2, other_format};
@@ -110,6 +110,7 @@ pub struct Disk {
     /// error only once per open file. With a separate open file, the guest's own flush still sees the error.
     for_syncs: File,
     may_be_cephfs: bool,
+    is_vectored: bool,
     /// The qcow2 mapping, or `None` for a raw disk.
     image: Option<Qcow2>,
     codec: Codec,
@@ -188,6 +189,7 @@ impl Disk {
             bus: spec.options.bus,
             tracker: Tracker::new(path.clone(), index),
             filling,
+            is_vectored: codec.key_id().is_none() && tolerates_unstable_pages(&file),
             path,
             file,
             for_syncs,
@@ -459,6 +461,11 @@ impl Disk {
         if let Some(old) = &*self.old.read().unwrap_or_else(PoisonError::into_inner) {
             old.save(&self.file, &self.codec.to_file(range));
         }
+    }
+
+    /// Whether direct I/O may use guest memory without a copy.
+    pub fn is_vectored(&self) -> bool {
+        self.is_vectored
     }
 
     pub fn is_read_only(&self) -> bool {

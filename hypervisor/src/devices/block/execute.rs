@@ -1,4 +1,4 @@
-//! Executes one disk request in steps, copying between guest memory and the disk.
+//! Executes one disk request in steps.
 //!
 //! ```text
 //! begin --> allocate --> read or write, part by part --> sync --> answer
@@ -14,6 +14,7 @@
 
 use std::io::{self, ErrorKind};
 use std::ops::Range;
+use std::sync::Arc;
 
 use bellwether_claim::DiskLock;
 use rustix::fs::FallocateFlags;
@@ -24,7 +25,9 @@ use super::disk::SyncError;
 use super::fault::Fault;
 use super::request::{Request, RequestKind};
 use super::submit::{Io, Part};
+use super::vectored::Vectored;
 use super::{Origin, SECTOR_BYTES, Shared};
+use crate::GuestMemory;
 use crate::devices::virtio::Piece;
 use crate::devices::warnings::Warnings;
 
@@ -33,15 +36,16 @@ pub const STATUS_IO_ERROR: u8 = 1;
 const STATUS_UNSUPPORTED: u8 = 2;
 
 /// The maximum size of one submission.
-///
-/// Data is copied through a bounce buffer. That is cheap, and the guest's addresses need not be aligned. It also means
-/// that a page fault on memory that is still being restored happens in user mode, where it is always served.
 const PART_BYTES: u64 = 1 << 20;
+/// The limit on guest memory in flight. A migration's downtime includes the wait for it.
+const VECTORED_BYTES_MAX: usize = 16 << 20;
 
 /// A request in progress.
 pub struct Job {
     pub origin: Origin,
     pub request: Request,
+    /// Whether the data must go through a bounce buffer.
+    pub is_copied: bool,
     /// The request's byte range on the disk, and how many of those bytes are done.
     range: Range<u64>,
     done: u64,
@@ -69,13 +73,22 @@ pub enum Next {
 
 pub struct Executor<'a> {
     shared: &'a Shared,
-    pub buffers: Buffers,
+    buffers: Buffers,
+    /// Guest memory, if this disk may give it to the kernel, and how much of it the kernel has.
+    vectored: Option<Arc<GuestMemory>>,
+    vectored_bytes: usize,
     warnings: Warnings,
 }
 
 impl<'a> Executor<'a> {
     pub fn new(shared: &'a Shared) -> Self {
-        Self { shared, buffers: Buffers::default(), warnings: Warnings::default() }
+        let vectored = shared.disk.is_vectored().then(|| Arc::new(shared.memory.clone()));
+        let (buffers, warnings) = Default::default();
+        Self { shared, buffers, vectored, vectored_bytes: 0, warnings }
+    }
+
+    pub fn has_room(&self) -> bool {
+        self.buffers.has_room() && self.vectored_bytes < VECTORED_BYTES_MAX
     }
 
     /// Starts a request. `has_flush` is false if the driver has not negotiated flushes, and then every change is
@@ -112,7 +125,7 @@ impl<'a> Executor<'a> {
         let is_allocated = matches!(step, Step::Allocate(_)) && disk.writes_through();
         let is_durable =
             request.kind.is_change() && (request.is_durable || !has_flush || is_allocated);
-        Job { origin, request, range, done, is_durable, step }
+        Job { origin, request, is_copied: true, range, done, is_durable, step }
     }
 
     pub fn next(&mut self, job: &mut Job) -> Next {
@@ -138,6 +151,10 @@ impl<'a> Executor<'a> {
     fn part(&mut self, job: &Job) -> Option<Io> {
         let offset = job.range.start + job.done;
         let len = (job.range.end - offset).min(PART_BYTES) as usize;
+        if let Some(part) = self.vectored(job, offset, len) {
+            self.vectored_bytes += len;
+            return Some(Io::Vectored(part));
+        }
         let codec = self.shared.disk.codec();
         let mut part = Part { offset: codec.start() + offset, len, buffer: self.buffers.lend(len) };
         if let RequestKind::Read { .. } = job.request.kind {
@@ -160,6 +177,23 @@ impl<'a> Executor<'a> {
         Some(Io::Write(part))
     }
 
+    /// Prepares a part without a copy, if possible. A page that is still being restored would block the submission after
+    /// the gate has been checked.
+    fn vectored(&self, job: &Job, offset: u64, len: usize) -> Option<Vectored> {
+        let memory = self
+            .vectored
+            .as_ref()
+            .filter(|it| !job.is_copied && bellwether_memory::is_whole(it))?;
+        let is_write = match job.request.kind {
+            RequestKind::Read { .. } => false,
+            RequestKind::Write { .. } => true,
+            _ => return None,
+        };
+        let mut part = Vectored::new(Arc::clone(memory), offset, is_write);
+        each_piece(&job.request.data, job.done, len, |place, at| part.push(at, place.len()));
+        (part.len == len).then_some(part)
+    }
+
     /// Processes the result of a submission.
     pub fn done(
         &mut self,
@@ -170,6 +204,14 @@ impl<'a> Executor<'a> {
         let offset = job.range.start + job.done;
         match (&io, self.shared.disk.mirror()) {
             (Io::Write(part), Some(it)) => it.mark(&(offset..offset + part.len as u64)),
+            // Even a failed read may have changed any of its pages.
+            (Io::Vectored(part), _) if !part.is_write => {
+                each_piece(&job.request.data, job.done, part.len, |place, address| {
+                    bellwether_memory::mark_dirty(&self.shared.memory, address, place.len());
+                    true
+                });
+            }
+            (Io::Vectored(part), Some(it)) => it.mark(&(offset..offset + part.len as u64)),
             (Io::Allocate { .. }, Some(it)) => it.mark(&job.range),
             _ => {}
         }
@@ -182,6 +224,15 @@ impl<'a> Executor<'a> {
             }
             // Retry the same step.
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(()),
+            // The guest's buffers may be the cause, for example if they changed under a checksum.
+            Err(error)
+                if matches!(io, Io::Vectored(_))
+                    && !DiskLock::is_shut_out(self.shared.disk.file(), &error) =>
+            {
+                self.warn(&format!("{}: {error}; retrying with a copy", job.describe(&io)));
+                job.is_copied = true;
+                Ok(())
+            }
             Err(error) => Err(self.refused(&job.describe(&io), &error)),
             Ok(()) => Ok(()),
         };
@@ -191,8 +242,10 @@ impl<'a> Executor<'a> {
 
     /// Returns a submission's buffer to the pool.
     pub fn give_up(&mut self, io: Io) {
-        if let Io::Read(part) | Io::Write(part) = io {
-            self.buffers.take_back(part.buffer);
+        match io {
+            Io::Read(part) | Io::Write(part) => self.buffers.take_back(part.buffer),
+            Io::Vectored(part) => self.vectored_bytes -= part.len,
+            Io::Allocate { .. } => {}
         }
     }
 
@@ -216,7 +269,8 @@ impl<'a> Executor<'a> {
                 }
             }
             Io::Write(_) if moved == 0 => return Err(ErrorKind::WriteZero.into()),
-            Io::Write(_) => job.done += moved as u64,
+            Io::Vectored(_) if moved == 0 => job.is_copied = true,
+            Io::Write(_) | Io::Vectored(_) => job.done += moved as u64,
             Io::Allocate { .. } => (job.done, job.step) = (job.len(), Step::Transfer),
         }
         Ok(())
@@ -281,7 +335,15 @@ impl Job {
         let kind = RequestKind::Write { offset: 0 };
         let request = Request { kind, data: Vec::new(), is_durable: false };
         let origin = Origin::Inbox { tag: 0 };
-        Self { origin, request, range: 0..0, done: 0, is_durable: false, step: Step::Transfer }
+        Self {
+            origin,
+            request,
+            is_copied: true,
+            range: 0..0,
+            done: 0,
+            is_durable: false,
+            step: Step::Transfer,
+        }
     }
 
     fn len(&self) -> u64 {
@@ -310,6 +372,7 @@ impl Job {
         };
         let (len, offset) = match io {
             Io::Read(part) | Io::Write(part) => (part.len as u64, self.range.start + self.done),
+            Io::Vectored(part) => (part.len as u64, part.offset),
             Io::Allocate { .. } => (self.len(), self.range.start),
         };
         format!("{what} of {len} bytes at byte {offset}")

@@ -29,6 +29,7 @@ mod rings;
 mod saved;
 mod submit;
 mod threads;
+mod vectored;
 mod worker;
 
 pub use copier::Copier;

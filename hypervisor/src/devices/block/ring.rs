@@ -1,8 +1,4 @@
 //! Submits many concurrent disk requests from one thread, through `io_uring(7)`.
-//!
-//! The kernel gets only the VMM's own buffers, never guest memory. A page of a restored guest may not be loaded
-//! yet, and a system call that touched it would block in the middle of a submission. The worker copies the data
-//! before and after the request instead, and blocks there like any other thread.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -51,9 +47,9 @@ impl Ring {
         let slot = self.free.pop().expect("there are as many slots as submissions");
         let submission = self.slots[slot].insert(submission);
         let entry = entry(&self.file, submission).user_data(slot as u64);
-        // SAFETY: the entry refers to a file that `self` keeps open, and to a buffer that the slot owns. The buffer
-        // is neither accessed nor freed until the kernel completes the entry (`take_done`); `drop` also waits for
-        // that.
+        // SAFETY: the entry refers to a file that `self` keeps open, and to memory that the slot owns or keeps mapped.
+        // The slot is neither accessed nor freed until the kernel completes the entry (`take_done`); `drop` also waits
+        // for that.
         let pushed = unsafe { self.ring.submission().push(&entry) };
         pushed.expect("the ring has an entry for each slot");
     }
@@ -135,6 +131,14 @@ fn entry(file: &File, submission: &mut Submission) -> squeue::Entry {
             let write = opcode::Write::new(fd, bytes.as_ptr(), bytes.len() as u32);
             write.offset(part.offset).build()
         }
+        Submission::One(_, Io::Vectored(part)) => {
+            let (vectors, count) = (part.vectors().as_ptr(), part.vectors().len() as u32);
+            if part.is_write {
+                opcode::Writev::new(fd, vectors, count).offset(part.offset).build()
+            } else {
+                opcode::Readv::new(fd, vectors, count).offset(part.offset).build()
+            }
+        }
         Submission::One(_, Io::Allocate { how, range }) => {
             let allocate = opcode::Fallocate::new(fd, range.end - range.start);
             allocate.offset(range.start).mode(how.bits() as i32).build()
@@ -148,11 +152,31 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use rustix::fs::{OFlags, fcntl_setfl};
+    use vm_memory::{Bytes, GuestAddress};
 
     use super::super::buffers::Buffers;
     use super::super::execute::Job;
     use super::super::submit::{Part, is_refused_transfer, stop_direct_io};
+    use super::super::vectored::Vectored;
     use super::*;
+
+    #[test]
+    fn a_restricted_ring_transfers_guest_memory() {
+        let memory = bellwether_memory::GuestRam::new(2 << 20).unwrap().memory().clone();
+        memory.write_obj(7u8, GuestAddress(1)).unwrap();
+        let (mut ring, mut done) = (Ring::new(&tempfile::tempfile().unwrap()).unwrap(), Vec::new());
+        for (address, is_write) in [(0, true), (8192, false)] {
+            let mut part = Vectored::new(memory.clone().into(), 512, is_write);
+            assert!(part.push(GuestAddress(address), 4096));
+            ring.submit([Submission::One(Job::placeholder(), Io::Vectored(part))].into_iter());
+            while done.is_empty() {
+                ring.wait(None);
+                ring.take_done(&mut done);
+            }
+            assert_eq!(done.remove(0).1.unwrap(), 4096);
+        }
+        assert_eq!(memory.read_obj::<u8>(GuestAddress(8193)).unwrap(), 7);
+    }
 
     /// Storage with 4 KiB sectors rejects direct writes of 512 bytes. This test gets the same error from ordinary
     /// storage by writing 100 bytes.

@@ -1,6 +1,6 @@
 //! Creates the io_uring instances of disks, and keeps a pool of them for a jailed VMM.
 //!
-//! Seccomp does not see the operations of a ring, so each ring is restricted to the four that disks use. The
+//! Seccomp does not see the operations of a ring, so each ring is restricted to those that disks use. The
 //! restriction is permanent. The jail forbids creating rings, because a new ring could be unrestricted.
 
 use std::io;
@@ -18,8 +18,14 @@ pub const SLOTS: usize = REQUESTS_MAX + 1;
 /// The size of the pool. It has spares, because a removed disk's worker may still hold its ring when another disk is
 /// added.
 const POOL_RINGS: usize = DISKS_MAX + 2;
-const OPERATIONS: [u8; 4] =
-    [opcode::Read::CODE, opcode::Write::CODE, opcode::Fallocate::CODE, opcode::Fsync::CODE];
+const OPERATIONS: [u8; 6] = [
+    opcode::Read::CODE,
+    opcode::Write::CODE,
+    opcode::Readv::CODE,
+    opcode::Writev::CODE,
+    opcode::Fallocate::CODE,
+    opcode::Fsync::CODE,
+];
 const IORING_REGISTER_ENABLE_RINGS: u8 = 12;
 
 static POOL: Mutex<Vec<IoUring>> = Mutex::new(Vec::new());

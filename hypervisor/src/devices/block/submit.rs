@@ -26,6 +26,7 @@ use super::disk::Disk;
 use super::execute::Job;
 use super::ring::Ring;
 use super::threads::{THREADS_MAX, Threads};
+use super::vectored::Vectored;
 use crate::kvm::kick::borrow_event;
 
 /// The maximum number of requests in flight, enough to keep any storage busy. The others wait in their queue.
@@ -53,6 +54,7 @@ impl Part {
 pub enum Io {
     Read(Part),
     Write(Part),
+    Vectored(Vectored),
     /// Punches a hole or zeroes a range, with `fallocate`.
     Allocate {
         how: FallocateFlags,
@@ -208,6 +210,7 @@ pub fn call(file: &File, submission: &mut Submission) -> io::Result<usize> {
             file.read_at(part.bytes_mut(), offset)
         }
         Submission::One(_, Io::Write(part)) => file.write_at(part.bytes(), part.offset),
+        Submission::One(_, Io::Vectored(part)) => part.call(file),
         Submission::One(_, Io::Allocate { how, range }) => allocate(file, *how, range),
         Submission::Sync(_) => file.sync_data().map(|()| 0),
     }

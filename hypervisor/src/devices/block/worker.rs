@@ -39,6 +39,9 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The polling interval for a request that waits for a disk restore or move.
 pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The most operations in one submission. The storage works on them while the worker prepares the next ones.
+const BATCH: usize = 16;
+
 /// Why the worker has stopped serving requests and left the vCPU gate. No request is in flight at that time.
 enum Pass {
     Idle,
@@ -277,6 +280,9 @@ impl<'a> Worker<'a> {
                 return Some(Pass::Throttled(delay));
             }
             self.begin(active, origin, request);
+            if self.ready.len() >= BATCH {
+                self.submit(active);
+            }
         }
         None
     }
@@ -302,7 +308,7 @@ impl<'a> Worker<'a> {
             _ if self.despite.is_some() => 1,
             _ => self.way.requests_max(),
         };
-        self.under_way < most && self.executor.buffers.has_room()
+        self.under_way < most && self.executor.has_room()
     }
 
     fn barrier(&self) -> &Barrier {
@@ -352,7 +358,8 @@ impl<'a> Worker<'a> {
         self.shared.limits().pay(clock::boottime_ns(), &request);
         // A standby's guest knows which writes have completed, so none may exist only in this host's cache.
         let may_cache = self.direct_io == DirectIo::On || self.barrier().is_open();
-        let job = self.executor.begin(origin, request, active.has_flush && may_cache);
+        let mut job = self.executor.begin(origin, request, active.has_flush && may_cache);
+        job.is_copied = self.direct_io != DirectIo::On || !self.barrier().is_open();
         self.advance(active, job);
     }
 

@@ -9,8 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
 use bellwether_tap::Tap;
-use vm_memory::bitmap::Bitmap;
-use vm_memory::{Address, GuestMemoryBackend};
+use vm_memory::GuestMemoryBackend;
 
 use crate::GuestMemory;
 use crate::devices::virtio::Piece;
@@ -83,15 +82,12 @@ impl<'a> Body<'a> {
         outcome.map(Some)
     }
 
-    /// Marks the first `len` bytes as dirty, because no dirty log records the kernel's writes.
+    /// Marks the first `len` bytes as dirty.
     fn mark_dirty(&self, mut len: usize) {
         for piece in self.pieces {
             let here = len.min(piece.len as usize);
             len -= here;
-            if let Some((region, offset)) = self.memory.to_region_addr(piece.address) {
-                vm_memory::GuestMemoryRegion::bitmap(region)
-                    .mark_dirty(offset.raw_value() as usize, here);
-            }
+            bellwether_memory::mark_dirty(self.memory, piece.address, here);
         }
     }
 }
