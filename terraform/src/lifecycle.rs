@@ -143,7 +143,7 @@ impl Change<'_> {
         if written.as_ref().is_err_and(|it| !prior.is_null() || code_of(it) == "already_exists") {
             return written;
         }
-        // What a failed creation has left is recorded too, and Terraform marks it as tainted.
+        // A partly created object is recorded too, and Terraform marks it as tainted.
         let found = api
             .patiently(|| kind.find(api, known))
             .and_then(|it| it.context("it has disappeared; apply again"));

@@ -92,6 +92,13 @@ fn doomed(state: &Value) -> impl Iterator<Item = (&String, &Value)> {
     state["disk_paths"].as_object().into_iter().flatten().filter(|_| state["delete_disks"] == true)
 }
 
+/// Asks the cluster for a plan, and fails if it could not be applied.
+fn feasible_plan(api: &Api, request: &Value) -> Result<Value> {
+    let plan = api.send("POST", "/definitions/plan", request)?;
+    ensure!(plan["problem"] == "", "{}", text(&plan["problem"]));
+    Ok(plan)
+}
+
 impl Kind for Vm {
     fn attributes(&self) -> &'static [Attribute] {
         ATTRIBUTES
@@ -167,12 +174,7 @@ impl Kind for Vm {
             notes.push(format!("Destroying VM {name} {fate}"));
         } else if prior.is_null() {
             if is_known(&config["name"]) {
-                let plan = api.send(
-                    "POST",
-                    "/definitions/plan",
-                    &json!({ "definition": { "name": name } }),
-                )?;
-                ensure!(plan["problem"] == "", "{}", text(&plan["problem"]));
+                let plan = feasible_plan(api, &json!({ "definition": { "name": name } }))?;
                 let loses_encryption =
                     plan["current"]["encrypt"] == true && config["encrypt"].is_null();
                 ensure!(
@@ -196,12 +198,10 @@ impl Kind for Vm {
             // Terraform shows a list by positions, which hides what happens to each disk.
             let definition =
                 json!({ "disks": config["disks"], "encrypt": config["encrypt"].as_bool() });
-            let plan = api.send(
-                "POST",
-                "/definitions/plan",
+            let plan = feasible_plan(
+                api,
                 &json!({ "vm": prior["id"], "definition": definition, "clear": ["disks"] }),
             )?;
-            ensure!(plan["problem"] == "", "{}", text(&plan["problem"]));
             notes.extend(
                 items(&plan["changes"]).iter().map(|it| format!("VM {name}: {}", text(it))),
             );

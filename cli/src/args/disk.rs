@@ -80,7 +80,7 @@ pub enum DisksCommand {
     Keys,
     /// Save the LUKS passphrase of an encrypted disk, for qemu-img or cryptsetup
     ///
-    /// It opens this disk and its checkpoints for ever, even after the recovery key was replaced.
+    /// It opens this disk and its checkpoints permanently, even after the recovery key was replaced.
     #[command(after_help = "Example:\n  bell disk export-key web-0 --to web-0.key")]
     ExportKey {
         /// The disk's name, or a path from `bell disk keys`

@@ -37,7 +37,7 @@ pub struct LastContacts(Mutex<BTreeMap<u64, u64>>);
 impl LastContacts {
     /// Notes them for the tasks from `first` on, before the nodes come back.
     pub fn update(controller: &Controller, first: TaskId) {
-        let state = controller.state();
+        let (state, mut found) = (controller.state(), Vec::new());
         for (id, task) in state.tasks.range(first..).filter(|(_, it)| it.kind == TaskKind::Failover)
         {
             let lost = task.source.and_then(|id| state.nodes.get(&id)).filter(|it| !it.is_online());
@@ -49,9 +49,12 @@ impl LastContacts {
                     .map(|it| it.received_at)
                     .or(observed.last_earlier_grant)
             });
+            found.extend(heard_at.filter(|at| *at <= task.created_at).map(|at| (id.0, at)));
+        }
+        if !found.is_empty() {
             let mut known = lock(&controller.part::<Self>().0);
             known.retain(|id, _| state.tasks.contains_key(&TaskId(*id)));
-            known.extend(heard_at.filter(|at| *at <= task.created_at).map(|at| (id.0, at)));
+            known.extend(found);
         }
     }
 }

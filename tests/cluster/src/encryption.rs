@@ -39,7 +39,7 @@ pub fn key_of(path: &Path) -> Result<DiskKey> {
     Ok(DiskKey::from_wrapped(id, &key_file::read(path)?, &recovery_key)?)
 }
 
-/// What the guest sees on a disk, whether that is encrypted or not.
+/// The content of a disk as its guest sees it, whether it is encrypted or not.
 pub fn read_disk(path: &Path) -> Result<Vec<u8>> {
     let read = || {
         let file = File::open(path)?;

@@ -62,10 +62,10 @@ async fn no_storage_of_either_site_gets_plaintext() -> Result<()> {
     east.refused("vm disk move web --all --encrypt", "bell cluster recovery-key").await?;
     east.new_recovery_key().await?;
     east.bell("vm checkpoint create web --name plain").await?;
-    let said = east.spawn("vm disk move web --all --encrypt").answer().await?;
+    let moved = east.spawn("vm disk move web --all --encrypt").answer().await?;
     ensure!(
-        said.code == 0 && said.out.contains("checkpoint plain") && said.out.contains("web.raw"),
-        "{said:?}"
+        moved.code == 0 && moved.out.contains("checkpoint plain") && moved.out.contains("web.raw"),
+        "{moved:?}"
     );
     ensure!(plaintext(&pair)?.lines().count() == 2, "{:?}", plaintext(&pair));
     east.bell("vm checkpoint delete web plain --yes").await?;

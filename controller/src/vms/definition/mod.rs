@@ -1,6 +1,6 @@
 //! Makes a VM match a definition, for Terraform and Ansible (ADR 0062).
 //!
-//! Nothing is stored. Each request compares anew, and calls the handlers of the single operations with the caller's rights.
+//! Nothing is stored. Each request compares again, and calls the handlers of the single operations with the caller's rights.
 
 mod devices;
 mod execute;

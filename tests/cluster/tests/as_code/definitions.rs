@@ -1,4 +1,4 @@
-//! Who may do what with a definition. The guard checks only `vm.view` for it.
+//! The permissions that a definition needs. The guard checks only `vm.view` for it.
 
 use anyhow::{Result, ensure};
 use bellwether_cluster_tests::Options;

@@ -59,15 +59,15 @@ fn at_a_desk(test: &str, body: impl AsyncFnOnce(&mut Desk) -> Result<()>) {
 /// Runs a command, and checks its exit code and a text in its output.
 async fn expect(command: &mut Command, code: i32, text: &str) -> Result<String> {
     let output = tokio::time::timeout(5 * SOON, command.output()).await??;
-    let said = String::from_utf8([output.stdout, output.stderr].concat())?;
-    let has_text = Vec::from_iter(said.split_whitespace()).join(" ").contains(text);
+    let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+    let has_text = Vec::from_iter(printed.split_whitespace()).join(" ").contains(text);
     let words = Vec::from_iter(command.as_std().get_args());
     ensure!(
         output.status.code() == Some(code) && has_text,
-        "{words:?} should say `{text}`; {}:\n{said}",
+        "{words:?} should say `{text}`; {}:\n{printed}",
         output.status
     );
-    Ok(said)
+    Ok(printed)
 }
 
 impl Desk {
