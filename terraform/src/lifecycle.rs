@@ -55,12 +55,14 @@ pub struct Change<'a> {
     pub prior: Value,
     pub next: Value,
     pub config: Value,
+    /// Whether the plan has said what a destruction deletes. Terraform does not ask for that with `-replace` or `taint`.
+    pub is_announced: bool,
 }
 
 impl Change<'_> {
     /// Returns the planned state, and the attributes that force a replacement.
     pub fn plan(self, notes: &mut Notes) -> Result<(Value, Vec<&'static str>)> {
-        let Self { kind, api, prior, mut next, config } = self;
+        let Self { kind, api, prior, mut next, config, .. } = self;
         let mut replace = Vec::new();
         if next == prior {
             return Ok((next, replace));
@@ -99,10 +101,13 @@ impl Change<'_> {
 
     /// Sets `state` to what Terraform is to record, which matters even after an error.
     pub fn apply(self, state: &mut Value, notes: &mut Notes) -> Result<()> {
-        let Self { kind, api, prior, mut next, config } = self;
+        let Self { kind, api, mut prior, mut next, config, is_announced } = self;
         state.clone_from(&prior);
         if next.is_null() {
-            return destroy(kind, api, &prior).map(|()| *state = next);
+            if !is_announced && prior["delete_disks"].take() == true {
+notes.push(format!("{} keeps its disks, because the plan did not name them", text(&prior["name"])));
+}
+return destroy(kind, api, &prior).map(|()| *state = next);
         }
         let known = if prior.is_null() { &config } else { &prior };
         if prior.is_null()
@@ -136,10 +141,6 @@ impl Change<'_> {
                 result => result,
             }
         });
-        // Terraform replaces a tainted VM without asking for a plan of its destruction.
-        if let Some(deletes) = next.get_mut("delete_disks").filter(|_| written.is_err()) {
-            *deletes = Value::Null;
-        }
         if written.as_ref().is_err_and(|it| !prior.is_null() || code_of(it) == "already_exists") {
             return written;
         }

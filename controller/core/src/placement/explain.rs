@@ -32,8 +32,8 @@ pub fn next_place(state: &State, id: VmId) -> Option<String> {
     })
 }
 
-/// The events that led to a task or belong to it. These are the task's own events, and those of its VM, its nodes and
-/// the cluster. The period runs from a minute before the task began until the task ended.
+/// The events that led to a task or belong to it. These are the task's own events, those of its VM and its nodes, and the
+/// cluster's warnings. The period runs from a minute before the task began until the task ended.
 pub fn events_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &'a Event> {
     let ends = [task.source, task.destination];
     let nodes: Vec<String> = ends.into_iter().flatten().map(|id| state.node_name(id)).collect();
@@ -43,7 +43,7 @@ pub fn events_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &
         let by_name = || event.vm.as_ref() == Some(&task.vm_name);
         let of_vm = event.vm_id.map_or_else(by_name, |id| id == task.vm);
         let of_node = event.node.as_ref().is_some_and(|node| nodes.contains(node));
-        let of_cluster = event.vm.is_none() && event.node.is_none() && event.task.is_none();
+        let of_cluster = event.vm.is_none() && event.node.is_none() && event.level != crate::state::Level::Info;
         let near = (first..=last).contains(&event.at) && (of_vm || of_node || of_cluster);
         event.task == Some(task.id) || near && event.task.is_none()
     })

@@ -308,10 +308,11 @@ pub async fn switchover_here(
     cold: bool,
 ) -> Result<v1::RecoveryReport, Status> {
     let (controller, id) = (&task.controller, &replication.id);
-    let deadline = Instant::now() + LAST_ATTEMPT_WAIT_MAX;
+    // Set once the leader of either site has changed, which may have left an attempt under way.
+let mut interrupted = task.is_resumed.then(Instant::now);
     loop {
         let now = find(controller, id)?;
-        if task.is_resumed && now.owns() {
+        if interrupted.is_some() && now.owns() {
             return follow_unmeasured(task, &now).await;
         }
         let canceller = task.canceller(&controller.state());
@@ -319,10 +320,10 @@ pub async fn switchover_here(
             return settle_cancellation(task, &now, &who).await;
         }
         task.check_recent()?;
-        match request_switchover(task, &now, cold).await {
+        match request_switchover(task, &now, cold, &mut interrupted).await {
             Ok(Some(report)) => return Ok(report),
             Ok(None) => {}
-            Err(_) if task.is_resumed && Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+            Err(_) if interrupted.is_some_and(|at| at.elapsed() < LAST_ATTEMPT_WAIT_MAX) => sleep(RETRY_INTERVAL).await,
             Err(status) => return Err(status),
         }
     }
@@ -392,11 +393,11 @@ async fn await_owner(controller: &Arc<Controller>, replication: &Replication) ->
 /// Asks the owner for a switchover to this site, and passes its progress on.
 ///
 /// Returns `None` if the task is cancelled. That ends the call, and the owner then aborts the switchover unless the VMs
-/// are already being stopped.
+/// are already being stopped. Sets `interrupted` if the connection breaks after the owner has begun.
 async fn request_switchover(
     task: &Task,
     replication: &Replication,
-    cold: bool,
+    cold: bool, interrupted: &mut Option<Instant>,
 ) -> Result<Option<v1::RecoveryReport>, Status> {
     let (controller, progress) = (&task.controller, &task.progress);
     let Replication { id, name, peer, generation, role, .. } = tokio::select! {
@@ -421,10 +422,13 @@ async fn request_switchover(
     let mut reports = client.request_switchover(request).await.map_err(failed)?.into_inner();
     loop {
         let next = tokio::select! {
-            next = reports.message() => next.map_err(failed)?,
+            next = reports.message() => next,
             _ = task.cancellation() => return Ok(None),
         };
-        let Some(next) = next else { break };
+        if next.as_ref().is_err_and(link::is_broken) {
+interrupted.get_or_insert_with(Instant::now);
+}
+let Some(next) = next.map_err(failed)? else { break };
         if next.done {
             return Ok(Some(next.report.unwrap_or_default()));
         }
