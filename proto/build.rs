@@ -61,6 +61,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "ReceiveJob",
         "CephConfig",
         "DiskKey",
+        "MigrationTarget",
         "CreateRecoveryKeyRequest",
     ]
     .map(|name| format!(".bellwether.v1.{name}"));

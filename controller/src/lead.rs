@@ -78,6 +78,7 @@ const LOOPS: &[Loop] = &[
     ("disk-keys", |it| Box::pin(storage::keys::rewrap_keys(it))),
     ("export-expiry", |it| Box::pin(transfer::export::expire(it))),
     ("clone-clean-up", |it| Box::pin(vms::clone::clean_up(it))),
+    ("thin-checkpoints", |it| Box::pin(storage::thin::watch(it))),
     ("storage-space", |it| Box::pin(monitor::space::watch_space(it))),
     ("backup-policies", |it| Box::pin(backup::policies::run_policies(it))),
     ("last-backups", |it| Box::pin(backup::policies::correct_last_backups(it))),

@@ -85,6 +85,10 @@ impl Cluster {
                 .iter()
                 .map(|(key, value)| format!("{key} = {value}\n"))
                 .chain([format!("manage_networks = {}\n", options.manage_networks)])
+                .chain(
+                    (!options.direct_replication && options.release.is_none())
+                        .then(|| "direct_replication = false\n".into()),
+                )
                 .collect(),
             agent_wrapper: options.agent_wrapper.clone(),
             clock_library: if options.wall_clocks {

@@ -37,6 +37,8 @@ pub struct Options {
     pub agent: Vec<(&'static str, u64)>,
     /// Whether agents set up networks. Several agents that do so on one kernel undo each other's work.
     pub manage_networks: bool,
+    /// Whether nodes replicate directly, which bypasses the emulated link between two sites.
+    pub direct_replication: bool,
     /// A wrapper command for the agents. Each agent's command line is appended to it, and it must `exec` the agent.
     pub agent_wrapper: Vec<String>,
     /// A directory with the programs of an earlier release. If it is set, the cluster starts with those programs.
@@ -64,6 +66,7 @@ impl Default for Options {
             max_cluster_version: None,
             agent: Vec::new(),
             manage_networks: true,
+            direct_replication: false,
             agent_wrapper: Vec::new(),
             release: None,
         }

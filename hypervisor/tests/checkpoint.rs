@@ -77,7 +77,8 @@ impl Busy {
 
     async fn ask(&mut self, generation: u64, rate: u64) -> Result<CheckpointReply, Status> {
         let directory = self.place(generation).display().to_string();
-        let request = TakeCheckpointRequest { directory, generation, rate_bytes_per_s: rate };
+        let request =
+            TakeCheckpointRequest { thin: false, directory, generation, rate_bytes_per_s: rate };
         Ok(self.vmm.client.take_checkpoint(request).await?.into_inner())
     }
 

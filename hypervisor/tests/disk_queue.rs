@@ -489,9 +489,13 @@ fn without_io_uring_queued_requests_run_at_once() {
     device.start(&driver);
     hear_all(&mut driver, 32);
     // A thread is started only if all others are busy.
+    assert!(threads_named("disk-io\n") >= 16);
+}
+
+fn threads_named(wanted: &str) -> usize {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let names = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
-    assert!(names.filter(|name| name == "disk-io\n").count() >= 16);
+    names.filter(|name| name == wanted).count()
 }
 
 /// A device with 4096-byte sectors returns `EINVAL` for a range that is not aligned to them.
@@ -556,6 +560,38 @@ fn each_queue_gets_its_own_completions_also_after_a_restore() {
             }
         }
     }
+}
+
+#[test]
+fn the_workers_of_four_queues_share_flushes_and_one_error_holds_the_guest_until_it_is_repaired() {
+    let (image, mut drivers) = (image(MIB), Driver::several(4, 8, 4096));
+    let device = &Device::with_queues(4, image.path(), "", &drivers[0].ram);
+    device.start_all(&drivers);
+    std::thread::scope(|scope| {
+        for (driver, doorbell) in drivers.iter_mut().zip(device.block.queue_events()) {
+            scope.spawn(move || {
+                for _ in 0..100 {
+                    driver.put(0, WRITE, 0, 4096);
+                    driver.put(1, FLUSH, 0, 0);
+                    doorbell.write(1).unwrap();
+                    hear_all(driver, 2);
+                }
+            });
+        }
+    });
+    assert!(threads_named("disk0\n") >= 4);
+    image.as_file().set_len(MIB / 2).unwrap();
+    drivers[2].put(0, READ, MIB / 2 / SECTOR, 4096);
+    device.ring();
+    eventually("the guest is not held", || device.gate.is_held(Hold::DiskError));
+    drivers[1].put(0, READ, 0, 4096);
+    device.ring();
+    assert!(
+        !device.gate.wait_open_within(std::time::Duration::from_secs(3)),
+        "another worker cleared the error"
+    );
+    image.as_file().set_len(MIB).unwrap();
+    drivers[1..3].iter_mut().for_each(|it| hear_all(it, 1));
 }
 
 /// A driver that has discovered one queue could not cope with a device that suddenly has several.

@@ -13,6 +13,7 @@ use bellwether_pki::{
 use bellwether_proto::v1::agent_server::AgentServer;
 use bellwether_proto::v1::host_backups_server::HostBackupsServer;
 use bellwether_proto::v1::host_ceph_server::HostCephServer;
+use bellwether_proto::v1::host_checkpoints_server::HostCheckpointsServer;
 use bellwether_proto::v1::host_commands_server::HostCommandsServer;
 use bellwether_proto::v1::host_faults_server::HostFaultsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
@@ -176,6 +177,7 @@ fn services(
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostScreensServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostStandbysServer::new(AgentService::new(Arc::clone(registry)))))
+        .add_service(guarded(HostCheckpointsServer::new(host_files.clone())))
         .add_service(guarded(HostKeysServer::new(host_files.clone())))
         .add_service(guarded(HostFilesServer::new(host_files)))
         .add_service(guarded(
@@ -201,6 +203,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::REPLICATION,
         capability::IMPORTS,
         capability::DISK_KEYS,
+        capability::THIN_FILES,
         capability::IDENTITY,
         capability::HANDOVER_HOLD,
         capability::HOST_COMMANDS,
@@ -277,6 +280,7 @@ fn make_node(
         timeout_multiplier: config.patience,
         address: member.address,
         migration_ports: config.migration_ports,
+        migration_streams: config.migration_streams,
     })
 }
 

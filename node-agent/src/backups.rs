@@ -7,6 +7,7 @@ mod launch;
 mod relay;
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bellwether_proto::v1::host_backups_server::HostBackups;
@@ -43,6 +44,8 @@ pub struct BackupsService {
     files: FilesService,
     proxy: ProxySettings,
     download_allow: Vec<String>,
+    /// `None` if this node does not replicate directly.
+    replication_ports: Option<[u16; 2]>,
     movers: Arc<Semaphore>,
     feeders: Arc<Semaphore>,
     replicators: Arc<Semaphore>,
@@ -74,6 +77,7 @@ impl BackupsService {
             files,
             proxy,
             download_allow,
+            replication_ports: config.direct_replication.then_some(config.replication_ports),
             movers,
             feeders,
             replicators: limit(REPLICATORS_MAX),
@@ -123,6 +127,29 @@ impl BackupsService {
             Some(Kind::Export(v1::ExportJob { disks, storage, .. })) => {
                 let paths = disks.iter().filter_map(|it| path(&it.file)).collect();
                 check_sources(own, paths, storage).await?;
+            }
+            Some(Kind::Receive(job)) => {
+                job.listen = job.listen.take().and(self.replication_ports).map(|[first, last]| {
+                    v1::ListenPorts {
+                        ip: self.node.address.to_string(),
+                        first: first.into(),
+                        last: last.into(),
+                    }
+                });
+            }
+            Some(Kind::Send(job)) => {
+                let is_allowed = |peer| {
+                    self.replication_ports
+                        .is_some_and(|ports| may_connect(self.node.address, ports, peer))
+                };
+                if let Some(refused) =
+                    job.direct.take_if(|it| !it.address.parse().is_ok_and(is_allowed))
+                {
+                    tracing::info!(
+                        address = refused.address,
+                        "`direct_replication` or `replication_ports` excludes the replica's node; sending through the leaders"
+                    );
+                }
             }
             Some(Kind::Fetch(fetch)) => {
                 fetch.allowed_subnets.clone_from(&self.download_allow);
@@ -182,6 +209,13 @@ impl BackupsService {
     }
 }
 
+/// Whether a sender may connect to an address. The other site chooses it, and must not reach other services through us.
+fn may_connect(own: IpAddr, [first, last]: [u16; 2], peer: SocketAddr) -> bool {
+    let ip = peer.ip().to_canonical();
+    let is_local = ip.is_loopback() || ip.is_unspecified();
+    (first..=last).contains(&peer.port()) && (!is_local || own.is_loopback())
+}
+
 /// Refuses to back up, export or replicate the cluster's own files.
 async fn check_sources(own: &OwnFiles, paths: Vec<String>, storage: &str) -> Result<(), Status> {
     let (own, storage) = (own.clone(), storage.to_owned());
@@ -230,4 +264,19 @@ fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
     storages.sort_by(|a, b| a.path.cmp(&b.path));
     storages.dedup();
     storages
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_other_site_can_name_only_a_replication_port_of_another_host() {
+        let allows = |peer: &str| {
+            super::may_connect([192, 0, 2, 1].into(), [7500, 7755], peer.parse().unwrap())
+        };
+        assert!(allows("198.51.100.1:7500"));
+        for peer in ["198.51.100.1:22", "127.0.0.1:7500", "0.0.0.0:7500", "[::ffff:127.0.0.1]:7500"]
+        {
+            assert!(!allows(peer), "{peer}");
+        }
+    }
 }

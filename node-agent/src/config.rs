@@ -62,6 +62,12 @@ pub struct AgentConfig {
     pub kill_hung_after_ms: u64,
     /// The first and last TCP port for incoming migrations over the network. Each migration uses one.
     pub migration_ports: [u16; 2],
+    /// How many connections an incoming migration may use. 0 chooses by the number of CPUs.
+    pub migration_streams: u32,
+    /// Whether this node's data movers exchange replicated disk data straight with those of the other site.
+    pub direct_replication: bool,
+    /// The first and last TCP port for that. Each replication that this node receives uses one.
+    pub replication_ports: [u16; 2],
     /// The Ceph user that evicts the clients of failed nodes, without `client.`.
     pub ceph_user: String,
     /// The keyring of `ceph_user`. Default: where `ceph` looks for it.
@@ -102,6 +108,9 @@ impl Default for AgentConfig {
             handover_after_ms: 30_000,
             kill_hung_after_ms: bellwether_agent_core::hang::HANG_MS_DEFAULT,
             migration_ports: [7420, 7483],
+            migration_streams: 0,
+            direct_replication: true,
+            replication_ports: [7500, 7755],
             ceph_user: "bellwether".into(),
             ceph_keyring: None,
             ceph_conf: None,
@@ -174,9 +183,24 @@ impl AgentConfig {
         if !(1..=20).contains(&self.patience) {
             return refuse("patience", self.patience.to_string(), "use a value from 1 to 20");
         }
-        if !(1..=self.migration_ports[1]).contains(&self.migration_ports[0]) {
-            let expected = "give the first and the last port, such as [7420, 7483]";
-            return refuse("migration_ports", format!("{:?}", self.migration_ports), expected);
+        for (key, ports) in [
+            ("migration_ports", self.migration_ports),
+            ("replication_ports", self.replication_ports),
+        ] {
+            if !(1..=ports[1]).contains(&ports[0]) {
+                return refuse(
+                    key,
+                    format!("{ports:?}"),
+                    "give the first and the last port, such as [7420, 7483]",
+                );
+            }
+        }
+        if self.migration_streams > 16 {
+            return refuse(
+                "migration_streams",
+                self.migration_streams.to_string(),
+                "use 1 to 16, or 0 for the default",
+            );
         }
         if !(1..=64).contains(&self.ceph_user.len()) || self.ceph_user.starts_with("client.") {
             let expected = "use a name of 1 to 64 bytes, without `client.`";

@@ -6,6 +6,7 @@
 mod keys;
 mod storages;
 mod streams;
+mod thin;
 mod threads;
 
 use std::path::{Path, PathBuf};
@@ -16,8 +17,11 @@ use bellwether_member::STORAGE_MARK;
 use bellwether_mover::volume_status as status;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_files_server::HostFiles;
+use bellwether_tracking::restoring::is_restoring;
 use bellwether_types::ClusterId;
-use bellwether_volume::{self as volume, Attempt, Report, Target, VolumeError, checked_path};
+use bellwether_volume::{
+    self as volume, Attempt, Context, Report, Target, VolumeError, checked_path,
+};
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
@@ -184,9 +188,16 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CreateFileRequest>,
     ) -> Answered<Self::CreateFileStream> {
-        let v1::CreateFileRequest { file, source, bytes, bytes_per_s, resumable, key_from } =
-            request.into_inner();
-        let options = volume::CreateOptions { bytes, bytes_per_s, resumable };
+        let v1::CreateFileRequest {
+            file,
+            source,
+            bytes,
+            bytes_per_s,
+            resumable,
+            key_from,
+            on_demand,
+        } = request.into_inner();
+        let options = volume::CreateOptions { bytes, bytes_per_s, resumable, on_demand };
         let (file, source) = (FileRef::parse(file)?, parse_optional_path(&source)?);
         let (this, (progress, reports)) = (self.clone(), streams::progress_channel());
         let (read, keys) = (source.clone(), Arc::clone(&self.keys));
@@ -194,7 +205,12 @@ impl HostFiles for FilesService {
         let create = move |target: &Target, _: Report| {
             key_from.as_deref().map(|path| keys.load(path)).transpose()?;
             keys.provide(target, key_from.as_deref())?;
-            volume::create_with(target, source.as_deref(), options, &progress)
+            let (bytes, path) = (
+                volume::create_with(target, source.as_deref(), options, &progress)?,
+                target.path(),
+            );
+            let incomplete = on_demand && is_restoring(path).context("look up", path)?;
+            Ok(v1::FileProgress { incomplete, ..streams::finished(bytes) })
         };
         let work = async move { this.on_file_from(file, read, create).await };
         Ok(Response::new(streams::with_progress(work, reports)))
@@ -262,11 +278,13 @@ impl HostFiles for FilesService {
     }
 
     async fn grow_file(&self, request: Request<v1::GrowFileRequest>) -> Answered<v1::Done> {
-        let v1::GrowFileRequest { file, bytes } = request.into_inner();
+        let v1::GrowFileRequest { file, bytes, thin_copy } = request.into_inner();
+        let thin_copy = parse_optional_path(&thin_copy)?;
         let file = FileRef::parse(file)?;
         let storage = self.node.as_ref().and_then(|node| node.session.storage());
-        let grow =
-            move |target: &Target, _: Report| volume::grow(target, bytes, storage.as_deref());
+        let grow = move |target: &Target, _: Report| {
+            volume::grow(target, bytes, storage.as_deref(), thin_copy.as_deref())
+        };
         self.on_file_briefly(file, grow).await.map(done)
     }
 
@@ -320,6 +338,7 @@ impl HostFiles for FilesService {
                     copied
                 })
                 .await
+                .map(streams::finished)
         };
         Ok(Response::new(streams::with_progress(work, reports)))
     }

@@ -47,6 +47,7 @@ pub struct Node {
     pub address: IpAddr,
     /// The first and last TCP port for incoming migrations, from `agent.toml`.
     pub migration_ports: [u16; 2],
+    pub migration_streams: u32,
 }
 
 impl Node {

@@ -129,7 +129,7 @@ fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
     let Ok(below) = path.strip_prefix(&states) else { return false };
     let names = below.to_str().and_then(|below| below.split_once('/'));
     let is_named = names.is_some_and(|(directory, file)| {
-        directory.contains(".checkpoint.")
+        (directory.contains(".checkpoint.") || bellwether_types::thin::is_thin(path))
             && file.starts_with("disk-")
             && (file.ends_with(".raw") || is_encrypted(file))
     });

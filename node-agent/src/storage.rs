@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_claim::identity::ACCEPTED_SUFFIX;
 use bellwether_member::{STORAGE_MARK, storage_owner};
-use bellwether_types::{ClusterId, Epoch, VmId};
+use bellwether_types::{ClusterId, Epoch, VmId, thin};
 
 /// The most entries of the state directory that are read.
 const ENTRIES_MAX: usize = 1_000_000;
@@ -179,19 +179,36 @@ pub fn remove_checkpoints(
     before: u64,
     kept: &[u64],
 ) -> Result<(), StorageError> {
-    let (dir, prefix) = (state_dir(storage), format!("{vm}.checkpoint."));
+    let (prefix, is_old) =
+        (format!("{vm}.checkpoint."), |task: u64| task < before && !kept.contains(&task));
+    remove_entries(&thin::directory(storage, vm), |name| thin::task_of(name).is_some_and(is_old))?;
+    remove_entries(&state_dir(storage), |name| {
+        name.strip_prefix(&prefix).and_then(|task| task.parse().ok()).is_some_and(is_old)
+    })
+}
+
+/// Removes the directory of a deleted VM's thin copies.
+pub fn remove_thin_copies(storage: &Path, vm: VmId) -> Result<(), StorageError> {
+    let directory = thin::directory(storage, vm);
+    remove_entries(&state_dir(storage), |name| directory.ends_with(name))
+}
+
+fn remove_entries(dir: &Path, is_unwanted: impl Fn(&str) -> bool) -> Result<(), StorageError> {
     let failed =
         |operation, path: &Path, source| StorageError::Io { operation, path: path.into(), source };
-    let entries = match std::fs::read_dir(&dir) {
+    bellwether_broker::fs::refresh_name(dir);
+    let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries.map_err(|source| failed("read", &dir, source))?,
+        entries => entries.map_err(|source| failed("read", dir, source))?,
     };
     for entry in entries.take(ENTRIES_MAX) {
-        let path = entry.map_err(|source| failed("read", &dir, source))?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let task = name.strip_prefix(&prefix).and_then(|task| task.parse::<u64>().ok());
-        if task.is_some_and(|task| task < before && !kept.contains(&task)) {
-            match std::fs::remove_dir_all(&path) {
+        let path = entry.map_err(|source| failed("read", dir, source))?.path();
+        if path.file_name().and_then(|name| name.to_str()).is_some_and(&is_unwanted) {
+            match if path.is_dir() {
+                std::fs::remove_dir_all(&path)
+            } else {
+                std::fs::remove_file(&path)
+            } {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(failed("remove", &path, error));
                 }

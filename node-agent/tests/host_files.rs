@@ -104,7 +104,11 @@ async fn a_disk_is_uploaded_copied_grown_replaced_downloaded_and_removed() {
     let image = host.text("default/images/a");
     assert_eq!(host.create(host.file("disks/new"), &image).await.unwrap(), 2 * MIB);
     assert_eq!(host.create(host.file("disks/b"), "").await.unwrap(), 0);
-    let grow = v1::GrowFileRequest { file: Some(host.file("disks/new")), bytes: 4 * MIB };
+    let grow = v1::GrowFileRequest {
+        file: Some(host.file("disks/new")),
+        bytes: 4 * MIB,
+        ..Default::default()
+    };
     client.grow_file(grow).await.unwrap();
     let (from, to) = (host.text("default/disks/new"), host.text("default/disks/b"));
     client.replace_file(v1::ReplaceFileRequest { from, to }).await.unwrap();

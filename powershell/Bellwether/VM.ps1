@@ -251,6 +251,8 @@ function Checkpoint-BwVM {
     Takes a checkpoint: of the memory and disks of a running VM, or of the disks of a stopped one.
     .PARAMETER CheckpointName
     The default is made from the time.
+    .PARAMETER Thin
+    Keeps only the blocks that are overwritten later. -Thin:$false makes full copies. The default is the cluster's.
     .PARAMETER Detach
     Returns the task instead of waiting for it.
     .EXAMPLE
@@ -262,18 +264,21 @@ function Checkpoint-BwVM {
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
         [Parameter(Position = 1)] [string] $CheckpointName = [datetime]::UtcNow.ToString('yyyyMMdd-HHmmss', [cultureinfo]::InvariantCulture),
         [switch] $PassThru,
+        [switch] $Thin,
         [Alias('NoWait')] [switch] $Detach
     )
     process {
+        $checkpointRequest = @{ name = $CheckpointName }
+        if ($PSBoundParameters.ContainsKey('Thin')) { $checkpointRequest.thin = [bool] $Thin }
         Invoke-ForEach $PSCmdlet VM $VM {
             param($target)
             if (-not $PSCmdlet.ShouldProcess($target.Name, "Take the checkpoint $CheckpointName")) { return }
             if ((Read-VM $target.Id).State -in 'stopped', 'failed') {
                 $route = Format-Path '/vms/{0}/disk-checkpoints' $target.Id
-                $task = Invoke-Work "checkpoint $($target.Name)" $route @{ name = $CheckpointName } -Detach:$Detach
+                $task = Invoke-Work "checkpoint $($target.Name)" $route $checkpointRequest.Clone() -Detach:$Detach
                 if ($Detach -and $task) { $task }
             }
-            else { Invoke-VMRequest $target /checkpoints @{ name = $CheckpointName } -NoWait:$Detach }
+            else { Invoke-VMRequest $target /checkpoints $checkpointRequest.Clone() -NoWait:$Detach }
             if ($PassThru -and -not $Detach) { Read-VM $target.Id }
         }
     }

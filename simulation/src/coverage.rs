@@ -112,6 +112,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "delete-vm",
             "checkpoint",
             "begin-revert",
+            "invalid-checkpoint",
             "end-revert",
             "delete-checkpoint",
         ],

@@ -105,9 +105,12 @@ impl Change<'_> {
         state.clone_from(&prior);
         if next.is_null() {
             if !is_announced && prior["delete_disks"].take() == true {
-notes.push(format!("{} keeps its disks, because the plan did not name them", text(&prior["name"])));
-}
-return destroy(kind, api, &prior).map(|()| *state = next);
+                notes.push(format!(
+                    "{} keeps its disks, because the plan did not name them",
+                    text(&prior["name"])
+                ));
+            }
+            return destroy(kind, api, &prior).map(|()| *state = next);
         }
         let known = if prior.is_null() { &config } else { &prior };
         if prior.is_null()

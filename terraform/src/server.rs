@@ -41,7 +41,7 @@ impl Provider {
     fn change(&self, it: Change) -> Result<lifecycle::Change<'_>> {
         let (prior, next, config) = (decode(it.prior)?, decode(it.next)?, decode(it.config)?);
         let (kind, is_announced) = (kind(&it.kind)?, it.private == ANNOUNCED);
-Ok(lifecycle::Change { kind, api: self.api()?, prior, next, config, is_announced })
+        Ok(lifecycle::Change { kind, api: self.api()?, prior, next, config, is_announced })
     }
 
     /// Runs blocking work that fills in a result, and turns its notes and its error into diagnostics.
@@ -165,18 +165,18 @@ impl plugin::provider_server::Provider for Provider {
 
     async fn plan_resource_change(&self, request: Request<Change>) -> Reply<Planned> {
         // A replacement is planned in two calls, and only the result of the second is kept.
-let was_announced = request.get_ref().private == ANNOUNCED;
-let done = self.run(request, |this, it, result, notes| {
+        let was_announced = request.get_ref().private == ANNOUNCED;
+        let done = self.run(request, |this, it, result, notes| {
             this.change(it)?.plan(notes).map(|it| *result = it)
         });
         let ((value, replace), diagnostics) = done.await?;
-let is_announced = was_announced || value.is_null() || !replace.is_empty();
+        let is_announced = was_announced || value.is_null() || !replace.is_empty();
         let path =
             |name: &str| plugin::Path { steps: vec![plugin::Step { attribute: name.into() }] };
         Ok(Response::new(Planned {
             value: encode(&value),
             private: if is_announced { ANNOUNCED.into() } else { Vec::new() },
-replace: replace.into_iter().map(path).collect(),
+            replace: replace.into_iter().map(path).collect(),
             diagnostics,
         }))
     }

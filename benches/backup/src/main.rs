@@ -3,6 +3,7 @@
 // The output is for operators and scripts.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
+mod checkpoints;
 mod disk;
 mod peer;
 mod recovery;
@@ -42,6 +43,9 @@ struct Cli {
     /// Measure copies beside `restic copy`, and single files, instead. This needs guestfish, and runs no guest
     #[arg(long)]
     recovery: bool,
+    /// Measure thin checkpoints of that disk, and of one ten times as large, instead
+    #[arg(long, conflicts_with = "recovery")]
+    checkpoints: bool,
 }
 
 const VM: &str = "bench";
@@ -62,6 +66,8 @@ async fn main() -> Result<()> {
     site.timeout = COMMAND_TIMEOUT;
     let (site, report, versions) = if cli.recovery {
         recovery::measure(site, cli.size).await?
+    } else if cli.checkpoints {
+        checkpoints::measure(site, cli.size).await?
     } else {
         measure(site, cli.size).await?
     };

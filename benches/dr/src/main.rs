@@ -3,6 +3,7 @@
 // The output is for operators and scripts.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
+mod leaders;
 mod recovery;
 mod replication;
 
@@ -53,6 +54,8 @@ enum Row {
     Switchover,
     /// The failover of a plan with 20 VMs
     Plan,
+    /// The leaders' CPU time for a first copy, over a fast link
+    Leaders,
 }
 
 const LINK: Shape = Shape::DISTANT;
@@ -80,6 +83,9 @@ async fn main() -> Result<()> {
     }
     if wants(&[Row::Plan]) {
         recovery::plan(&mut report).await?;
+    }
+    if wants(&[Row::Leaders]) {
+        leaders::measure(cli.size << 20, &mut report).await?;
     }
     if cli.json {
         let result = json!({

@@ -65,6 +65,9 @@ struct Cli {
     /// Number of checkpoints, saves and restores for each memory size
     #[arg(long, value_name = "N", default_value_t = 4)]
     saves: usize,
+    /// The connections of a migration over the network
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    streams: u64,
     /// Run only the comparison with QEMU
     #[arg(long, conflicts_with_all = ["dirty", "moves", "baseline_moves", "saves"])]
     only_comparison: bool,
@@ -121,7 +124,13 @@ async fn main() -> Result<()> {
     let sizes = alone.iter().chain(&compared).map(|it| it.memory_mib);
     let memory_mib = sizes.max().context("no VM fits; use smaller --sizes")?;
     let storage = cli.storage.clone().map_or(StorageKind::Directory, StorageKind::Below);
-    let cluster = Cluster::start(Options { memory_mib, storage, ..Options::patient(2) }).await?;
+    let cluster = Cluster::start(Options {
+        memory_mib,
+        storage,
+        agent: vec![("migration_streams", cli.streams)],
+        ..Options::patient(2)
+    })
+    .await?;
     let load = load_average()?;
     eprintln!("load average: {load:.1}");
     // Run the comparison first: it is the shorter part, and fails at once if QEMU is missing.

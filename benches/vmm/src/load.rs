@@ -19,6 +19,7 @@ use crate::usage::{CpuSeconds, CpuTimes, Resident};
 use crate::vm::{Devices, Totals, Vm};
 use crate::{Args, peer};
 
+const SIDES: [&str; 2] = ["ours", "qemu"];
 const GOAL: f64 = 1.1;
 const MIB: u64 = 1 << 20;
 
@@ -122,12 +123,17 @@ struct Side {
 
 impl Side {
     fn start(
-        name: &'static str,
+        host: &Host,
+        (name, network): (&'static str, Network),
         disk: &Path,
-        start: impl FnOnce(&Devices) -> Result<Vm>,
+        has_checkpoint: bool,
     ) -> Result<Self> {
-        let network = Network::create(name)?;
-        let vm = start(&Devices { disk, tap: &network.tap, mac: GUEST_MAC })?;
+        let devices = Devices { disk, tap: &network.tap, mac: GUEST_MAC, has_checkpoint };
+        let vm = if name == SIDES[0] {
+            Prepared::new(host, Some(&devices))?.start(host)?.0
+        } else {
+            peer::start(host, &mut peer::with_devices(host, &devices)?)?
+        };
         vm.expect("bench ready").with_context(|| format!("boot the guest of the side `{name}`"))?;
         network.await_forwarding()?;
         Ok(Self { name, vm, network })
@@ -172,16 +178,19 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
     }
     let mib = if workloads.iter().any(|it| it.uses_disk()) { args.size } else { 1 };
     write_disk(&disk, mib).with_context(|| format!("write {}", disk.display()))?;
-    let mut sides = [
-        Side::start("ours", &disk, |it| Ok(Prepared::new(host, Some(it))?.start(host)?.0))?,
-        Side::start("qemu", &disk, |it| peer::start(host, &mut peer::with_devices(host, it)?))?,
-    ];
+    let start = |name| Side::start(host, (name, Network::create(name)?), &disk, false);
+    let mut sides = SIDES.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     let mut rows = Vec::new();
     for workload in workloads {
         eprintln!("{}", workload.name);
         let mut turns = [Vec::new(), Vec::new()];
         for round in 0..=args.turns {
             for index in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
+                if args.checkpoint {
+                    let Side { name, network, vm } = sides.remove(index);
+                    drop(vm);
+                    sides.insert(index, Side::start(host, (name, network), &disk, true)?);
+                }
                 let side = &mut sides[index];
                 let turn = (side.turn(workload.job, args.turn_ms)).with_context(|| {
                     format!("measure {} on the side `{}`", workload.name, side.name)
@@ -193,7 +202,7 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
         rows.extend(workload.rows(&turns));
     }
     if args.wants(&["memory"]) {
-        let [ours, qemu] = sides.each_ref().map(|side| Resident::read(&side.vm.processes));
+        let [ours, qemu] = [0, 1].map(|side| Resident::read(&sides[side].vm.processes));
         rows.extend(memory_rows("memory-after-load", Goal::None, [vec![ours?], vec![qemu?]]));
     }
     Ok(rows)

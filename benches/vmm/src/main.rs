@@ -49,6 +49,9 @@ struct Args {
     /// Encrypt the disk; QEMU opens the same file with its LUKS driver
     #[arg(long)]
     encrypt: bool,
+    /// Begin each turn under a new thin checkpoint; QEMU gets a new qcow2 snapshot
+    #[arg(long, conflicts_with = "encrypt")]
+    checkpoint: bool,
     /// The directory in which the disk is created; it must support direct I/O
     #[arg(long, value_name = "DIR", default_value = "/tmp")]
     storage: PathBuf,
@@ -95,6 +98,7 @@ fn main() -> Result<()> {
             "turn_ms": args.turn_ms,
             "disk_mib": args.size,
             "encrypted": args.encrypt,
+            "checkpoint": args.checkpoint,
             "rows": rows.iter().map(report::Row::json).collect::<Vec<_>>(),
         });
         println!("{result}");

@@ -40,6 +40,8 @@ pub struct Prepared {
     plan: Plan,
     request: v1::CreateRequest,
     home: PathBuf,
+    /// The directory of the checkpoint that is taken after the start.
+    checkpoint: Option<PathBuf>,
 }
 
 impl Prepared {
@@ -86,7 +88,14 @@ impl Prepared {
         };
         let plan = plan(host, vm, &home)?;
         grants.save(&plan.grants)?;
-        Ok(Self { plan, request, home })
+        let checkpoint = devices
+            .filter(|it| it.has_checkpoint)
+            .map(|_| storage.join(format!("state/{vm}.checkpoint.1")));
+        if let Some(directory) = &checkpoint {
+            fs::remove_dir_all(storage.join("state"))
+                .and_then(|()| fs::create_dir_all(directory))?;
+        }
+        Ok(Self { plan, request, home, checkpoint })
     }
 
     pub fn start(self, host: &Host) -> Result<(Vm, Steps)> {
@@ -106,6 +115,18 @@ impl Prepared {
         let (input, lines) = await_socket(&socket)
             .and_then(|()| host.runtime.block_on(boot(&socket, &host.key, self.request, &mut note)))
             .with_context(|| format!("start the VM; the VMM's log says: {}", processes.log()))?;
+        if let Some(directory) = self.checkpoint.map(|it| it.display().to_string()) {
+            let request = v1::TakeCheckpointRequest {
+                directory,
+                generation: 1,
+                thin: true,
+                ..Default::default()
+            };
+            let mut client = host
+                .runtime
+                .block_on(VmmClient::connect(format!("unix://{}", socket.display())))?;
+            host.runtime.block_on(client.take_checkpoint(request))?;
+        }
         Ok((Vm { processes, input, lines }, steps))
     }
 }

@@ -35,7 +35,7 @@ pub fn start(host: &Host, command: &mut Command) -> Result<Vm> {
 }
 
 pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
-    let Devices { disk, tap, mac } = devices;
+    let Devices { disk, tap, mac, has_checkpoint } = devices;
     let disk = disk.display().to_string().replace(',', ",,");
     let vhost = if has_vhost_net() { "on" } else { "off" };
     let mut command = command(host, Machine::Q35)?;
@@ -43,11 +43,24 @@ pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
     command.args(["-name", "bench,debug-threads=on", "-object", "iothread,id=io"]);
     command.arg("-object").arg(format!("secret,id=key,data={}", host.key.passphrase()));
     let format = if is_encrypted(&disk) { "luks,key-secret=key" } else { "raw" };
+    let (disk, format, backing) = if *has_checkpoint {
+        let snapshot = devices.disk.with_added_extension("qcow2");
+        let mut create = Command::new("qemu-img");
+        create
+            .args(["create", "-q", "-u", "-f", "qcow2", "-F", "raw", "-b"])
+            .args([devices.disk, &snapshot]);
+        anyhow::ensure!(
+            create.arg(devices.disk.metadata()?.len().to_string()).status()?.success(),
+            "{create:?} has failed"
+        );
+        (format!("{disk}.qcow2"), "qcow2", ",backing.file.locking=off,backing.file.aio=io_uring")
+    } else {
+        (disk, format, "")
+    };
     // Turn QEMU's file locking off, because Bellwether's VMM holds the lock on the same disk file. Both VMs keep
     // running, but only one at a time is under load.
     command.arg("-drive").arg(format!(
-        "file={disk},file.locking=off,format={format},if=none,id=disk,cache=none,aio=io_uring"
-    ));
+        "file={disk},file.locking=off,format={format},if=none,id=disk,cache=none,aio=io_uring{backing}"));
     command.args(["-device", "virtio-blk-pci,drive=disk,iothread=io,disable-legacy=on"]);
     command.arg("-netdev");
     command.arg(format!("tap,id=net,ifname={tap},script=no,downscript=no,vhost={vhost}"));

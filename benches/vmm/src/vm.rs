@@ -23,6 +23,7 @@ pub struct Devices<'a> {
     pub disk: &'a Path,
     pub tap: &'a str,
     pub mac: Mac,
+    pub has_checkpoint: bool,
 }
 
 /// A VMM's process, and its jailer's if it has one. Dropping it kills the VMM.

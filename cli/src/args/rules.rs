@@ -259,6 +259,9 @@ pub struct ClusterSet {
     /// The subnet for migrations via the network, such as 10.1.0.0/24; `none` uses the nodes' own addresses
     #[arg(long, value_name = "CIDR")]
     pub migration_network: Option<String>,
+    /// Make checkpoints thin by default, and start new VMs while their images are still being copied
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
+    pub thin_checkpoints: Option<bool>,
 }
 
 impl ClusterSet {
@@ -273,6 +276,7 @@ impl ClusterSet {
             return_after_drain: self.return_after_drain,
             enforce_rules: self.enforce_rules,
             balance: self.balance,
+            thin_checkpoints: self.thin_checkpoints,
             balance_threshold_percent: self.balance_threshold,
             host_shutdown: self.host_shutdown.clone(),
             migrate_via: self.migrate_via.clone(),

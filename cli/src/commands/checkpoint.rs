@@ -22,7 +22,9 @@ pub async fn run(session: &Session<'_>, command: CheckpointCommand) -> Result<()
             let table = checkpoints(&vm.checkpoints);
             session.output.table(&vm.checkpoints.to_json(), &table, &empty)
         }
-        CheckpointCommand::Create { vm, name } => create(session, &cluster, &vm, name).await,
+        CheckpointCommand::Create { vm, name, thin, full } => {
+            create(session, &cluster, &vm, name, (thin || full).then_some(thin)).await
+        }
         CheckpointCommand::Delete { vm, name } => delete(session, &cluster, vm, &name).await,
         CheckpointCommand::Restore(args) => restore(session, &cluster, args).await,
     }
@@ -42,6 +44,7 @@ async fn create(
     cluster: &Cluster,
     vm: &str,
     name: Option<String>,
+    thin: Option<bool>,
 ) -> Result<(), Failure> {
     let verb = "take a checkpoint of";
     let known = get_to(cluster, verb, vm).await?;
@@ -49,7 +52,8 @@ async fn create(
         let name = name.clone().unwrap_or_else(|| unused_name(&known));
         let (what, subject) = (format!("{verb} VM {vm}"), Subject::Vm(vm.to_owned()));
         let call = async |mut c: Machines| {
-            if_implemented(c.take_disk_checkpoint(about_disks(session, &known.id, &name)).await)
+            let request = v1::CheckpointRequest { thin, ..about_disks(session, &known.id, &name) };
+            if_implemented(c.take_disk_checkpoint(request).await)
         };
         // If the controllers are too old for `take_disk_checkpoint`, fall through to `take_checkpoint` below. They
         // refuse `take_checkpoint` for a stopped VM, which gives the exit code that scripts expect.
@@ -59,7 +63,7 @@ async fn create(
             return report(session, cluster, known, &text).await;
         }
     }
-    let request = about(&known.id, &name.unwrap_or_default());
+    let request = v1::CheckpointRequest { thin, ..about(&known.id, &name.unwrap_or_default()) };
     let reply =
         act(cluster, verb, vm, request, async |mut c, r| c.take_checkpoint(r).await).await?;
     finish(session, cluster, reply).await
@@ -133,6 +137,11 @@ async fn restore(
     // If the checkpoint does not exist, skip the checks and the prompt: the cluster will refuse the request.
     let named = known.checkpoints.iter().find(|it| it.name == args.name && it.state != "taking");
     if let Some(taken) = named {
+        if !taken.invalid.is_empty() {
+            let message = format!("checkpoint {} is invalid, because {}", args.name, taken.invalid);
+            return Err(Failure::new(Exit::Conflict, message)
+                .remedy("delete it, and use another checkpoint or a backup"));
+        }
         if taken.disks_only && args.on.is_some() {
             return Err(Failure::usage(
                 "cannot use --on: this checkpoint has only disks, so the VM stays stopped",
@@ -181,12 +190,14 @@ async fn revert_disks(
         c.restore_disk_checkpoint(about_disks(session, &known.id, name)).await
     };
     let stream = cluster.change(&what, &subject, call).await?;
-    work::follow(session, cluster, &what, &subject, stream).await.map_err(|failure| {
-        failure.details([
-            "if the disks are partly reverted, the VM cannot start until you repeat this command"
-                .into(),
-        ])
-    })?;
+    if let Err(failure) = work::follow(session, cluster, &what, &subject, stream).await {
+        let now = super::vm::get_to(cluster, "show", &known.id).await;
+        let may_have_begun =
+            !now.is_ok_and(|vm| vm.checkpoints.iter().all(|it| it.state != "restoring"));
+        let warning =
+            "if the disks are partly reverted, the VM cannot start until you repeat this command";
+        return Err(if may_have_begun { failure.details([warning.into()]) } else { failure });
+    }
     let text =
         format!("the disks of VM {vm} were reverted to checkpoint {name}; the VM is stopped");
     report(session, cluster, known, &text).await

@@ -269,6 +269,13 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
             "the leader is too old for --reserve-domain; it applied only the other settings";
         return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
     }
+    if request.thin_checkpoints == Some(true)
+        && status.settings.as_ref().is_none_or(|it| !it.thin_checkpoints)
+    {
+        let message =
+            "the leader is too old for --thin-checkpoints; it applied only the other settings";
+        return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
+    }
     let switches = [request.return_after_drain, request.enforce_rules, request.balance];
     let sets_policy = switches.iter().any(Option::is_some)
         || request.balance_threshold_percent.is_some()

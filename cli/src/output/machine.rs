@@ -67,6 +67,7 @@ fn note(vm: &v1::Vm) -> String {
     match (vm.pending.as_str(), vm.task, vm.reason.as_str()) {
         ("", 0, "") if vm.quarantined => "quarantined".to_owned(),
         ("", 0, "") if !vm.restoring_backup.is_empty() => "restoring from a backup".to_owned(),
+        ("", 0, "") if !vm.filling_image.is_empty() => "filling from its image".to_owned(),
         ("", 0, "") if vm.guest.as_ref().is_some_and(|guest| guest.heartbeat == "lost") => {
             "heartbeat lost".to_owned()
         }
@@ -132,7 +133,8 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node], tasks: &[v1::Task]) -> String {
     backups(&mut sheet, vm);
     for checkpoint in &vm.checkpoints {
         let kind = if checkpoint.disks_only { ", disks only" } else { "" };
-        sheet.add("Checkpoint", format!("{} ({}{kind})", checkpoint.name, checkpoint.state));
+        let state = if checkpoint.invalid.is_empty() { &checkpoint.state } else { "invalid" };
+        sheet.add("Checkpoint", format!("{} ({state}{kind})", checkpoint.name));
     }
     if let Some(file) = &vm.state_file {
         sheet.add("State file", format!("{} ({})", file.path, mebibytes(file.bytes)));
@@ -293,6 +295,9 @@ fn backups(sheet: &mut Sheet, vm: &v1::Vm) {
         }
     };
     sheet.add("Last backup", last);
+    if !vm.filling_image.is_empty() {
+        sheet.add("Filling", format!("image {} is copied while the VM runs", vm.filling_image));
+    }
     if !vm.restoring_backup.is_empty() {
         sheet.add(
             "Restoring",
@@ -309,16 +314,21 @@ fn guest_text(text: &str) -> String {
 }
 
 pub fn checkpoints(checkpoints: &[v1::Checkpoint]) -> Table {
-    let mut table = Table::new(&["NAME", "STATE", "TAKEN", "SIZE", "KIND", "REQUESTED BY"]);
+    let mut table = Table::new(&["NAME", "STATE", "TAKEN", "SIZE", "KIND", "COPY", "REQUESTED BY"]);
     for checkpoint in checkpoints {
         let v1::Checkpoint { name, state, at_ms, bytes, requested_by, .. } = checkpoint;
         let is_taken = *at_ms > 0;
         table.row(vec![
             name.clone(),
-            state.clone(),
+            if checkpoint.invalid.is_empty() {
+                state.clone()
+            } else {
+                format!("invalid: {}", checkpoint.invalid)
+            },
             if is_taken { local(*at_ms) } else { "-".into() },
             if is_taken { mebibytes(*bytes) } else { "-".into() },
             if checkpoint.disks_only { "disks" } else { "memory+disks" }.into(),
+            if checkpoint.thin { "thin" } else { "full" }.into(),
             requested_by.clone(),
         ]);
     }

@@ -52,6 +52,7 @@ pub fn replication(it: &v1::Replication) -> String {
         .add("Backlog", backlog(it))
         .add("Change rate", unless_zero(it.changed_bytes_per_s, rate))
         .add("Link rate", rate(it.link_bytes_per_s))
+        .add("Sent directly", unless_zero(it.direct_bytes, bellwether_types::size::describe))
         .add("Limit", unless_zero(settings.bytes_per_s(), rate))
         .add("Journal", coarse_s(settings.journal_s()) + &size)
         .add("Freeze every", unless_zero(settings.freeze_interval_s(), coarse_s))

@@ -382,6 +382,7 @@ fn settings(sheet: &mut Sheet, settings: &v1::ClusterSettings) {
             .add("Return after drain", word(settings.return_after_drain))
             .add("Enforce rules", word(settings.enforce_rules))
             .add("Balance", format!("{balance}, threshold {threshold}%"))
+            .add("Thin checkpoints", word(settings.thin_checkpoints))
             .add("Host shutdown", settings.host_shutdown.clone());
     }
     match (settings.migrate_via.as_str(), settings.migration_network.as_str()) {

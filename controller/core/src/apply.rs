@@ -140,7 +140,12 @@ impl State {
             Change::ReconfigureNow { request, name, patch, hardware } => {
                 self.reconfigure_now(at, request, name, patch, hardware)
             }
-            Change::BeginCheckpoint { request, name } => self.begin_checkpoint(at, request, name),
+            Change::BeginCheckpoint { request, name } => {
+                self.begin_checkpoint(at, request, name, false)
+            }
+            Change::BeginThinCheckpoint { request, name } => {
+                self.begin_checkpoint(at, request, name, true)
+            }
             Change::SetCluster { patch } => self.set_cluster(at, patch),
             Change::LiftQuarantine { node, by } => self.lift_quarantine(at, node, &by),
             Change::Begin { request, because } => self.begin_task(at, request, Some(because)),

@@ -272,6 +272,11 @@ pub enum Change {
     DiskMove(DiskMoveChange),
     /// Shuts the cluster down or starts it, or records that a host shuts down.
     Shutdown(ShutdownChange),
+    /// Begins the task that takes a thin checkpoint.
+    BeginThinCheckpoint {
+        request: TaskRequest,
+        name: String,
+    },
     /// Suspends or resumes failover and fencing.
     Ha(HaChange),
     /// Records which nodes failed a VM's readiness test, or raises events about whether VMs could be recovered.
@@ -300,6 +305,7 @@ impl Change {
             | Self::Begin { request, .. }
             | Self::Purge { request, .. }
             | Self::ReconfigureNow { request, .. }
+            | Self::BeginThinCheckpoint { request, .. }
             | Self::BeginCheckpoint { request, .. } => Some(request.vm),
             Self::Advance { task, .. } | Self::CancelTask { task, .. } => {
                 state.tasks.get(task).map(|task| task.vm)

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
 //! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
-//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors; managed Ceph; fault tolerance; encrypted disks |
+//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors; managed Ceph; fault tolerance; encrypted disks; thin checkpoints |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -76,6 +76,8 @@ pub const FAULT_TOLERANCE: u32 = 3;
 pub const BACKUP_RECOVERY: u32 = 3;
 /// From this version on, disks can be encrypted, and replaced recovery keys are kept.
 pub const ENCRYPTION: u32 = 3;
+/// From this version on, checkpoints can be thin, and disks can be filled from images.
+pub const THIN: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -120,6 +122,13 @@ impl Change {
         match self {
             _ if self.needs_revisions() => REVISIONS,
             _ if self.needs_fault_tolerance() => FAULT_TOLERANCE,
+            Self::BeginThinCheckpoint { .. }
+            | Self::Profile { change: ProfileChange::NoteInvalidCopies { .. }, .. } => THIN,
+            Self::Placement(PlacementChange::SetPolicy(patch))
+                if patch.thin_checkpoints.is_some() =>
+            {
+                THIN
+            }
             Self::NoteCapabilities { .. } | Self::Topology(_) => 2,
             Self::Catalog(CatalogChange::RenameDisk { .. }) => BY_ID,
             Self::Catalog(CatalogChange::SetEncryption { .. }) => ENCRYPTION,

@@ -32,11 +32,11 @@ enumeration!(HostShutdown { Stop, MigrateOrSave, MigrateOrShutDown });
 enumeration!(Via { Storage, Network });
 message!(Policy => ClusterPolicy {
     return_after_drain, enforce_rules, balance, balance_threshold_percent, host_shutdown,
-    migrate_via, migration_network,
+    migrate_via, migration_network, thin_checkpoints,
 });
 message!(PolicyPatch => PolicyPatch {
     return_after_drain, enforce_rules, balance, balance_threshold_percent, host_shutdown,
-    migrate_via, migration_network,
+    migrate_via, migration_network, thin_checkpoints,
 });
 message!(Placement => Placement { origins, not_returned, progress_at, followers });
 by_vm!(Vec<Origin> => OriginsEntry { origins });
@@ -74,6 +74,7 @@ mod tests {
             enforce_rules: true,
             host_shutdown,
             migrate_via: Via::Network,
+            thin_checkpoints: true,
             migration_network: "10.1.0.0/24".parse().ok(),
             ..Policy::default()
         };

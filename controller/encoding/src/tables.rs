@@ -202,7 +202,7 @@ message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
     cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed, seed_before_revert, monitor, application,
-    fault_tolerance, restore_test,
+    fault_tolerance, restore_test, invalid_copies,
 });
 enumeration!(FaultTolerance { Off, SlowDown, Drop });
 message!(Attachment => Attachment { mac, network, address });
@@ -227,6 +227,7 @@ oneof!(ProfileChange => ProfileChange in profile_change {
     EndRevert { name },
     DeleteCheckpoint { name },
     NoteThaw { overdue },
+    NoteInvalidCopies { reasons },
     NoteNoStandby { lost, why, is_planned },
 });
 
@@ -253,7 +254,7 @@ oneof!(Place => Place in place { Stopped, Runner(runner), Sealed { file, sealer 
 message!(Placed => Placed { node, at, task, kind, by, why, is_named });
 oneof!(Wait => Wait in wait { Paused(reason), Suspension, Destination, Other });
 message!(Taken => Taken { at, file, bytes, spec, shown, needs, disk_bytes });
-message!(Checkpoint => Checkpoint { name, task, by, taken, is_coming_back });
+message!(Checkpoint => Checkpoint { name, task, by, taken, is_coming_back, is_thin });
 message!(Vm => Vm {
     id, spec, desired, paused, epoch, place, task, last_proof, pending, failures, retry_at, changed_at,
     rules, restarts, halted, placed, arbiter, dirtying, changes, shown, to_show, checkpoints, untouched,
@@ -328,6 +329,7 @@ oneof!(Change => Change in change {
     SetLink { vm, mac, link },
     ReconfigureNow { request, name, patch, hardware },
     BeginCheckpoint { request, name },
+    BeginThinCheckpoint { request, name },
     RemoveMember { role, id, by },
     RaiseVersion { to, supported_by },
     NoteCapabilities { node, boot_id, capabilities },

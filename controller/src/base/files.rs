@@ -8,6 +8,7 @@ use bellwether_core::storage::catalog::{CatalogChange, Storage};
 use bellwether_core::{Node, Outcome, State};
 use bellwether_member::reason_of;
 use bellwether_proto::v1;
+use bellwether_proto::v1::host_checkpoints_client::HostCheckpointsClient;
 use bellwether_proto::v1::host_files_client::HostFilesClient;
 use bellwether_proto::v1::host_keys_client::HostKeysClient;
 use bellwether_types::capability::{RESUMABLE_FILES, VOLUMES};
@@ -34,6 +35,7 @@ pub struct Worker {
     pub node: String,
     pub client: HostFilesClient<Channel>,
     pub keys: HostKeysClient<Channel>,
+    pub checkpoints: HostCheckpointsClient<Channel>,
 }
 
 impl Worker {
@@ -43,6 +45,7 @@ impl Worker {
         Ok(Self {
             node: node.name.clone(),
             client: HostFilesClient::new(channel.clone()),
+            checkpoints: HostCheckpointsClient::new(channel.clone()),
             keys: HostKeysClient::new(channel),
         })
     }
@@ -55,6 +58,8 @@ impl Worker {
     ) -> Result<Self, Status> {
         let mut nodes = workers(&controller.state());
         nodes.retain(|node| vm.is_none_or(|spec| spec.may_run_on(node.id)));
+        // A node of an earlier release knows no thin checkpoints.
+        nodes.sort_by_key(|node| node.lacking_for_thin().is_some());
         let mut failure = no_worker();
         for node in nodes.iter().take(NODES_TRIED_MAX) {
             let worker = Self::on(controller, node)?;

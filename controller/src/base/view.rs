@@ -202,7 +202,8 @@ fn checkpoint(state: &State, vm: &Vm, checkpoint: &Checkpoint) -> v1::Checkpoint
         requested_by: checkpoint.by.to_string(),
         task: checkpoint.task.0,
         restore_changes: restore_changes.unwrap_or_default(),
-        disks_only: false,
+        thin: checkpoint.is_thin,
+        ..Default::default()
     }
 }
 

@@ -9,4 +9,5 @@ pub mod move_records;
 pub mod new_volumes;
 pub mod probe;
 pub mod storages;
+pub mod thin;
 pub mod volumes;

@@ -155,6 +155,12 @@ impl AdminApi {
         let mut passes_left = if copy.key.is_empty() { 1 } else { PASSES_MAX };
         loop {
             let ((from, since_event), worker) = (self.check_movable(to)?, self.first_worker()?);
+            let vms = Vec::from_iter(
+                self.controller.state().vms.values().filter(|it| it.has_thin_checkpoint()).cloned(),
+            );
+            for vm in &vms {
+                super::thin::make_full(&self.controller, Some(task), vm, |_| true).await?;
+            }
             let request = v1::CopyStorageRequest { from, ..copy.clone() };
             let started = worker.client.clone().copy_storage(request).await;
             follow_copy(Some(task), "copying the storage", &worker, started).await?;

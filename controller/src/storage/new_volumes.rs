@@ -1,5 +1,6 @@
 //! The volumes that one request or task is creating.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -34,6 +35,8 @@ pub struct NewVolumes {
     pub finished: Finished,
     /// The bandwidth limit for copying data into these volumes; 0 for none.
     pub bytes_per_s: u64,
+    /// If set, copies may be left to be filled while their VM runs. It collects the source of each one that is, by its path.
+    pub on_demand: Option<BTreeMap<String, String>>,
 }
 
 /// A volume that is recorded and has no file yet, and the node that is to write it.
@@ -122,6 +125,7 @@ impl NewVolumes {
             added: Vec::new(),
             finished: Finished::new(),
             bytes_per_s: 0,
+            on_demand: None,
         }
     }
 
@@ -160,17 +164,32 @@ impl NewVolumes {
         (volume, keying): (Volume, Keying),
         vm: Option<&Spec>,
     ) -> Result<Target, Status> {
+        let (controller, kind) = (Arc::clone(&self.controller), volume.kind);
+        let file_name = |storage: &str| {
+            let plural = if kind == VolumeKind::Nvram { "" } else { "s" };
+            let extension = if kind == VolumeKind::Export { "ova" } else { "raw" };
+            let file = format!("{}{plural}/{stem}-{}", kind.as_str(), random_suffix());
+            let key = keying.key(&controller.state(), storage, kind)?;
+            Ok(key.map_or_else(|| format!("{file}.{extension}"), |key| key.name(&file)))
+        };
+        self.add_at(role, volume, vm, file_name).await
+    }
+
+    /// Records a volume. `file_name` gets the name of its storage, and returns its path there.
+    pub async fn add_at(
+        &mut self,
+        role: &str,
+        volume: Volume,
+        vm: Option<&Spec>,
+        file_name: impl FnOnce(&str) -> Result<String, Status>,
+    ) -> Result<Target, Status> {
         let known = self.task.as_ref().and_then(|task| Self::recall(task, role));
         let name = known.as_ref().map_or(volume.storage.clone(), |path| {
             self.controller.state().storage_of(Path::new(path)).to_owned()
         });
         let storage = self.controller.state().storage(&name).map_err(refusal)?;
         let worker = Worker::find(&self.controller, &storage, vm).await?;
-        let plural = if volume.kind == VolumeKind::Nvram { "" } else { "s" };
-        let extension = if volume.kind == VolumeKind::Export { "ova" } else { "raw" };
-        let file = format!("{}{plural}/{stem}-{}", volume.kind.as_str(), random_suffix());
-        let key = keying.key(&self.controller.state(), &name, volume.kind)?;
-        let file = key.map_or_else(|| format!("{file}.{extension}"), |key| key.name(&file));
+        let file = file_name(&name)?;
         let path = known.clone().unwrap_or_else(|| storage.path.join(file).display().to_string());
         self.added.extend(self.controller.inventory.hold(&path).map(|hold| (path.clone(), hold)));
         if known.is_none() {
@@ -235,14 +254,18 @@ impl NewVolumes {
             key_from: disk.into(),
             bytes,
             bytes_per_s: self.bytes_per_s,
+            on_demand: self.on_demand.is_some(),
             resumable: match &self.task {
                 Some(task) => task.writes_resumably().await?,
                 None => false,
             },
         };
         let started = worker.client.clone().create_file(request).await;
-        let bytes = follow_copy(self.task.as_deref(), step, &worker, started).await?;
-        self.finished.insert(path.clone(), bytes);
+        let last = follow_copy(self.task.as_deref(), step, &worker, started).await?;
+        self.finished.insert(path.clone(), last.total_bytes);
+        if let Some(unfilled) = self.on_demand.as_mut().filter(|_| last.incomplete) {
+            unfilled.insert(path.clone(), source.into());
+        }
         Ok(path)
     }
 
@@ -270,14 +293,14 @@ impl NewVolumes {
     }
 }
 
-/// Reports the progress of a node's copy as `step`, and returns the size of the result. Cancelling the task ends the
+/// Reports the progress of a node's copy as `step`, and returns its last report. Cancelling the task ends the
 /// copy.
 pub async fn follow_copy(
     task: Option<&Task>,
     step: &str,
     worker: &Worker,
     started: Result<Response<Streaming<v1::FileProgress>>, Status>,
-) -> Result<u64, Status> {
+) -> Result<v1::FileProgress, Status> {
     let report = |bytes, total_bytes| {
         task.iter().for_each(|it| it.progress.report(step, bytes, total_bytes))
     };
@@ -287,7 +310,7 @@ pub async fn follow_copy(
         let mut copy = started.map_err(|status| worker.failed(&status))?.into_inner();
         while let Some(next) = copy.message().await.map_err(|status| worker.failed(&status))? {
             if next.done {
-                return Ok(next.total_bytes);
+                return Ok(next);
             }
             report(next.bytes, next.total_bytes);
         }

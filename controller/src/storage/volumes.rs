@@ -40,6 +40,11 @@ pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
 
 pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume {
     let users = state.users_of(path).filter(|vm| scope.sees(&vm.profile.pool));
+    let is_filling = state
+        .users_of(path)
+        .flat_map(|vm| &vm.profile.restoring)
+        .any(|it| it.files.contains_key(path));
+    let filling = if is_filling { " (not yet fully copied)" } else { "" };
     let is_export = volume.kind == VolumeKind::Export;
     v1::Volume {
         name: volume.name.clone(),
@@ -52,7 +57,11 @@ pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Vo
         created_at_ms: volume.created_at,
         // Hide the source from callers who see only some pools, because it can name a VM of another pool, or a URL with
         // credentials. An export's source is the name that its VM had in the export's own pool.
-        source: if is_export || scope.sees("") { volume.source.clone() } else { String::new() },
+        source: if is_export || scope.sees("") {
+            volume.source.clone() + filling
+        } else {
+            String::new()
+        },
         pool: volume.pool.clone(),
         task: 0,
         encrypted: is_encrypted(path),
@@ -280,8 +289,19 @@ impl AdminApi {
     pub async fn grow_file(&self, disk: &v1::DiskSize, vm: Option<&Spec>) -> Result<(), Status> {
         check_size(disk.bytes).map_err(refusal)?;
         let (worker, file) = self.worker_for(&disk.path, vm).await?;
-        let request =
-            within(CALL_TIMEOUT, v1::GrowFileRequest { file: Some(file), bytes: disk.bytes });
+        let thin_copy = {
+            let state = self.controller.state();
+            let vms =
+                state.vms.values().filter(|it| vm.is_none_or(|spec| spec.name == it.spec.name));
+            vms.flat_map(|vm| state.thin_copies(vm))
+                .find(|it| it.disk == disk.path)
+                .map(|it| it.path)
+                .unwrap_or_default()
+        };
+        let request = within(
+            CALL_TIMEOUT,
+            v1::GrowFileRequest { file: Some(file), bytes: disk.bytes, thin_copy },
+        );
         let grown = worker.client.clone().grow_file(request).await;
         grown.map(drop).map_err(|status| {
             if agents::is_unknown(status.code()) {

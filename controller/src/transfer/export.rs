@@ -184,6 +184,7 @@ fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
         // Status fields, not settings.
         id: _, desired: _, state: _, reason: _, epoch: _, node: _, task: _, fence_proof: _, pending: _, guest_agent: _,
         checkpoints: _, balloon: _, addresses: _, guest: _, managed_disks: _, last_backup_ms: _,
+        filling_image: _,
         last_backup_repository: _, restoring_backup: _, failover_suspension: _, violations: _, standby: _,
     } = vm;
     let mut warnings = Vec::new();

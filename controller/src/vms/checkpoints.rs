@@ -8,7 +8,7 @@ use bellwether_proto::v1;
 use bellwether_types::vm::Spec;
 use tonic::Status;
 
-use crate::base::commit::commit;
+use crate::base::commit::{commit, refusal};
 use crate::scope::handler::AdminApi;
 
 impl AdminApi {
@@ -43,7 +43,7 @@ impl AdminApi {
         request: v1::CheckpointRequest,
         by: String,
     ) -> Result<v1::VmReply, Status> {
-        let v1::CheckpointRequest { vm, name, node, .. } = request;
+        let v1::CheckpointRequest { vm, name, node, thin, .. } = request;
         if name.is_empty() && kind != TaskKind::Checkpoint {
             return Err(Status::invalid_argument("the checkpoint name is missing"));
         }
@@ -59,7 +59,13 @@ impl AdminApi {
             None => None,
         };
         let request = TaskRequest { vm: vm.id, kind, node, by };
-        let change = Change::BeginCheckpoint { request, name };
+        let is_thin = kind == TaskKind::Checkpoint
+            && self.controller.state().takes_thin(&vm, thin).map_err(refusal)?;
+        let change = if is_thin {
+            Change::BeginThinCheckpoint { request, name }
+        } else {
+            Change::BeginCheckpoint { request, name }
+        };
         let task = match commit(&self.controller, change).await? {
             Outcome::Task(task) => task.0,
             _ => 0,

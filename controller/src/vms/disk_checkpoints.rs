@@ -2,7 +2,7 @@
 //!
 //! A revert first copies each of the checkpoint's disks to `DISK.revert`, so that the VM's disks are unchanged if the
 //! storage fills up. Then a commit keeps the VM from starting, the copies are renamed over the disks, and a second
-//! commit ends the revert.
+//! commit ends the revert. A thin copy is verified before the first commit, and written into the disk after it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +14,11 @@ use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::vm::profile::{DiskCheckpoint, ProfileChange};
 use bellwether_proto::v1;
+use bellwether_proto::v1::thin_copy_request::Verb;
 use bellwether_types::Epoch;
 use bellwether_types::encryption::KeyId;
+use bellwether_types::thin::{directory, is_thin};
+use bellwether_types::vm::DiskBus;
 use prost::Message;
 use tonic::Status;
 
@@ -25,6 +28,7 @@ use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, Keying, NewVolumes, copying, follow_copy};
+use crate::storage::thin;
 use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
 pub const DISK_CHECKPOINT: Job = job!(DiskCheckpoint, AdminApi::copy_to_checkpoint);
@@ -61,6 +65,8 @@ impl AdminApi {
         let name = request.name.clone();
         let epoch = Epoch(task.once("epoch", vm.epoch.0).await?);
         self.controller.state().check_disk_checkpoint(&vm, &name, epoch).map_err(refusal)?;
+        let is_thin = self.controller.state().takes_thin(&vm, request.thin).map_err(refusal)?;
+        request.thin = Some(is_thin);
         if !task.is_resumed {
             let copies = Amounts::disk(self.controller.state().writable_bytes(&vm));
             self.controller.state().check_quota(&vm.profile.pool, copies).map_err(refusal)?;
@@ -70,7 +76,7 @@ impl AdminApi {
         task.begin(begin).await?;
         let mut new = NewVolumes::of_task(task);
         let taken = async {
-            let copies = self.copy_disks(&mut new, &vm).await?;
+            let copies = self.copy_disks(&mut new, &vm, task, is_thin).await?;
             let checkpoint =
                 DiskCheckpoint { name, at: 0, by: task.by.clone(), copies, ..Default::default() };
             let change = ProfileChange::AddCheckpoint {
@@ -88,21 +94,41 @@ impl AdminApi {
         &self,
         new: &mut NewVolumes,
         vm: &Vm,
+        task: &Task,
+        is_thin: bool,
     ) -> Result<BTreeMap<String, String>, Status> {
         let mut copies = BTreeMap::new();
-        for disk in vm.spec.disks.iter().filter(|disk| !disk.read_only) {
+        for (index, disk) in vm.spec.disks.iter().enumerate().filter(|it| !it.1.read_only) {
             let path = disk.path.display().to_string();
             if disk.path.starts_with("/dev") {
                 return Err(Status::failed_precondition(format!(
                     "{path} is a block device, which only a checkpoint of the running VM can revert; start the VM"
                 )));
             }
-            let storage = self.controller.state().storage_of(&disk.path).to_owned();
+            // The NVRAM is small, and its copy must outlast a replacement of that disk.
+            let is_thin = is_thin && disk.options.bus != DiskBus::Nvram;
+            let storage = if is_thin {
+                String::new()
+            } else {
+                self.controller.state().storage_of(&disk.path).to_owned()
+            };
             let volume = new_volumes::volume(VolumeKind::Snapshot, &vm.spec.name, &storage, "");
             let bytes = self.controller.state().volume_at(&disk.path).map_or(0, |it| it.bytes);
-            let volume = (new_volumes::for_vm(volume, vm, bytes), Keying::Same(KeyId::of(&path)));
-            let target = new.add_with(&path, volume, Some(&vm.spec)).await?;
-            let copy = new.fill(target, (&path, 0), &copying(&self.controller, &path)).await?;
+            let (volume, key) = (new_volumes::for_vm(volume, vm, bytes), KeyId::of(&path));
+            let copy = if is_thin {
+                let name = bellwether_types::thin::name(format!("s{}", task.suffix()), index, key);
+                let file = directory("".as_ref(), vm.id).join(name).display().to_string();
+                let copy = new.add_at(&path, volume, Some(&vm.spec), |_| Ok(file)).await?.file.path;
+                let bytes =
+                    thin::change(&self.controller, Some(task), vm, Verb::Take, (&path, &copy))
+                        .await?;
+                new.finished.insert(copy.clone(), bytes);
+                copy
+            } else {
+                let target =
+                    new.add_with(&path, (volume, Keying::Same(key)), Some(&vm.spec)).await?;
+                new.fill(target, (&path, 0), &copying(&self.controller, &path)).await?
+            };
             copies.insert(path, copy);
         }
         Ok(copies)
@@ -175,7 +201,7 @@ async fn replace_disks(
         for it in staged {
             let step = format!("stage {}", it.source);
             if task.recall::<()>(&step).is_none() {
-                it.copy(task).await?;
+                it.prepare(task, vm).await?;
                 task.note(Step::new(step, &())).await?;
             }
         }
@@ -187,10 +213,14 @@ async fn replace_disks(
         if task.recall::<()>(&step).is_some() {
             continue;
         }
-        let replaced = it.replace(task).await;
+        let replaced = if it.is_in_place() {
+            it.change(task, vm, Verb::Revert).await
+        } else {
+            it.replace(task).await
+        };
         // The previous leader may have renamed the copy over the disk without recording that step. So make the copy
         // again, and retry.
-        if replaced.is_err() && task.is_resumed {
+        if replaced.is_err() && task.is_resumed && !it.is_in_place() {
             it.copy(task).await?;
             it.replace(task).await?;
         } else {
@@ -202,6 +232,29 @@ async fn replace_disks(
 }
 
 impl Staged {
+    /// A thin copy from before the disk was encrypted is full, and needs the conversion of an ordinary copy.
+    fn is_in_place(&self) -> bool {
+        is_thin(&self.source) && KeyId::of(&self.source) == KeyId::of(&self.disk)
+    }
+
+    async fn change(&self, task: &Task, vm: &Vm, verb: Verb) -> Result<(), Status> {
+        thin::change(&task.controller, Some(task), vm, verb, (&self.disk, &self.source))
+            .await
+            .map(drop)
+    }
+
+    /// Does all that leaves the disk unchanged.
+    async fn prepare(&self, task: &Task, vm: &Vm) -> Result<(), Status> {
+        if is_thin(&self.source) {
+            self.change(task, vm, Verb::Verify).await?;
+        }
+        if !self.is_in_place() {
+            thin::make_full(&task.controller, Some(task), vm, |it| it == self.disk).await?;
+            self.copy(task).await?;
+        }
+        Ok(())
+    }
+
     async fn copy(&self, task: &Task) -> Result<(), Status> {
         let resumable = task.writes_resumably().await?;
         if resumable {

@@ -230,6 +230,10 @@ impl AdminApi {
         for from in &plan.sources {
             let target =
                 self.add_target(new, plan, (from, &format!("{from} at epoch {}", epoch.0))).await?;
+            crate::storage::thin::make_full(&self.controller, Some(task), &plan.vm, |it| {
+                it == from
+            })
+            .await?;
             let step = new_volumes::copying(&self.controller, from);
             let to = new.fill(target, (from, 0), &step).await?;
             let bytes = new.finished.get(&to).copied().unwrap_or_default();

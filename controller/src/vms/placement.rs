@@ -27,6 +27,7 @@ impl AdminApi {
             return_after_drain: request.return_after_drain,
             enforce_rules: request.enforce_rules,
             balance: request.balance,
+            thin_checkpoints: request.thin_checkpoints,
             balance_threshold_percent: request.balance_threshold_percent,
             host_shutdown: request.host_shutdown.as_deref().map(host_shutdown).transpose()?,
             migrate_via: request.migrate_via.as_deref().map(via).transpose()?,
@@ -36,6 +37,9 @@ impl AdminApi {
             return Ok(None);
         }
         Policy::default().patched(patch).map_err(refusal)?;
+        if patch.thin_checkpoints.is_some() {
+            self.require_tasks()?;
+        }
         self.require_placement().map(|()| Some(patch))
     }
 
@@ -96,6 +100,7 @@ pub fn settings(state: &State) -> v1::ClusterSettings {
         balance: policy.balance,
         balance_threshold_percent: policy.balance_threshold(),
         host_shutdown: policy.host_shutdown.as_str().into(),
+        thin_checkpoints: policy.thin_checkpoints,
         migrate_via: policy.migrate_via.as_str().into(),
         migration_network: policy.migration_network.map_or(NO_NETWORK.into(), |it| it.to_string()),
         ..state.settings.into()

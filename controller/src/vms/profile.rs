@@ -82,6 +82,14 @@ impl AdminApi {
             guest.iter().flat_map(|guest| &guest.addresses).filter(|it| !addresses.contains(it));
         addresses.extend(others.cloned().collect::<Vec<_>>());
         let last_backup = vm.last_backup();
+        let origin = |is_image| {
+            profile
+                .restoring
+                .iter()
+                .filter(|it| it.is_from_image() == is_image)
+                .map(|it| it.backup.as_str())
+                .collect()
+        };
         let mut shown = v1::Vm {
             tags: profile.tags.clone(),
             description: profile.description.clone(),
@@ -99,7 +107,8 @@ impl AdminApi {
                 .collect(),
             last_backup_ms: last_backup.map_or(0, |(_, backup)| backup.at),
             last_backup_repository: last_backup.map(|(name, _)| name.clone()).unwrap_or_default(),
-            restoring_backup: profile.restoring.iter().map(|it| it.backup.as_str()).collect(),
+            restoring_backup: origin(false),
+            filling_image: origin(true),
             pool: profile.pool.clone(),
             monitor: profile.monitor.as_ref().map(monitor::message),
             cpu_weight: profile.cpu_weight,
@@ -110,6 +119,7 @@ impl AdminApi {
             ..view::vm(state, vm, report.as_ref())
         };
         shown.checkpoints.extend(profile.checkpoints.iter().map(|it| checkpoint(state, vm, it)));
+        crate::storage::thin::describe(&self.controller, state, vm, &mut shown.checkpoints);
         for disk in &vm.spec.disks {
             let path = || disk.path.display().to_string();
             match state.volume_at(&disk.path) {
@@ -144,7 +154,11 @@ fn nic_networks(vm: &Vm) -> Vec<v1::NicNetwork> {
 
 fn checkpoint(state: &State, vm: &Vm, checkpoint: &DiskCheckpoint) -> v1::Checkpoint {
     let is_reverting = vm.profile.reverting.as_ref() == Some(&checkpoint.name);
-    let copies = checkpoint.copies.values().filter_map(|copy| state.catalog.volumes.get(copy));
+    let copies = checkpoint
+        .copies
+        .values()
+        .filter(|it| !bellwether_types::thin::is_thin(it))
+        .filter_map(|copy| state.catalog.volumes.get(copy));
     v1::Checkpoint {
         name: checkpoint.name.clone(),
         state: if is_reverting { "restoring" } else { "taken" }.into(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bellwether_core::Vm;
 use bellwether_core::access::pools::Amounts;
+use bellwether_core::backup::Restoring;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::tasks::work;
@@ -158,6 +159,12 @@ impl AdminApi {
         if !task.is_resumed {
             self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
         }
+        let is_instant = {
+            let state = self.controller.state();
+            start && state.policy.thin_checkpoints && state.check_thin_support().is_ok()
+        };
+        // A resumed task may find the incomplete files of its first attempt, whatever the setting is now.
+        let is_instant = task.once("instant", is_instant).await?;
         let _name = if new_disks.iter().any(|disk| !disk.image.is_empty()) {
             let (subject, pool) =
                 (format!("creation of VM {}", vm.spec.name), vm.profile.pool.clone());
@@ -169,6 +176,7 @@ impl AdminApi {
         };
         let mut new = NewVolumes::of_task(task);
         let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes, ..Default::default() };
+        new.on_demand = is_instant.then(Default::default);
         let written = async {
             for (place, mut disk) in places.into_iter().zip(new_disks) {
                 if disk.name.is_empty() {
@@ -176,6 +184,17 @@ impl AdminApi {
                 }
                 let path = self.write_disk(&mut new, (place, &disk), Some(&vm.spec)).await?;
                 vm.spec.disks[place].path = path.into();
+            }
+            let files = new.on_demand.take().unwrap_or_default();
+            if let Some(image) = files.values().next() {
+                let backup = self
+                    .controller
+                    .state()
+                    .volume_at(image.as_ref())
+                    .map(|it| it.name.clone())
+                    .unwrap_or_default();
+                vm.profile.restoring =
+                    Some(Restoring { repository: String::new(), backup, files, error: None });
             }
             self.write_extras(&mut new, &mut vm, extras).await?;
             self.commit_provision(vm, &new, None, created(&done, start)).await

@@ -32,6 +32,28 @@ pub async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), St
     outcome.map_err(|error| Status::failed_precondition(format!("{step} failed: {error}")))
 }
 
+/// Waits while a new VM's disks are filled from their images, so that the caller can then back it up or clone it. Returns a
+/// note if they stay incomplete.
+async fn await_filled(task: &Task, vm: &str) -> Result<Option<String>, Status> {
+    until(&task.controller, |state| {
+        let filling = state.find_vm(vm).and_then(|vm| Some((vm, vm.profile.restoring.as_ref()?)));
+        let Some((vm, mark)) = filling else { return Some(None) };
+        let is_running = vm.place.runner().is_some();
+        if is_running {
+            task.progress.step(format!("the VM is running; copying image {}", mark.backup));
+        }
+        let progresses =
+            mark.error.is_none() && (is_running || vm.task.is_some() && vm.pending.is_none());
+        (!progresses).then(|| {
+            Some(format!(
+                "image {} is not fully copied; that continues only while the VM runs",
+                mark.backup
+            ))
+        })
+    })
+    .await
+}
+
 impl AdminApi {
     /// Creates a VM by running `create`, unless an earlier leader has already created it. `create` must commit the task
     /// step that [`created`] returns. If `start` is set, the VM is then started in a separate task, because a start can
@@ -52,6 +74,7 @@ impl AdminApi {
                 let text = format!("the VM was created, but not started: {}", status.message());
                 Status::new(status.code(), text)
             })?;
+            done.notes.extend(await_filled(task, &done.vm_id).await?);
         }
         Ok(done)
     }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
-use rustix::net::sockopt::set_tcp_nodelay;
+use rustix::net::sockopt;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use serde::{Deserialize, Serialize};
 
@@ -39,8 +39,8 @@ pub(crate) fn listen_here(Ports { ip, first, last }: Ports) -> io::Result<OwnedF
     };
     let bound = (first..=last).map(|port| TcpListener::bind((ip, port))).find(|it| !is_taken(it));
     let listener = bound.ok_or(Errno::ADDRINUSE)??;
-    // Accepted connections inherit this option.
-    set_tcp_nodelay(&listener, true)?;
+    // Accepted connections inherit the options.
+    set_options(&listener)?;
     listener.set_nonblocking(true)?;
     Ok(listener.into())
 }
@@ -50,11 +50,20 @@ pub(crate) fn connect_here(peer: SocketAddr) -> io::Result<OwnedFd> {
     let family = if peer.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(family, SocketType::STREAM, flags, None)?;
-    set_tcp_nodelay(&socket, true)?;
+    set_options(&socket)?;
     match rustix::net::connect(&socket, &peer) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Keepalives stop a firewall from forgetting an idle connection, and end one whose peer is gone.
+fn set_options(socket: &impl std::os::fd::AsFd) -> rustix::io::Result<()> {
+    let interval = std::time::Duration::from_secs(15);
+    sockopt::set_tcp_nodelay(socket, true)?;
+    sockopt::set_tcp_keepidle(socket, interval)?;
+    sockopt::set_tcp_keepintvl(socket, interval)?;
+    sockopt::set_socket_keepalive(socket, true)
 }
 
 #[cfg(test)]

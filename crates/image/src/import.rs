@@ -73,7 +73,7 @@ pub enum Source {
 impl Source {
     /// Opens an image of this format, a file or a device.
     pub fn open(path: &Path, format: DiskFormat) -> Result<Self, ImageError> {
-        let mut file = File::open(path)?;
+        let mut file = Self::open_file(path)?;
         if file.metadata()?.is_dir() {
             return Err(io::Error::from(ErrorKind::IsADirectory).into());
         }
@@ -83,6 +83,16 @@ impl Source {
             (given, Some(found)) => Err(ImageError::OtherFormat { given, found }),
             (DiskFormat::Raw, None) => check_complete(&file).and_then(|()| Self::raw(file)),
         }
+    }
+
+    /// Opens an image's file, unless it is a cluster's disk whose missing blocks would read as zeros.
+    pub fn open_file(path: &Path) -> io::Result<File> {
+        if path.canonicalize().is_ok_and(|it| it.with_added_extension("restoring").exists()) {
+            return Err(io::Error::other(
+                "it is still being filled from a backup or an image; let its VM run until that is done",
+            ));
+        }
+        File::open(path)
     }
 
     /// Treats a file as a raw disk, whatever its first bytes are.

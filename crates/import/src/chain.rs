@@ -44,7 +44,7 @@ impl Image {
             // Opening a pipe would wait for a writer.
             let kind = path.metadata()?.file_type();
             if kind.is_file() || kind.is_block_device() {
-                File::open(path)
+                Source::open_file(path)
             } else {
                 Err(io::Error::new(ErrorKind::InvalidInput, "not a file or block device"))
             }

@@ -94,6 +94,7 @@ impl Receiver {
             age_ms: record.newest.as_ref().map_or(0, |it| now_ms.saturating_sub(it.until_ms)),
             files: files.collect(),
             keeps_encryption: false,
+            direct: None,
         }
     }
 

@@ -22,6 +22,7 @@ const INTERNAL: &[&str] = &[
     "HostReplicas",
     "HostScreens",
     "HostStandbys",
+    "HostCheckpoints",
     "HostKeys",
     "NodeKeys",
     "VmmKeys",

@@ -80,6 +80,13 @@ pub fn grow_at_rest<T, E>(
     Ok(grown)
 }
 
+/// Ends the tracking of a disk, before the caller overwrites it in place.
+pub fn forget_at_rest(storage: &Path, disk: &Path) -> io::Result<()> {
+    let claims = storage.join("claims");
+    fs::refresh_name(claims.join("0"));
+    Files::of_disk(&claims, disk).try_for_each(|files| files.remove())
+}
+
 /// Removes the tracking files of a VM that is being deleted.
 pub fn remove_files(storage: &Path, vm: VmId) -> io::Result<()> {
     let (claim, prefix) = (claim_path(storage, vm), format!("{vm}.disk-"));

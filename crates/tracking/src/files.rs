@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open, refresh_name};
@@ -79,6 +79,28 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
 
 pub fn create_file(path: &Path) -> io::Result<File> {
     fs::open(path, Open::write().create(0o666).truncate())
+}
+
+/// Replaces a file with a new one, which the delayed writes of an earlier runner cannot reach. See
+/// [`crate::restoring::take_over`].
+pub fn replace_own(
+    path: &Path,
+    staged: &Path,
+    content: &[u8],
+    confirm: impl FnOnce() -> io::Result<()>,
+) -> io::Result<File> {
+    remove_file(staged)?;
+    let file = fs::open(staged, Open::read_write().create_new(0o666))?;
+    file.write_all_at(content, 0)?;
+    file.sync_all()?;
+    confirm()?;
+    fs::rename(staged, path)?;
+    fs::sync_parent(path)?;
+    if fs::open(path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
+        let text = format!("another runner replaced {}; start the VM again", path.display());
+        return Err(io::Error::other(text));
+    }
+    Ok(file)
 }
 
 fn frame(record: &impl Serialize) -> io::Result<Vec<u8>> {

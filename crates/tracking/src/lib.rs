@@ -1,4 +1,4 @@
-//! Changed-block tracking, and the map of a disk that is being restored (ADR 0041).
+//! Changed-block tracking, and the map of a disk that is being restored (ADR 0041). Thin checkpoints are in [`thin`].
 //!
 //! A tracked disk has two files beside its VM's claim:
 //!
@@ -18,9 +18,10 @@ mod bitmap;
 mod files;
 mod record;
 pub mod restoring;
+pub mod thin;
 mod tracker;
 
-pub use at_rest::{begin_at_rest, changes_at_rest, grow_at_rest, remove_files};
+pub use at_rest::{begin_at_rest, changes_at_rest, forget_at_rest, grow_at_rest, remove_files};
 pub use bitmap::Bitmap;
 pub use record::Doubt;
 pub use tracker::{Cut, Owner, SAVE_PERIOD, Tracker};

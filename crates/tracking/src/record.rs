@@ -85,16 +85,20 @@ pub struct Marks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    inode: u64,
-    bytes: u64,
-    modified: (i64, u32),
+    pub inode: u64,
+    pub bytes: u64,
+    pub modified: (i64, u32),
 }
 
 impl Version {
     pub fn of(file: &File) -> io::Result<Option<Self>> {
-        Ok(DiskVersion::of(file)?.map(|DiskVersion { inode, bytes, modified_s, modified_ns }| {
-            Self { inode, bytes, modified: (modified_s, modified_ns) }
-        }))
+        Ok(DiskVersion::of(file)?.map(Self::from))
+    }
+}
+
+impl From<DiskVersion> for Version {
+    fn from(DiskVersion { inode, bytes, modified_s, modified_ns }: DiskVersion) -> Self {
+        Self { inode, bytes, modified: (modified_s, modified_ns) }
     }
 }
 

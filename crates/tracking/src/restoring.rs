@@ -7,13 +7,13 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open, refresh_name};
 
 use crate::Bitmap;
-use crate::files::{create_file, remove_file};
+use crate::files::{create_file, remove_file, replace_own};
 
 /// The unit in which a disk is filled.
 pub const BLOCK_BYTES: u64 = 256 << 10;
@@ -72,18 +72,7 @@ pub fn take_over(
     }
     let (path, staged) = (map_path(disk), staged_path(disk));
     let map = fs::read(&path)?;
-    remove_file(&staged)?;
-    let file = fs::open(&staged, Open::read_write().create_new(0o666))?;
-    file.write_all_at(&map, 0)?;
-    file.sync_all()?;
-    confirm()?;
-    fs::rename(&staged, &path)?;
-    fs::sync_parent(disk)?;
-    if fs::open(&path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
-        let text = format!("another runner replaced {}; start the VM again", path.display());
-        return Err(io::Error::other(text));
-    }
-    Ok(Some(file))
+    replace_own(&path, &staged, &map, confirm).map(Some)
 }
 
 /// The temporary path at which a new map is written. The name is no longer than the map's own name, so it cannot exceed

@@ -30,7 +30,7 @@ use crate::{BLOCK_BYTES, Bitmap, Doubt};
 pub const SAVE_PERIOD: Duration = Duration::from_secs(5);
 /// The time within which a VMM is expected to save the tracking files again: twice [`SAVE_PERIOD`], plus some clock
 /// skew between the host and the storage.
-const WRITTEN_WITHIN_S: i64 = 15;
+pub(crate) const WRITTEN_WITHIN_S: i64 = 15;
 pub(crate) const REGION_BYTES: u64 = 4 << 20;
 /// The `.marks` file lists the regions of the disk that may have unsaved changes. Writing it may take about 1/N of the
 /// elapsed time, where N is this value. Above that share, each write of the file marks a larger range of the disk, so

@@ -41,6 +41,9 @@ pub const STANDBY: &str = "standby";
 /// The VMM opens encrypted disks.
 pub const LUKS: &str = "luks";
 
+/// The VMM takes thin checkpoints, and preserves their blocks.
+pub const THIN_CHECKPOINTS: &str = "thin-checkpoints";
+
 /// The capabilities of the VMM of this release.
 pub const OF_VMM: &[&str] = &[
     STATE_DISK_FILES,
@@ -54,6 +57,7 @@ pub const OF_VMM: &[&str] = &[
     MACHINE_REVISION_2,
     STANDBY,
     LUKS,
+    THIN_CHECKPOINTS,
 ];
 
 /// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
@@ -106,3 +110,5 @@ pub const HOST_COMMANDS: &str = "host-commands";
 
 /// The agent and its data movers work on encrypted disks.
 pub const DISK_KEYS: &str = "disk-keys";
+/// The agent serves `HostCheckpoints`, and fills disks from images while their guests run.
+pub const THIN_FILES: &str = "thin-files";

@@ -26,6 +26,7 @@ pub mod spec;
 pub mod standby;
 pub mod states;
 pub mod text;
+pub mod thin;
 pub mod vm;
 pub mod vmm_reason;
 pub mod watchdog;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_claim::identity::LocalId;
 use bellwether_luks::key_file;
+use bellwether_tracking::restoring;
 use bellwether_types::encryption::{KeyId, is_encrypted};
 
 use crate::disk::{require_complete, require_not_smaller};
@@ -15,11 +16,13 @@ use crate::source::Source;
 use crate::space::{require_space, writing_to};
 use crate::target::Target;
 use crate::writer::Writer;
-use crate::{Progress, Report};
+use crate::{Progress, Report, Restored};
 
 /// How much is copied between two progress reports, at each of which the copy can be cancelled.
 const CHUNK_BYTES: u64 = 8 << 20;
 const LIMITED_CHUNK_BYTES: u64 = 1 << 20;
+/// Less data is copied faster than a VM starts.
+const ON_DEMAND_BYTES_MIN: u64 = 32 << 20;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CreateOptions {
@@ -30,6 +33,8 @@ pub struct CreateOptions {
     /// Whether an interrupted copy is resumed. If set, an existing file at the path counts as the finished copy. So the
     /// path must never be used for any other contents.
     pub resumable: bool,
+    /// Whether a large source that cannot be cloned is left to be copied while the guest runs, as in an instant restore.
+    pub on_demand: bool,
 }
 
 /// Creates or replaces a file, and returns its size. With `bytes` 0, it has the size of the source.
@@ -54,16 +59,46 @@ pub fn create_with(
     }
     let Some(source) = source else { return write(target, None, options, report) };
     let (source, written) = open_source(source, target)?;
+    if options.on_demand
+        && let Some(bytes) = begin_on_demand(target, &source, options.bytes)?
+    {
+        return Ok(bytes);
+    }
     let header_bytes = target.start() - written.start();
     let bytes = if options.bytes == 0 { 0 } else { options.bytes + header_bytes };
     let bytes = write(&written, Some(source), CreateOptions { bytes, ..options }, report)?;
     Ok(bytes.saturating_sub(header_bytes))
 }
 
+/// Writes the first block, which a VMM reads before the guest runs, and the map of the others. Returns the size, or `None`
+/// if an ordinary copy is better.
+fn begin_on_demand(target: &Target, source: &Source, bytes: u64) -> Result<Option<u64>> {
+    let needed_bytes = source.needed_bytes()?;
+    let can_clone =
+        || Ok(!is_encrypted(target.path()) && Part::create(target)?.writer().reflink(source)?);
+    if needed_bytes < ON_DEMAND_BYTES_MIN
+        || is_encrypted(&source.path)
+        || writing_to(target.storage(), can_clone)?
+    {
+        return Ok(None);
+    }
+    let bytes = if bytes == 0 { source.bytes } else { bytes };
+    require_not_smaller(&source.path, source.bytes, bytes)?;
+    require_space(target.storage(), needed_bytes)?;
+    let mut missing = Vec::new();
+    source.for_each_chunk(u64::MAX, |it| {
+        missing.push(it.start.max(restoring::BLOCK_BYTES)..it.end);
+        Ok(())
+    })?;
+    let file = Restored::create(target.clone(), bytes)?;
+    file.write(0, &source.read(0..restoring::BLOCK_BYTES)?)?;
+    file.commit(&missing).map(|()| Some(bytes))
+}
+
 fn write(
     target: &Target,
     source: Option<Source>,
-    CreateOptions { bytes, bytes_per_s, resumable }: CreateOptions,
+    CreateOptions { bytes, bytes_per_s, resumable, .. }: CreateOptions,
     report: Report,
 ) -> Result<u64> {
     let total_bytes = source.as_ref().map_or(0, |source| source.bytes);

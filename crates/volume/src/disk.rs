@@ -10,6 +10,7 @@ use bellwether_broker::fs::{self, parent};
 use bellwether_claim::identity::Naming;
 use bellwether_claim::{DiskLock, DiskLockError};
 use bellwether_luks::key_file;
+use bellwether_tracking::thin::{self, ThinCopies};
 use bellwether_tracking::{grow_at_rest, restoring};
 use bellwether_types::size::describe;
 
@@ -86,8 +87,14 @@ pub(crate) fn remove_map(path: &Path) -> Result<()> {
 /// can be repeated.
 ///
 /// `default_storage` is the directory of the storage that holds the disk's changed-block tracking files. If it is
-/// `None`, those files are not updated, and the next backup compares the whole disk.
-pub fn grow(target: &Target, bytes: u64, default_storage: Option<&Path>) -> Result<()> {
+/// `None`, those files are not updated, and the next backup compares the whole disk. `thin_copy` is any
+/// thin copy of the disk.
+pub fn grow(
+    target: &Target,
+    bytes: u64,
+    default_storage: Option<&Path>,
+    thin_copy: Option<&Path>,
+) -> Result<()> {
     let path = target.path();
     let (file, _lock) = open_locked(path)?;
     require_complete(path)?;
@@ -99,10 +106,13 @@ pub fn grow(target: &Target, bytes: u64, default_storage: Option<&Path>) -> Resu
         return Ok(());
     }
     let lengthen = || {
-        fs::set_len(&file, bytes + target.start())
-            .and_then(|()| file.sync_all())
-            .context("grow", path)
+        let copies = ThinCopies::at_rest(thin_copy.and_then(Path::parent), path);
+        copies.preserve(&file, &[])?;
+        fs::set_len(&file, bytes + target.start())?;
+        file.sync_all()?;
+        copies.settle(&file)
     };
+    let lengthen = || lengthen().context("grow", path);
     writing_to(target.storage(), || match default_storage {
         Some(storage) => grow_at_rest(storage, (path, &file), lengthen),
         None => lengthen(),
@@ -124,6 +134,9 @@ pub(crate) fn require_not_smaller(path: &Path, present: u64, bytes: u64) -> Resu
 /// Removes a file and its helper files: `.part`, `.part.pos`, `.key` and `.restoring`. A missing file is no error.
 pub fn remove(target: &Target) -> Result<()> {
     let path = target.path();
+    if bellwether_types::thin::is_thin(path) {
+        return thin::remove(path).context("remove", path);
+    }
     let unlink = |path: &Path| if_found(fs::remove_file(path).context("remove", path));
     let _locked = if_found(open_locked(path))?;
     // Remove the `.part` first, so that a copy that is still running cannot recreate the file or its `.part.pos`.

@@ -21,6 +21,7 @@ mod seed;
 mod source;
 mod space;
 mod target;
+mod thin;
 mod transfer;
 mod tree;
 mod writer;
@@ -34,6 +35,7 @@ pub use seed::{SeedFiles, create_seed};
 pub use source::{Source, next_extent};
 pub use space::{Space, require_space, space};
 pub use target::{Target, checked_path, sync_parent};
+pub use thin::ThinDisk;
 pub use transfer::{FRAME_BYTES_MAX, Frame, download, download_from, upload, upload_from};
 pub use tree::{
     Attempt, MOVED_TO, begin_storage_copy, copy_storage, discard_storage_copy, finish_storage_copy,

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{LazyLock, Once};
+use std::sync::{LazyLock, OnceLock};
 
 use bellwether_statefile::{CHUNK_SIZE, ChunkEntry, ChunkPlace, GROUP_CHUNKS, PAGE_SIZE};
 
@@ -91,16 +91,16 @@ pub(crate) enum Block {
 /// Records for which 2 MiB ranges of guest memory a huge page has already been requested.
 #[derive(Debug)]
 pub(crate) struct HugePages {
-    /// One `Once` for each 2 MiB of guest memory's memfd, so that each huge page is requested only once. Empty if the
+    /// The outcome for each 2 MiB of guest memory's memfd, so that each huge page is requested only once. Empty if the
     /// host has disabled huge pages.
-    asked: Vec<Once>,
+    asked: Vec<OnceLock<bool>>,
     refusals: AtomicU32,
 }
 
 impl HugePages {
     pub(crate) fn of(ram: &GuestRam) -> Self {
         let count = if are_enabled() { ram.size() / HUGE_PAGE } else { 0 };
-        Self { asked: (0..count).map(|_| Once::new()).collect(), refusals: AtomicU32::new(0) }
+        Self { asked: (0..count).map(|_| OnceLock::new()).collect(), refusals: AtomicU32::new(0) }
     }
 
     /// Allocates a huge page for the MiB of guest memory that starts at chunk `first`, if that MiB has enough non-zero
@@ -114,22 +114,31 @@ impl HugePages {
     }
 
     /// Like `ensure_for`, but the piece is the MiB at `offset` in `region`. `pages` is the number of non-zero pages in
-    /// that MiB.
-    pub(crate) fn ensure(&self, ram: &GuestRam, (region, offset): (usize, u64), pages: u64) {
-        if pages < DENSE_PAGES || self.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX {
-            return;
-        }
+    /// that MiB. Returns whether it is in a huge page.
+    pub(crate) fn ensure(
+        &self,
+        ram: &GuestRam,
+        (region, offset): (usize, u64),
+        pages: u64,
+    ) -> bool {
         let offset = offset / HUGE_PAGE * HUGE_PAGE;
         let number = (ram.mapped()[region].file_offset + offset) / HUGE_PAGE;
-        let Some(asked) = self.asked.get(number as usize) else { return };
-        asked.call_once(|| match ram.make_huge(region, offset) {
-            Ok(()) => self.refusals.store(0, Ordering::Relaxed),
+        let Some(asked) = self.asked.get(number as usize) else { return false };
+        if pages < DENSE_PAGES || self.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX {
+            return asked.get() == Some(&true);
+        }
+        *asked.get_or_init(|| match ram.make_huge(region, offset) {
+            Ok(()) => {
+                self.refusals.store(0, Ordering::Relaxed);
+                true
+            }
             Err(error) => {
                 if self.refusals.fetch_add(1, Ordering::Relaxed) + 1 == REFUSALS_MAX {
                     tracing::info!(%error, "using small pages for the remaining guest memory");
                 }
+                false
             }
-        });
+        })
     }
 }
 

@@ -269,6 +269,16 @@ impl GuestRam {
         self.memfd.write_all_at(bytes, at).map_err(self.io_error("filling"))
     }
 
+    /// Like [`Self::copy_in`], for memory that is allocated and mapped. Writes through the memfd take its lock, so only
+    /// these can run in parallel.
+    pub(crate) fn copy_in_mapped(&self, region: usize, offset: u64, bytes: &[u8]) {
+        let region = &self.regions[region];
+        assert!(offset.saturating_add(bytes.len() as u64) <= region.guest.length);
+        let start = std::ptr::with_exposed_provenance_mut(region.host + offset as usize);
+        // SAFETY: the range is within the region, which stays mapped while `self` lives. Nothing holds a reference into it.
+        unsafe { vm_memory::VolatileSlice::new(start, bytes.len()) }.copy_from(bytes);
+    }
+
     /// Whether no page in this range of a region is allocated.
     pub(crate) fn is_hole(
         &self,

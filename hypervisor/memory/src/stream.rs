@@ -10,24 +10,27 @@
 //! The pages that are set in `zero` have become zero since an earlier batch. A later batch overwrites an earlier one.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
-use std::sync::Arc;
+use std::io::{self, BufRead};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use bellwether_statefile::{
-    AlignedBuf, CHUNK_SIZE, GROUP_CHUNKS, PAGE_SIZE, SEGMENT_PAGES_MAX, chunk,
-};
+use bellwether_statefile::{AlignedBuf, CHUNK_SIZE, GROUP_CHUNKS, PAGE_SIZE, chunk};
 
 use crate::dirty::PageSet;
-use crate::huge::HugePages;
+use crate::huge::{HUGE_PAGE, HugePages};
 use crate::precopy::{Copier, PreCopyError, RoundStats};
 use crate::ram::{Content, GuestRam, RamError};
 use crate::rate_limit::StopSignal;
+use crate::workers::{self, Caller};
 
 const PAGE: usize = PAGE_SIZE as usize;
 const WORDS: usize = GROUP_CHUNKS as usize;
 const BATCH_BYTES: u64 = GROUP_CHUNKS * CHUNK_SIZE;
 const HEAD_BYTES: usize = 16 + 2 * 8 * WORDS;
+
+/// The pages of a later round that a stream takes at a time. A smaller round needs no further thread.
+const PART_PAGES: usize = 512;
 
 type Words = [u64; WORDS];
 
@@ -92,42 +95,47 @@ pub struct BatchSender<S> {
     buffer: AlignedBuf,
 }
 
-impl<S: BatchSink> BatchSender<S> {
+impl<S: BatchSink + Send> BatchSender<S> {
     pub fn new(sink: S) -> Self {
         Self { sink, buffer: AlignedBuf::for_bulk(BATCH_BYTES as usize) }
     }
 
-    /// Sends all memory to a destination whose memory is zero.
-    pub fn round_zero(&mut self, copier: &Copier<'_>) -> Result<RoundStats, PreCopyError> {
+    /// Sends all memory to a destination whose memory is zero. Each huge page goes through one stream.
+    pub fn round_zero(
+        streams: &mut [Self],
+        copier: &Copier<'_>,
+    ) -> Result<RoundStats, PreCopyError> {
         copier.begin_round_zero()?;
-        let mut stats = RoundStats::default();
-        for (region, place) in copier.ram.mapped().iter().enumerate() {
-            for offset in (0..place.guest.length).step_by(BATCH_BYTES as usize) {
-                if copier.stop.is_set() {
-                    return Ok(stats);
-                }
-                let length = BATCH_BYTES.min(place.guest.length - offset);
-                let Some(in_use) = copier.reset_dirty_log(region, offset, length)? else {
+        let regions = copier.ram.mapped().iter().map(|it| it.guest.length).enumerate();
+        let parts = Vec::from_iter(regions.flat_map(|(region, end)| {
+            (0..end)
+                .step_by(HUGE_PAGE as usize)
+                .map(move |at| (region, at..end.min(at + HUGE_PAGE)))
+        }));
+        let sent = Self::share(streams, copier, &parts, |this, (region, range), tally| {
+            for offset in range.clone().step_by(BATCH_BYTES as usize) {
+                let length = BATCH_BYTES.min(range.end - offset);
+                let Some(in_use) = copier.reset_dirty_log(*region, offset, length)? else {
                     continue;
                 };
                 let mut pages = all_pages(length);
                 pages.iter_mut().zip(in_use).for_each(|(word, in_use)| *word &= in_use);
-                self.send(copier, (region, offset), pages, true, &mut stats)?;
+                this.send(copier, (*region, offset), pages, true, tally)?;
             }
-        }
-        Ok(RoundStats { is_whole: true, ..stats })
+            Ok(())
+        });
+        sent.map(|(stats, _)| stats)
     }
 
     /// Sends the pages of `set`, and removes the sent ones from `set`.
     pub fn round(
-        &mut self,
+        streams: &mut [Self],
         copier: &Copier<'_>,
         set: &mut PageSet,
     ) -> Result<RoundStats, PreCopyError> {
         let pages: Vec<u64> = set.pages().collect();
-        let (mut stats, mut done) = (RoundStats::default(), 0);
-        for part in pages.chunks(SEGMENT_PAGES_MAX).take_while(|_| !copier.stop.is_set()) {
-            done += part.len();
+        let parts = Vec::from_iter(pages.chunks(PART_PAGES));
+        let (stats, done) = Self::share(streams, copier, &parts, |this, part, tally| {
             let part = PageSet::of(copier.ram, part);
             if let Some(log) = copier.log {
                 part.clear_in(log, &StopSignal::default()).map_err(PreCopyError::Log)?;
@@ -137,12 +145,40 @@ impl<S: BatchSink> BatchSender<S> {
                 let offset = (number / WORDS) as u64 * BATCH_BYTES;
                 batches.entry((region, offset)).or_default()[number % WORDS] = word;
             }
-            for (place, pages) in batches {
-                self.send(copier, place, pages, false, &mut stats)?;
+            batches
+                .into_iter()
+                .try_for_each(|(place, pages)| this.send(copier, place, pages, false, tally))
+        })?;
+        *set = PageSet::of(copier.ram, &parts[done..].concat());
+        Ok(stats)
+    }
+
+    /// Has a thread for each stream take the parts in order. Also returns how many were sent before a stop.
+    fn share<T: Sync>(
+        streams: &mut [Self],
+        copier: &Copier<'_>,
+        parts: &[T],
+        send: impl Fn(&mut Self, &T, &Tally) -> Result<(), PreCopyError> + Sync,
+    ) -> Result<(RoundStats, usize), PreCopyError> {
+        let threads = parts.len().clamp(1, streams.len());
+        let tally = Tally::default();
+        let (free, next) = (Mutex::new(streams.iter_mut()), AtomicUsize::new(0));
+        workers::run("send", threads, Caller::Works, || {
+            let Some(this) = free.lock().unwrap_or_else(PoisonError::into_inner).next() else {
+                return Ok(());
+            };
+            while !copier.stop.is_set()
+                && let Some(part) = parts.get(next.fetch_add(1, Ordering::Relaxed))
+            {
+                send(this, part, &tally)
+                    .inspect_err(|_| next.store(parts.len(), Ordering::Relaxed))?;
             }
-        }
-        *set = PageSet::of(copier.ram, &pages[done..]);
-        Ok(RoundStats { is_whole: done == pages.len(), ..stats })
+            Ok::<_, PreCopyError>(())
+        })?;
+        let done = next.into_inner().min(parts.len());
+        let (stats, ..) = tally.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let stats = RoundStats { is_whole: done == parts.len(), ..stats };
+        Ok((stats, done))
     }
 
     fn send(
@@ -151,9 +187,10 @@ impl<S: BatchSink> BatchSender<S> {
         (region, offset): (usize, u64),
         pages: Words,
         is_first: bool,
-        stats: &mut RoundStats,
+        tally: &Tally,
     ) -> Result<(), PreCopyError> {
-        let (begun, buffer) = (Instant::now(), self.buffer.as_mut_slice());
+        tally.count(1, 0);
+        let buffer = self.buffer.as_mut_slice();
         let (mut head, mut kept) = (Head { region, offset, ..Head::default() }, 0);
         for (start, length) in runs(pages) {
             let read_to = kept;
@@ -176,11 +213,24 @@ impl<S: BatchSink> BatchSender<S> {
         if sent > 0 {
             self.sink.send_batch(&head.encode(), &buffer[..kept]).map_err(PreCopyError::Send)?;
         }
-        stats.pages += sent;
-        stats.bytes += sent * PAGE_SIZE;
-        stats.busy += begun.elapsed();
+        tally.count(-1, sent);
         (copier.pace)(sent * PAGE_SIZE);
         Ok(())
+    }
+}
+
+/// A round's figures, how many streams are sending, and since when. Time is busy while any stream sends.
+#[derive(Default)]
+struct Tally(Mutex<(RoundStats, i32, Option<Instant>)>);
+
+impl Tally {
+    fn count(&self, streams: i32, pages: u64) {
+        let (stats, sending, since) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        stats.pages += pages;
+        stats.bytes += pages * PAGE_SIZE;
+        stats.busy += since.map(|at| at.elapsed()).unwrap_or_default();
+        *sending += streams;
+        *since = (*sending > 0).then(Instant::now);
     }
 }
 
@@ -202,7 +252,6 @@ pub enum BatchError {
 pub struct BatchReceiver {
     ram: Arc<GuestRam>,
     huge: HugePages,
-    buffer: AlignedBuf,
 }
 
 impl BatchReceiver {
@@ -210,28 +259,37 @@ impl BatchReceiver {
         if !ram.begin_loading() {
             return Err(BatchError::NotFresh);
         }
-        let (huge, buffer) = (HugePages::of(&ram), AlignedBuf::for_bulk(CHUNK_SIZE as usize));
-        Ok(Self { ram, huge, buffer })
+        Ok(Self { huge: HugePages::of(&ram), ram })
     }
 
     /// Reads one batch into memory, and returns the size of its page data.
-    pub fn receive(&mut self, from: &mut impl Read) -> Result<u64, BatchError> {
+    pub fn receive(&self, from: &mut impl BufRead) -> Result<u64, BatchError> {
         let mut bytes = [0; HEAD_BYTES];
         from.read_exact(&mut bytes)?;
         let Head { region, offset, data, zero } =
             Head::decode(&bytes, &self.ram).ok_or(BatchError::Outside)?;
-        self.huge.ensure(&self.ram, (region, offset), count(data) as u64);
+        let is_huge = self.huge.ensure(&self.ram, (region, offset), count(data) as u64);
         for (start, length) in runs(data) {
-            let pages = &mut self.buffer.as_mut_slice()[..length];
-            from.read_exact(pages)?;
-            self.ram.copy_in(region, offset + start, pages)?;
+            let mut done = 0;
+            while done < length {
+                let (arrived, at) = (from.fill_buf()?, offset + start + done as u64);
+                let part = &arrived[..arrived.len().min(length - done)];
+                let bytes = part.len();
+                if bytes == 0 {
+                    return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+                } else if is_huge {
+                    self.ram.copy_in_mapped(region, at, part);
+                } else {
+                    self.ram.copy_in(region, at, part)?;
+                }
+                from.consume(bytes);
+                done += bytes;
+            }
         }
         // Write zeros over pages that have become zero, because punching a hole would split their huge page.
         for (start, length) in runs(zero) {
             if !self.ram.is_hole(region, offset + start, length as u64)? {
-                let zeros = &mut self.buffer.as_mut_slice()[..length];
-                zeros.fill(0);
-                self.ram.copy_in(region, offset + start, zeros)?;
+                self.ram.copy_in(region, offset + start, &vec![0; length])?;
             }
         }
         Ok((count(data) * PAGE) as u64)
@@ -257,7 +315,7 @@ mod tests {
     use crate::precopy::Buffers;
 
     /// Neither region's size is a multiple of the batch or chunk size.
-    const PAGES: [u64; 2] = [300, 70];
+    const PAGES: [u64; 2] = [1300, 70];
 
     impl BatchSink for Vec<u8> {
         fn send_batch(&mut self, head: &[u8], pages: &[u8]) -> io::Result<()> {
@@ -289,25 +347,27 @@ mod tests {
 
         #[test]
         fn received_memory_equals_the_source_memory(
-            rounds in prop::collection::vec(prop::collection::vec((0..370u64, 0..3u8), 0..400), 1..4),
+            rounds in prop::collection::vec(prop::collection::vec((0..1370u64, 0..3u8), 0..3000), 1..4),
         ) {
             let (source, destination) = (ram(), ram());
             let (buffers, stop) = (Buffers::default(), StopSignal::default());
             let copier = Copier::of_still(&source, &buffers, &stop);
-            let mut sender = BatchSender::new(Vec::new());
+            let mut streams = [(); 4].map(|()| BatchSender::new(Vec::new()));
+            let receiver = BatchReceiver::new(Arc::clone(&destination)).unwrap();
             for (number, writes) in rounds.iter().enumerate() {
                 writes.iter().for_each(|(page, byte)| fill(&source, *page, *byte));
                 let pages: Vec<u64> = writes.iter().map(|write| write.0).collect();
                 let stats = match number {
-                    0 => sender.round_zero(&copier),
-                    _ => sender.round(&copier, &mut PageSet::of(&source, &pages)),
+                    0 => BatchSender::round_zero(&mut streams, &copier),
+                    _ => BatchSender::round(&mut streams, &copier, &mut PageSet::of(&source, &pages)),
                 };
                 prop_assert!(stats.unwrap().is_whole);
-            }
-            let mut receiver = BatchReceiver::new(Arc::clone(&destination)).unwrap();
-            let mut stream = sender.sink.as_slice();
-            while !stream.is_empty() {
-                receiver.receive(&mut stream).unwrap();
+                for sent in streams.iter_mut().rev().map(|it| std::mem::take(&mut it.sink)) {
+                    let mut stream = sent.as_slice();
+                    while !stream.is_empty() {
+                        receiver.receive(&mut stream).unwrap();
+                    }
+                }
             }
             prop_assert!(contents(&source) == contents(&destination));
         }
@@ -315,7 +375,7 @@ mod tests {
 
     #[test]
     fn pages_outside_of_the_memory_are_refused() {
-        let mut receiver = BatchReceiver::new(ram()).unwrap();
+        let receiver = BatchReceiver::new(ram()).unwrap();
         let last = Head { region: 1, zero: [0, 1 << 5, 0, 0], ..Head::default() };
         receiver.receive(&mut last.encode().as_slice()).unwrap();
         for head in [

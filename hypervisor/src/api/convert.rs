@@ -180,11 +180,11 @@ pub fn to_plugged(plugged: Plugged) -> v1::PlugReply {
 }
 
 pub fn to_checkpoint(request: v1::TakeCheckpointRequest) -> Result<CheckpointOptions, Status> {
-    let v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s } = request;
+    let v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s, thin } = request;
     let missing = || Status::invalid_argument("the field `directory` is missing");
     let directory = path(directory).ok_or_else(missing)?;
     let rate_bytes_per_s = (rate_bytes_per_s > 0).then_some(rate_bytes_per_s);
-    Ok(CheckpointOptions { directory, generation, rate_bytes_per_s })
+    Ok(CheckpointOptions { directory, generation, rate_bytes_per_s, is_thin: thin })
 }
 
 pub fn to_taken(taken: &Taken) -> v1::CheckpointReply {

@@ -154,7 +154,10 @@ impl Vmm for Service {
         request: Request<ReceiveRequest>,
     ) -> Result<Response<ReceiveReply>, Status> {
         let ports = pre_copy::to_ports(request.get_ref())?;
-        let (port, ticket) = self.handle.call(move |driver| driver.receive(ports)).await?;
+        let (port, ticket) = self
+            .handle
+            .call(move |driver| driver.receive(ports, request.get_ref().streams))
+            .await?;
         Ok(Response::new(ReceiveReply { port: port.into(), ticket: ticket.encode()? }))
     }
 

@@ -6,6 +6,8 @@
 //! <directory>/disk-<slot>.<key>.luks            the same for an encrypted disk
 //! ```
 //!
+//! The copies of a thin checkpoint are in another directory, and stay incomplete ([`bellwether_tracking::thin`]).
+//!
 //! | | the driver | a background thread |
 //! |---|---|---|
 //! | take | pauses the guest, saves it, resumes it | copies the disks as of that instant ([`RunningCheckpoint`]) |
@@ -37,4 +39,20 @@ fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
 /// The path of the checkpoint's copy of a disk.
 fn disk_path(directory: &Path, disk: &Disk) -> PathBuf {
     directory.join(checkpoint_name(disk.index(), disk.codec().key_id()))
+}
+
+/// Where a thin checkpoint has its copies.
+pub struct ThinPlace {
+    pub directory: PathBuf,
+    pub task: u64,
+}
+
+impl ThinPlace {
+    fn path(&self, disk: &Disk) -> PathBuf {
+        self.directory.join(bellwether_types::thin::name(
+            self.task,
+            disk.index(),
+            disk.codec().key_id(),
+        ))
+    }
 }

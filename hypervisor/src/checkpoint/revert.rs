@@ -6,18 +6,21 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::DiskVersion;
 use bellwether_luks::Codec;
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Doubt;
+use bellwether_tracking::thin::{self, Invalid, ThinCopy};
 use bellwether_types::encryption::checkpoint_name;
 use rustix::fs::FallocateFlags;
 
 use super::background::{BackgroundCopy, Copied, Pace};
-use super::{about, disk_path};
-use crate::devices::block::{Disk, DiskError, data_from, is_zero};
+use super::{ThinPlace, about, disk_path};
+use crate::devices::block::{Disk, DiskError, Locked, data_from, is_zero};
 use crate::machine::Machine;
 
 /// The amount that is read, compared and written at a time.
@@ -28,6 +31,7 @@ pub struct RunningRevert {
     /// The checkpoint's state file.
     from: PathBuf,
     copy: BackgroundCopy<()>,
+    has_written: Arc<AtomicBool>,
 }
 
 impl RunningRevert {
@@ -36,13 +40,24 @@ impl RunningRevert {
     ///
     /// If this returns an error, no disk was written. [`ErrorKind::InvalidInput`] means that the disks cannot be
     /// reverted on any host.
-    pub fn start(machine: &Machine, from: &Path, to: &Path) -> io::Result<Self> {
+    pub fn start(
+        machine: &Machine,
+        from: &Path,
+        to: &Path,
+        thin: Option<PathBuf>,
+    ) -> io::Result<Self> {
         let directory = from.parent().unwrap_or(Path::new("/"));
         let disks = machine.writable_disks();
+        let task = directory.extension().and_then(|it| it.to_str()?.parse().ok());
+        let thin = thin.zip(task).map(|(directory, task)| ThinPlace { directory, task });
+        let (thin, kept) = count_copies(directory, thin)?;
         let mut files = Vec::with_capacity(disks.len());
         for unit in &disks {
             let disk = unit.device.disk();
-            let file = DiskCopy::open(directory, disk)?;
+            let file = match &thin {
+                Some(place) => DiskCopy::open_thin(place, disk).map_err(explained)?,
+                None => DiskCopy::open(directory, disk)?,
+            };
             // Check the sizes before any disk is written. Otherwise a block device that is too small would leave the VM
             // half reverted.
             if disk.is_device() {
@@ -50,11 +65,19 @@ impl RunningRevert {
             }
             files.push(file);
         }
-        check_number(directory, disks.len())?;
+        check_number(kept, disks.len())?;
         let of_bytes =
             files.iter().filter_map(|it| Some(it.file.metadata().ok()?.blocks() * 512)).sum();
         let (state_file, known_as) = (from.to_owned(), to.to_owned());
+        let has_written = Arc::<AtomicBool>::default();
+        let writes = Arc::clone(&has_written);
         let copy = BackgroundCopy::start(of_bytes, None, move |pace| {
+            for (unit, file) in disks.iter().zip(&files) {
+                let (Some(copy), disk) = (&file.thin, unit.device.disk()) else { continue };
+                copy.verify(&|_| pace.advance(0)).map_err(explained)?;
+                disk.thin().check_room(&Locked::confirmed(disk), copy)?;
+            }
+            writes.store(true, Ordering::SeqCst);
             for (unit, file) in disks.iter().zip(&files) {
                 let disk = unit.device.disk();
                 disk.tracker().forget(Doubt::Reverted);
@@ -67,7 +90,12 @@ impl RunningRevert {
             }
             link(&state_file, &known_as)
         })?;
-        Ok(Self { from: from.to_owned(), copy })
+        Ok(Self { from: from.to_owned(), copy, has_written })
+    }
+
+    /// Whether a disk may have changed.
+    pub fn has_written(&self) -> bool {
+        self.has_written.load(Ordering::SeqCst)
     }
 
     pub fn is_from(&self, path: &Path) -> bool {
@@ -83,13 +111,28 @@ impl RunningRevert {
 struct DiskCopy {
     file: File,
     codec: Codec,
+    thin: Option<ThinCopy>,
+}
+
+fn explained(error: io::Error) -> io::Error {
+    Invalid::of(&error).map_or(error, |why| io::Error::new(ErrorKind::InvalidInput, why.refusal()))
 }
 
 impl DiskCopy {
+    fn open_thin(place: &ThinPlace, disk: &Disk) -> io::Result<Self> {
+        let path = thin::find(&place.path(disk))?;
+        let thin = Some(ThinCopy::open(&path, disk.path(), disk.file())?);
+        Ok(Self { thin, file: fs::open(&path, Open::read())?, codec: Codec::of(&path)? })
+    }
+
     fn open(directory: &Path, disk: &Disk) -> io::Result<Self> {
         let open = |path: &Path| {
             let file = fs::open(path, Open::read()).map_err(about(path))?;
-            io::Result::Ok(Self { codec: Codec::open(path, &file).map_err(about(path))?, file })
+            io::Result::Ok(Self {
+                codec: Codec::open(path, &file).map_err(about(path))?,
+                file,
+                thin: None,
+            })
         };
         match open(&disk_path(directory, disk)) {
             // The disk may have been encrypted since the checkpoint was taken.
@@ -101,10 +144,22 @@ impl DiskCopy {
     }
 }
 
-/// Checks that the checkpoint has as many writable disks as the VM, so that the reverted guest is not missing a disk.
-fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
+/// Counts the checkpoint's copies of disks, and returns their place if they are thin.
+fn count_copies(
+    directory: &Path,
+    thin: Option<ThinPlace>,
+) -> io::Result<(Option<ThinPlace>, usize)> {
     let is_disk = |entry: &fs::Entry| entry.name.to_string_lossy().starts_with("disk-");
-    let kept = fs::read_dir(directory)?.into_iter().filter(is_disk).count();
+    let full = fs::read_dir(directory)?.into_iter().filter(is_disk).count();
+    let Some(place) = thin.filter(|_| full == 0) else { return Ok((None, full)) };
+    let task = |path: &PathBuf| bellwether_types::thin::task_of(path.file_name()?.to_str()?);
+    let count =
+        thin::list(&place.directory)?.iter().filter(|it| task(it) == Some(place.task)).count();
+    Ok(((count > 0).then_some(place), count))
+}
+
+/// Checks that the checkpoint has as many writable disks as the VM, so that the reverted guest is not missing a disk.
+fn check_number(kept: usize, disks: usize) -> io::Result<()> {
     if kept == disks {
         Ok(())
     } else {
@@ -126,14 +181,31 @@ fn set_length(disk: &Disk, then: &DiskCopy) -> io::Result<u64> {
 }
 
 fn revert_disk(disk: &Disk, copy: &DiskCopy, pace: &Pace) -> io::Result<()> {
+    let (locked, has_same_key) =
+        (Locked::confirmed(disk), copy.codec.key_id() == disk.codec().key_id());
+    // A thin copy with another key is full, because only a disk move encrypts a disk.
+    if let Some(thin) = copy.thin.as_ref().filter(|_| has_same_key) {
+        disk.thin().revert(&locked, thin, &|bytes| pace.advance(bytes))?;
+        return disk.measure().map_err(io::Error::other);
+    }
+    preserve(disk, copy.file.metadata()?.len().saturating_sub(copy.codec.start())..u64::MAX, pace)?;
     let bytes = set_length(disk, copy)?;
     // Clone the file (reflink) if the file system supports that.
-    if copy.codec.key_id() != disk.codec().key_id()
+    if !has_same_key
+        || disk.thin().load(&locked)?
         || fs::clone_file(&copy.file, disk.file()).is_err()
     {
         copy_back(disk, copy, bytes, pace)?;
     }
-    Ok(disk.sync_version()?)
+    disk.sync_version()?;
+    disk.thin().settle(&locked)
+}
+
+/// Gives the disk's thin checkpoints the blocks that are about to change.
+fn preserve(disk: &Disk, range: std::ops::Range<u64>, pace: &Pace) -> io::Result<()> {
+    disk.thin().preserve_all(&Locked::confirmed(disk), &[disk.codec().to_file(&range)], &|_| {
+        pace.advance(0)
+    })
 }
 
 /// Copies the parts that differ. Ranges that are holes in both files are skipped.
@@ -148,9 +220,7 @@ fn copy_back(disk: &Disk, copy: &DiskCopy, bytes: u64, pace: &Pace) -> io::Resul
     };
     let mut offset = 0;
     while let Some(data) = next(offset).filter(|data| *data < bytes) {
-        if !pace.take(PART as u64) {
-            return Err(io::Error::other("the copy was cancelled"));
-        }
+        pace.advance(PART as u64)?;
         // Direct I/O needs sector-aligned offsets.
         offset = data - data % disk.sector_bytes();
         let len = (bytes - offset).min(PART as u64) as usize;
@@ -158,6 +228,7 @@ fn copy_back(disk: &Disk, copy: &DiskCopy, bytes: u64, pace: &Pace) -> io::Resul
         copy.codec.content(&copy.file).read_exact_at(then, offset)?;
         disk.content().read_exact_at(now, offset)?;
         if then != now {
+            preserve(disk, offset..offset + len as u64, pace)?;
             write(disk, then, offset)?;
         }
         offset += len as u64;

@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use bellwether_broker::fs::{Open, may_be_cephfs, open, remove_dir, remove_file, sync_dir};
 use bellwether_statefile::SpaceReserve;
+use bellwether_tracking::thin::{self, ThinCopy};
 
 use super::background::{BackgroundCopy, Copied, Pace};
-use super::{about, disk_path};
+use super::{ThinPlace, about, disk_path};
 use crate::devices::block::{Disk, DiskError, OldContent, SECTOR_BYTES};
 use crate::machine::Machine;
 use crate::status_cache::Sealed;
@@ -22,13 +23,13 @@ fn allocated(disk: &Disk) -> u64 {
 }
 
 /// Fails, before anything is written, if the checkpoint would use the free space that is reserved for VM disks.
-pub fn check_free_space(machine: &Machine, directory: &Path) -> io::Result<()> {
+pub fn check_free_space(machine: &Machine, directory: &Path, with_disks: bool) -> io::Result<()> {
     // CephFS reports every file as fully allocated, so its disks are checked only during the copy.
     let disks: u64 = machine
         .writable_disks()
         .iter()
         .map(|unit| unit.device.disk())
-        .filter(|disk| !may_be_cephfs(disk.file()))
+        .filter(|disk| with_disks && !may_be_cephfs(disk.file()))
         .map(allocated)
         .sum();
     let absent_mib = machine.spec.possible_memory_mib() - machine.growth.size().memory_mib;
@@ -41,20 +42,34 @@ pub fn check_free_space(machine: &Machine, directory: &Path) -> io::Result<()> {
 pub struct Copies {
     directory: PathBuf,
     disks: Vec<(Arc<DiskUnit>, Arc<OldContent>)>,
+    /// Each disk takes its thin copy at the instant of the checkpoint.
+    thin: Vec<(Arc<DiskUnit>, PathBuf, Option<ThinCopy>)>,
     state_file: Option<PathBuf>,
     is_complete: bool,
 }
 
 impl Copies {
     /// Creates the empty files while the guest still runs.
-    pub fn create(machine: &Machine, directory: &Path) -> io::Result<Self> {
+    pub fn create(
+        machine: &Machine,
+        directory: &Path,
+        thin: Option<ThinPlace>,
+    ) -> io::Result<Self> {
         let directory = directory.to_owned();
-        let mut this = Self { directory, disks: vec![], state_file: None, is_complete: false };
+        let mut this =
+            Self { directory, disks: vec![], thin: vec![], state_file: None, is_complete: false };
         for unit in machine.writable_disks() {
             let disk = unit.device.disk();
             if disk.filling().is_active() {
                 let path = disk.path().to_owned();
                 return Err(io::Error::other(DiskError::Restoring { path }));
+            }
+            if let Some(path) = thin.as_ref().map(|it| it.path(disk)) {
+                disk.thin().load(&unit.device.locked())?;
+                let copy = ThinCopy::create(&path, disk.path(), disk.file())
+                    .map_err(about(disk.path()))?;
+                this.thin.push((unit, path, Some(copy)));
+                continue;
             }
             // Create exclusively, so that a delayed retry of the command cannot overwrite a complete checkpoint.
             let path = disk_path(&this.directory, disk);
@@ -67,7 +82,10 @@ impl Copies {
 
     /// Fixes the instant that the checkpoint captures: clones each disk or, if that fails, starts copy-before-write on
     /// it. The guest must be paused, with no disk request in flight.
-    pub fn begin(&self) {
+    pub fn begin(&mut self) {
+        for (unit, _, copy) in &mut self.thin {
+            copy.take().into_iter().for_each(|copy| unit.device.disk().thin().add(copy));
+        }
         for (unit, old) in &self.disks {
             let disk = unit.device.disk();
             if !old.try_clone_now(disk.file()) {
@@ -83,6 +101,10 @@ impl Copies {
             let disk = unit.device.disk();
             bytes += old.complete(disk.file(), |bytes| pace.take(bytes))?;
             disk.keep_old(None);
+        }
+        for (unit, ..) in &self.thin {
+            // The map must cover the guest's writes between its creation and the checkpoint.
+            unit.device.disk().thin().preserve(&unit.device.locked(), &[])?;
         }
         sync_dir(&self.directory)?;
         self.is_complete = true;
@@ -104,6 +126,7 @@ impl Drop for Copies {
             // Ignore errors, because whoever requested the checkpoint has to clean up an incomplete directory anyway.
             let _removed = remove_file(path);
         }
+        self.thin.iter().for_each(|(_, path, _)| drop(thin::remove(path)));
         let _removed = remove_dir(&self.directory);
     }
 }

@@ -3,7 +3,7 @@
 //! A frame is the byte 1 and a batch of pages (`bellwether_memory::BatchSender`), or the byte 2, a little-endian u32
 //! length and a [`Message`] in postcard.
 
-use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -45,6 +45,10 @@ pub(super) enum Message {
     },
     Failed(String),
     Sync(SyncHead),
+    Stream {
+        index: u8,
+        count: u8,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -126,6 +130,8 @@ pub(super) struct Link {
     socket: BufReader<Socket>,
     /// Bytes that are encrypted and not yet sent.
     queued: usize,
+    /// Whether batches were sent since the last `Mark`.
+    pub has_batches: bool,
 }
 
 impl Link {
@@ -140,7 +146,7 @@ impl Link {
         stream.set_write_timeout(Some(POLL_INTERVAL))?;
         tls.set_buffer_limit(None);
         let socket = BufReader::with_capacity(READ_BYTES, Socket { stream, stop, timeout });
-        Ok(Self { tls, socket, queued: 0 })
+        Ok(Self { tls, socket, queued: 0, has_batches: false })
     }
 
     pub(super) fn set_timeout(&mut self, timeout: Timeout) {
@@ -235,8 +241,27 @@ impl Read for Link {
     }
 }
 
+impl BufRead for Link {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while self
+            .tls
+            .reader()
+            .into_first_chunk()
+            .is_err_and(|it| it.kind() == ErrorKind::WouldBlock)
+        {
+            self.read_records()?;
+        }
+        self.tls.reader().into_first_chunk()
+    }
+
+    fn consume(&mut self, bytes: usize) {
+        self.tls.reader().consume(bytes);
+    }
+}
+
 impl BatchSink for Link {
     fn send_batch(&mut self, head: &[u8], pages: &[u8]) -> io::Result<()> {
+        self.has_batches = true;
         self.write(&[&[BATCH], head].concat())?;
         self.write(pages)
     }

@@ -3,12 +3,16 @@
 //! ```text
 //!   source                                   destination
 //!                                            listens, and makes the keys of both sides
-//!   connects with its ticket --------------> accepts one connection with that key
+//!   connects with its ticket --------------> accepts only connections with that key
 //!   Hello ---------------------------------> compares the VM and its memory regions; Done
 //!   batches of pages, Mark ----------------> puts them into memory; Done          (each round)
 //!   pauses the guest, and answers Save
 //!   the remaining pages, End --------------> Load sets the state of vCPUs and devices
 //! ```
+//!
+//! The source opens as many connections as its ticket allows. With several, each begins with `Stream`. The first carries
+//! all of the above, and the others only batches and `Mark`. A page is sent once in a round, and every stream that was
+//! used answers a `Mark` before the next round or `End`. So an old page never overtakes a newer one.
 //!
 //! Either side can send `Failed` with a reason, which ends the transfer. Nothing is stored. The reference that `Save`
 //! returns carries a token instead of naming a file. Only the VMM that has received `End` with the same token can load
@@ -20,16 +24,18 @@
 mod link;
 mod receiver;
 mod sender;
-mod tls;
 
 use std::io;
 use std::net::SocketAddr;
 
 use bellwether_broker::tcp::Ports;
 use bellwether_memory::BatchError;
+pub use bellwether_ticket::Ticket;
 pub use receiver::{Incoming, Received, Token};
 pub use sender::Outgoing;
-pub use tls::Ticket;
+
+const PROTOCOL: &[u8] = b"bellwether-migrate/1";
+const STREAMS_MAX: u8 = 16;
 
 /// The most memory in one sync. Primary and standby each keep a sync in a buffer.
 pub const SYNC_BYTES_MAX: u64 = 256 << 20;

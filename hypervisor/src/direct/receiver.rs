@@ -18,7 +18,7 @@ use rustls::{ServerConfig, ServerConnection};
 
 use super::link::{Frame, Link, Message, POLL_INTERVAL, SyncHead, Timeout, WireSection};
 use super::sender::PAUSED_STALL_MAX;
-use super::{DirectError, SYNC_BYTES_MAX, Ticket, paced};
+use super::{DirectError, PROTOCOL, STREAMS_MAX, SYNC_BYTES_MAX, Ticket, paced};
 use crate::machine::Machine;
 
 /// The time limit for a connection's TLS handshake. Other connections wait meanwhile.
@@ -54,15 +54,23 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Listens for the source of this VM. The machine's memory must be empty.
-    pub fn listen(ports: Ports, vm_id: VmId, machine: &Arc<Machine>) -> Result<Self, DirectError> {
+    /// Listens for the source of this VM. The machine's memory must be empty. 0 `streams` chooses by the host's CPUs.
+    pub fn listen(
+        ports: Ports,
+        streams: u32,
+        vm_id: VmId,
+        machine: &Arc<Machine>,
+    ) -> Result<Self, DirectError> {
         let ram = &machine.ram;
         let failed = |source| DirectError::Listen { ports, source };
-        let (ticket, config) = Ticket::issue().map_err(failed)?;
+        let usual =
+            thread::available_parallelism().map_or(2, |it| (it.get() as u32 / 2).clamp(2, 8));
+        let streams = if streams == 0 { usual } else { streams.min(STREAMS_MAX.into()) } as u8;
+        let (ticket, config) = Ticket::issue(PROTOCOL, streams).map_err(failed)?;
         let listener = tcp::listen(ports).map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let (stop, bytes) = (Arc::<StopSignal>::default(), Arc::<AtomicU64>::default());
-        let mut session = Session {
+        let session = Session {
             vm_id,
             machine: Arc::downgrade(machine),
             regions: regions(ram),
@@ -71,15 +79,30 @@ impl Incoming {
         };
         let ((result_sender, result), signal) = (sync_channel(1), Arc::clone(&stop));
         let work = move || {
-            if let Some(mut link) = accept(listener, &config, &signal) {
-                let outcome = session.run(&mut link);
+            thread::scope(|scope| {
+                let Some(mut link) = accept(&listener, &config, &signal) else { return };
+                let next = move || accept(&listener, &config, &signal);
+                let ended = Arc::<StopSignal>::default();
+                let outcome = gather(&mut link, streams, next).map_err(BatchError::from).and_then(
+                    |(hello, others)| {
+                        for mut other in others {
+                            other.set_stop(Arc::clone(&ended));
+                            let session = &session;
+                            thread::Builder::new()
+                                .name("receive".into())
+                                .spawn_scoped(scope, move || session.assist(other))?;
+                        }
+                        session.run(&mut link, &hello)
+                    },
+                );
+                ended.set();
                 let reason = outcome.as_ref().err().map(ToString::to_string);
                 let _driver_gone = result_sender.send(outcome.map_err(DirectError::from));
                 if let Some(reason) = reason {
                     tracing::warn!(reason, "the incoming migration has failed");
                     let _the_source_may_be_gone = link.send(&Message::Failed(reason));
                 }
-            }
+            });
             session.batches
         };
         let thread = thread::Builder::new().name("receive".into()).spawn(work).map_err(failed)?;
@@ -131,9 +154,28 @@ pub(super) fn regions(ram: &GuestRam) -> Vec<(u64, u64)> {
     ram.regions().iter().map(|region| (region.start, region.length)).collect()
 }
 
-/// Returns the first connection that authenticates with the ticket's key, and closes the listener.
+/// Accepts the source's other connections, and then drops `next` with its listener. Leaves the first stream in `link`, and
+/// returns its `Hello` and the other streams.
+fn gather(
+    link: &mut Link,
+    allowed: u8,
+    next: impl Fn() -> Option<Link>,
+) -> io::Result<(Frame, Vec<Link>)> {
+    let (first, mut others) = (link.next()?, Vec::new());
+    let Frame::Message(Message::Stream { count, .. }) = first else { return Ok((first, others)) };
+    for _ in 1..count.min(allowed) {
+        let mut other = next().ok_or_else(|| io::Error::other("aborted"))?;
+        if matches!(other.next()?, Frame::Message(Message::Stream { index: 0, .. })) {
+            std::mem::swap(link, &mut other);
+        }
+        others.push(other);
+    }
+    Ok((link.next()?, others))
+}
+
+/// Returns the next connection that authenticates with the ticket's key.
 fn accept(
-    listener: TcpListener,
+    listener: &TcpListener,
     config: &Arc<ServerConfig>,
     stop: &Arc<StopSignal>,
 ) -> Option<Link> {
@@ -148,7 +190,7 @@ fn accept(
     };
     let (interval, mut has_warned) = (Timespec::try_from(POLL_INTERVAL).ok()?, false);
     while !stop.is_set() {
-        let _accept_tells = poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&interval));
+        let _accept_tells = poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&interval));
         let Ok((stream, peer)) = listener.accept() else { continue };
         match authenticate(stream) {
             Ok(link) => return Some(link),
@@ -170,14 +212,37 @@ struct Session {
 }
 
 impl Session {
-    fn run(&mut self, link: &mut Link) -> Result<Received, BatchError> {
+    fn run(&self, link: &mut Link, hello: &Frame) -> Result<Received, BatchError> {
         let refused = |why: &str| Err(io::Error::other(why).into());
-        match link.next()? {
+        match hello {
             Frame::Message(Message::Hello { vm_id, regions })
-                if vm_id == self.vm_id && regions == self.regions => {}
+                if *vm_id == self.vm_id && *regions == self.regions => {}
             _ => return refused("the destination was prepared for another VM or memory size"),
         }
         link.send(&Message::Done)?;
+        match self.receive_rounds(link)? {
+            Message::End { token, sections } => {
+                self.batches.finish();
+                let sections = sections.into_iter().map(from_wire).collect();
+                Ok(Received { token: Token::Sealed(token), sections })
+            }
+            Message::Sync(first) => self.follow(link, first),
+            _ => refused("the source has sent an unexpected message"),
+        }
+    }
+
+    /// Serves one of the other streams. If it fails, the source misses a reply, and ends the transfer.
+    fn assist(&self, mut link: Link) {
+        if let Err(error) = self.receive_rounds(&mut link) {
+            if !matches!(error, BatchError::Read(_)) {
+                tracing::warn!(%error, "a migration stream has failed");
+            }
+            let _the_source_may_be_gone = link.send(&Message::Failed(error.to_string()));
+        }
+    }
+
+    /// Returns the first message that is not part of a round.
+    fn receive_rounds(&self, link: &mut Link) -> Result<Message, BatchError> {
         loop {
             match link.next()? {
                 Frame::Batch => {
@@ -185,19 +250,13 @@ impl Session {
                     self.bytes.fetch_add(self.batches.receive(link)?.max(1), Ordering::Relaxed);
                 }
                 Frame::Message(Message::Mark) => link.send(&Message::Done)?,
-                Frame::Message(Message::End { token, sections }) => {
-                    self.batches.finish();
-                    let sections = sections.into_iter().map(from_wire).collect();
-                    return Ok(Received { token: Token::Sealed(token), sections });
-                }
-                Frame::Message(Message::Sync(first)) => return self.follow(link, first),
-                Frame::Message(_) => return refused("the source has sent an unexpected message"),
+                Frame::Message(other) => return Ok(other),
             }
         }
     }
 
     /// Applies syncs until the link ends. Each is applied only when it is whole, so the memory always matches the result.
-    fn follow(&mut self, link: &mut Link, first: SyncHead) -> Result<Received, BatchError> {
+    fn follow(&self, link: &mut Link, first: SyncHead) -> Result<Received, BatchError> {
         let (token, mut staged) = (Token::Standby(first.token), Staged::default());
         staged.read(first, link)?;
         // The first acknowledgement tells the primary that this standby could take over.

@@ -44,7 +44,19 @@ impl Driver {
         let owner = Owner { claim, epoch: locks.epoch(), previous_epoch: locks.previous_epoch() };
         for unit in machine.writable_disks() {
             unit.device.disk().tracker().set_owner(owner.clone());
+            self.thin_directory()
+                .into_iter()
+                .for_each(|it| unit.device.disk().thin().set_directory(it));
         }
+    }
+
+    /// The directory of the VM's thin copies, on the storage of its claim.
+    pub(super) fn thin_directory(&self) -> Option<std::path::PathBuf> {
+        let claimant = self.claimant.as_ref()?;
+        Some(bellwether_types::thin::directory(
+            claimant.claim_path.as_ref()?.parent()?.parent()?,
+            claimant.vm_id,
+        ))
     }
 
     /// For disks under an instant restore, reloads the maps of restored blocks that the previous runner has left.
@@ -68,6 +80,7 @@ pub(super) fn keep_tracking(machine: &Arc<Machine>) -> std::io::Result<Periodic>
         for unit in machine.writable_disks() {
             let disk = unit.device.disk();
             disk.tracker().save(disk.file(), || machine.gate.owns_disks());
+            unit.device.tend_checkpoints();
         }
     })
 }
@@ -77,6 +90,7 @@ pub(super) fn keep_tracking(machine: &Arc<Machine>) -> std::io::Result<Periodic>
 pub(super) fn settle_tracking(machine: &Machine, is_stopping: bool) {
     for unit in machine.writable_disks() {
         let disk = unit.device.disk();
+        unit.device.settle_checkpoints();
         if is_stopping && disk.is_device() {
             disk.tracker().forget(Doubt::Device)
         } else {

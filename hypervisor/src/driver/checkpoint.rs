@@ -8,7 +8,9 @@ use bellwether_statefile::{Form, StateFileError};
 use bellwether_types::VmId;
 
 use super::{Driver, VmmError};
-use crate::checkpoint::{Copied, Copies, RunningCheckpoint, RunningRevert, check_free_space};
+use crate::checkpoint::{
+    Copied, Copies, RunningCheckpoint, RunningRevert, ThinPlace, check_free_space,
+};
 use crate::clock;
 use crate::gate::Hold;
 use crate::lifecycle::Verb;
@@ -23,6 +25,7 @@ pub struct CheckpointOptions {
     pub directory: PathBuf,
     pub generation: u64,
     pub rate_bytes_per_s: Option<u64>,
+    pub is_thin: bool,
 }
 
 /// The state of a checkpoint after the guest has resumed.
@@ -60,23 +63,31 @@ impl Driver {
     }
 
     fn take(&mut self, options: &CheckpointOptions) -> Result<RunningCheckpoint, VmmError> {
-        let CheckpointOptions { directory, generation, rate_bytes_per_s } = options;
+        let CheckpointOptions { directory, generation, rate_bytes_per_s, is_thin } = options;
         let machine = self.savable()?;
         let identity = self.save_identity(*generation)?;
-        let copies = Copies::create(&machine, directory).map_err(host("checkpoint"))?;
+        let no_claim =
+            || host("thin checkpoint")(io::Error::other("it needs a claim, and this VMM has none"));
+        let place = || {
+            self.thin_directory()
+                .map(|directory| ThinPlace { directory, task: *generation })
+                .ok_or_else(no_claim)
+        };
+        let mut copies = Copies::create(&machine, directory, is_thin.then(place).transpose()?)
+            .map_err(host("checkpoint"))?;
         let warm = self.take_warm(directory, identity)?;
         let (mut saved, keep_us) = match warm {
             Some(warm) => {
                 machine.sync_disks()?;
                 let ((saved, spent), keep_us) =
-                    held(&machine, &copies, || machine.save_remainder(warm))?;
+                    held(&machine, &mut copies, || machine.save_remainder(warm))?;
                 self.spent = Some(spent);
                 (saved, keep_us)
             }
             None => {
-                check_free_space(&machine, directory).map_err(host("checkpoint"))?;
+                check_free_space(&machine, directory, !is_thin).map_err(host("checkpoint"))?;
                 let writer = machine.create_state_file(directory, identity, Form::default())?;
-                held(&machine, &copies, || machine.save_into(writer))?
+                held(&machine, &mut copies, || machine.save_into(writer))?
             }
         };
         saved.times.keep_us = keep_us;
@@ -108,11 +119,17 @@ impl Driver {
             let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
             let machine = self.machine()?;
             let begun = check_file(machine, vm_id, from, hash)
-                .and_then(|()| RunningRevert::start(machine, from, to));
+                .and_then(|()| RunningRevert::start(machine, from, to, self.thin_directory()));
             self.coming_back = Some(begun.or_else(|error| self.not_begun(error))?);
         }
         let coming_back = self.coming_back.as_ref().ok_or(VmmError::NoMachine)?;
-        coming_back.copied().map_err(host("revert the disks"))
+        match coming_back.copied() {
+            Err(error) if !coming_back.has_written() => {
+                self.coming_back = None;
+                self.not_begun(error)
+            }
+            copied => copied.map_err(host("revert the disks")),
+        }
     }
 
     /// Handles a revert that failed before any disk was written. If the same error would occur on every node, the
@@ -155,7 +172,7 @@ fn check_file(
 /// microseconds of the pause that were spent on the disks.
 fn held<T>(
     machine: &Machine,
-    copies: &Copies,
+    copies: &mut Copies,
     save: impl FnOnce() -> Result<T, SaveError>,
 ) -> Result<(T, u64), SaveError> {
     machine.gate.hold(Hold::Save);

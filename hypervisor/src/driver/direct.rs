@@ -18,14 +18,19 @@ use crate::status_cache::Sealed;
 
 impl Driver {
     /// Listens for the source. Returns the port and the ticket that the source must present. Idempotent.
-    pub(crate) fn receive(&mut self, ports: Ports) -> Result<(u16, Ticket), VmmError> {
+    pub(crate) fn receive(
+        &mut self,
+        ports: Ports,
+        streams: u32,
+    ) -> Result<(u16, Ticket), VmmError> {
         self.next(Verb::LoadAhead)?;
         if let Some(incoming) = &self.incoming {
             return Ok((incoming.port, incoming.ticket.clone()));
         }
         self.discard_ahead()?;
         let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
-        let incoming = self.incoming.insert(Incoming::listen(ports, vm_id, self.machine()?)?);
+        let incoming =
+            self.incoming.insert(Incoming::listen(ports, streams, vm_id, self.machine()?)?);
         tracing::info!(ip = %ports.ip, port = incoming.port, "listening for a migration");
         Ok((incoming.port, incoming.ticket.clone()))
     }

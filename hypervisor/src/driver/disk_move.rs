@@ -250,7 +250,11 @@ fn fill(
     let target = target.map_err(|error| mirror.fail(error.to_string())).ok()?;
     // Opening the target can block on a hung storage, and the disk move may have ended meanwhile.
     if mirror.stage() == Stage::Copying {
-        Copier::new(source.disk(), &target, mirror, bytes_per_s).run(|| source.drain());
+        let copier = Copier::new(source.disk(), &target, mirror, bytes_per_s);
+        match copier.release_checkpoints(&source.locked()) {
+Ok(()) => copier.run(|| source.drain()),
+Err(error) => mirror.fail(format!("its thin checkpoints cannot be made full: {error}; delete them, or check the default storage")),
+}
     }
     let is_promised = mirror.stage() == Stage::Promised;
     is_promised.then(|| (Backend::replacement(target, spec.options.cache), lock))

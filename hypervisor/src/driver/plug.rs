@@ -52,8 +52,9 @@ impl Driver {
                 self.unprotect()?;
                 self.end_copies("the VM's devices were changed");
                 let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
+                let thin_directory = self.thin_directory();
                 let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;
-                Change { machine: &machine, locks, plugged: &mut plugged }
+                Change { machine: &machine, locks, plugged: &mut plugged, thin_directory }
                     .make(&wanted.named(vm_id));
                 self.own_disks();
             }
@@ -82,6 +83,7 @@ struct Change<'a> {
     machine: &'a Machine,
     locks: &'a mut Locks,
     plugged: &'a mut Plugged,
+    thin_directory: Option<PathBuf>,
 }
 
 impl Change<'_> {
@@ -131,6 +133,7 @@ impl Change<'_> {
         }
         self.check_listener()?;
         let disk = self.open_disk(spec)?;
+        self.thin_directory.iter().for_each(|it| disk.thin().set_directory(it.clone()));
         let unit = self.attach_disk(disk, spec)?;
         self.machine.plugs.ports.announce(unit.slot);
         tracing::info!(disk = %spec.path.display(), "disk added");
@@ -180,6 +183,7 @@ impl Change<'_> {
             self.remove(virtio, || if disk.is_read_only() { Ok(()) } else { disk.sync() });
         if !self.machine.plugs.devices().has_disk(disk.path()) {
             disk.tracker().forget(Doubt::NotTracked);
+            unit.device.settle_checkpoints();
             self.locks.release_disk(disk.path());
         }
         removed

@@ -35,7 +35,7 @@ impl Driver {
         self.take_back()?;
         self.abort_pre_copy();
         if options.with_disks {
-            let checked = check_free_space(&machine, &options.directory);
+            let checked = check_free_space(&machine, &options.directory, true);
             checked.map_err(|source| VmmError::Host { what: "checkpoint", source })?;
         } else {
             // Refuse now if a disk file was deleted or replaced. The save would refuse too, but only after all memory

@@ -62,7 +62,7 @@ pub struct Options {
 impl Options {
     /// Whether a request with the options `other` can join this running pre-copy. For a transfer over the network, only
     /// `generation` (the number of the save within its epoch) and the destination must match. That transfer cannot
-    /// restart with other options, because a destination accepts only one connection.
+    /// restart with other options, because a destination accepts only one source.
     pub fn serves(&self, other: &Self) -> bool {
         match self.destination {
             Some(_) => {

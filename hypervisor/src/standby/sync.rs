@@ -168,7 +168,7 @@ impl Syncer<'_> {
         }
         self.pages.sink.0.clear();
         self.pages.sink.0.shrink_to(KEPT_BYTES.max(bytes as usize));
-        self.pages.round(&self.copier, pages)?;
+        BatchSender::round(std::slice::from_mut(&mut self.pages), &self.copier, pages)?;
         Ok(())
     }
 }

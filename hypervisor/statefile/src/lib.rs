@@ -47,7 +47,6 @@ mod keys;
 mod layout;
 mod packed;
 mod reader;
-mod reserve;
 mod rounds;
 pub mod section;
 pub mod segment;
@@ -56,6 +55,7 @@ mod tables;
 mod tail;
 mod writer;
 
+pub use bellwether_broker::fs::SpaceReserve;
 pub use buffer::AlignedBuf;
 pub use chunk::{CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
 pub use cipher::{Encryption, FileKey, StateKey};
@@ -67,7 +67,6 @@ pub use header::{
 pub use keys::KeyService;
 pub use layout::{ChunkPlace, Layout, LayoutError, MemoryRegion, REGIONS_MAX};
 pub use reader::{ChunkFailure, Expect, Inspection, Known, StateFile};
-pub use reserve::SpaceReserve;
 pub use rounds::{Rounds, STRETCH_MAX, Segment, Stretch};
 pub use section::{Section, Sections};
 pub use segment::{PageVersion, SEGMENT_PAGES_MAX, SegmentBuffer, SegmentRef};

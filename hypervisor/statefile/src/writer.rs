@@ -23,6 +23,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bellwether_broker::fs::{self, Open};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::SpaceReserve;
 use crate::buffer::AlignedBuf;
 use crate::bytes::Encoder;
 use crate::chunk::{self, CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
@@ -35,7 +36,6 @@ use crate::header::{
 use crate::io::DirectFile;
 use crate::layout::{Layout, MemoryRegion};
 use crate::packed;
-use crate::reserve::SpaceReserve;
 use crate::section::{self, Record, SECTIONS_MAX};
 use crate::segment::{SegmentBuffer, SegmentRef};
 use crate::tables::SegmentTable;

@@ -230,7 +230,7 @@ impl Device {
     }
 
     pub fn ring(&self) {
-        self.block.queue_events()[0].write(1).unwrap();
+        self.block.queue_events().iter().for_each(|it| it.write(1).unwrap());
     }
 
     /// Closes the vCPU gate, and waits until no request is in flight.

@@ -11,12 +11,14 @@ use tokio::time::{Instant, sleep_until};
 
 use super::*;
 
-/// A TCP relay between the source and the destination. When it is stalled, both connections stay open but no data
+const STREAMS: u32 = 4;
+
+/// A TCP relay between the source and the destination. When it is stalled, all connections stay open but no data
 /// passes.
 pub(super) struct Relay {
     pub target: MigrationTarget,
     stall: oneshot::Sender<()>,
-    task: tokio::task::JoinHandle<[tokio::net::TcpStream; 2]>,
+    task: tokio::task::JoinHandle<Vec<[tokio::net::TcpStream; 2]>>,
 }
 
 impl Relay {
@@ -29,56 +31,70 @@ impl Relay {
         let address = listener.local_addr().unwrap().to_string();
         let (stall, stalled) = oneshot::channel();
         let task = tokio::spawn(async move {
-            let mut from = listener.accept().await.unwrap().0;
-            let mut to = tokio::net::TcpStream::connect(destination.address).await.unwrap();
-            let ((mut sent, mut to_source), (mut answered, to_destination)) =
-                (from.split(), to.split());
-            let relayed = async {
-                tokio::join!(
-                    copy_at(bytes_per_s, &mut sent, to_destination),
-                    copy(&mut answered, &mut to_source)
-                )
-            };
+            let (mut pairs, due) = (Vec::new(), &std::sync::Mutex::new(Instant::now()));
+            for _ in 0..STREAMS {
+                let from = listener.accept().await.unwrap().0;
+                pairs.push([
+                    from,
+                    tokio::net::TcpStream::connect(&destination.address).await.unwrap(),
+                ]);
+            }
+            let mut relays = Vec::new();
+            for [from, to] in &mut pairs {
+                let ((sent, mut to_source), (mut answered, to_destination)) =
+                    (from.split(), to.split());
+                relays.push(async move {
+                    tokio::join!(
+                        copy_at((bytes_per_s, due), sent, to_destination),
+                        copy(&mut answered, &mut to_source)
+                    )
+                });
+            }
             tokio::select! {
-                _closed = relayed => {}
+                _closed = futures::future::join_all(relays) => {}
                 _ = stalled => {}
             }
-            [from, to]
+            pairs
         });
         Self { target: MigrationTarget { address, ticket: destination.ticket }, stall, task }
     }
 
-    /// Stops forwarding data. Returns the two connections, which stay open until they are dropped.
-    pub async fn stall(self) -> [tokio::net::TcpStream; 2] {
+    /// Stops forwarding data. Returns the connections, which stay open until they are dropped.
+    pub async fn stall(self) -> Vec<[tokio::net::TcpStream; 2]> {
         self.stall.send(()).expect("the link has closed");
         self.task.await.unwrap()
     }
 }
 
 async fn copy_at(
-    bytes_per_s: u64,
+    (bytes_per_s, due): (u64, &std::sync::Mutex<Instant>),
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> std::io::Result<()> {
     /// Timers are coarse, so the relay may send in a burst to make up for at most this much lost time.
     const BURST: Duration = Duration::from_millis(10);
-    let (mut buffer, mut due) = (vec![0; 256 << 10], Instant::now());
+    let mut buffer = vec![0; 256 << 10];
     loop {
         let bytes = from.read(&mut buffer).await?;
         if bytes == 0 {
             return Ok(());
         }
         to.write_all(&buffer[..bytes]).await?;
-        due = due.max(Instant::now() - BURST)
-            + Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
-        sleep_until(due).await;
+        let until = {
+            let mut due = due.lock().unwrap();
+            *due = (*due).max(Instant::now() - BURST)
+                + Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
+            *due
+        };
+        sleep_until(until).await;
     }
 }
 
 impl Busy {
     pub(super) async fn destination(&self) -> (Vmm, MigrationTarget) {
         let mut vmm = Vmm::created(self.path(), &self.config).await;
-        let request = ReceiveRequest { ip: "127.0.0.1".into(), ..Default::default() };
+        let request =
+            ReceiveRequest { ip: "127.0.0.1".into(), streams: STREAMS, ..Default::default() };
         let reply = vmm.client.receive(request.clone()).await.unwrap().into_inner();
         assert_eq!(vmm.client.receive(request).await.unwrap().into_inner(), reply);
         (

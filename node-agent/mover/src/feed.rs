@@ -1,12 +1,12 @@
-//! Supplies a VMM with the blocks that its disks lack after an instant restore.
+//! Supplies a VMM with the blocks that its disks lack after an instant restore, or after a start from an image.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use bellwether_backup::Reader;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
+use bellwether_volume::Source;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,6 +20,8 @@ use crate::{read, vmm};
 /// The number of concurrent reads, which is enough to hide the latency of S3.
 const READS_AT_ONCE: usize = 16;
 
+/// Reads at an offset and with a length. No data stands for zeros.
+type Reader = dyn Fn(u64, u32) -> Result<Vec<u8>> + Send + Sync;
 type Readers<'a> = BTreeMap<&'a Path, Arc<Reader>>;
 
 pub fn run(
@@ -32,10 +34,30 @@ pub fn run(
     link.meter.begin(format!("restoring {}", backup.vm), 0);
     let mut readers = Readers::new();
     for (path, name) in &job.files {
-        readers.insert(Path::new(path), Arc::new(catalog.repository.reader(backup.file(name)?)?));
+        let file = catalog.repository.reader(backup.file(name)?)?;
+        readers.insert(
+            Path::new(path),
+            Arc::new(move |at, length| Ok(read::answer(&file, at, length)?.data)),
+        );
     }
     link.wait(feed(socket, &readers, link))?;
     Ok(catalog.result(&[backup], Vec::new()))
+}
+
+pub fn from_images(job: &v1::FeedJob, socket: &str, link: &Link) -> Result<v1::BackupProgress> {
+    let mut readers = Readers::new();
+    for (path, image) in &job.files {
+        let image = Source::open(image.as_ref())?;
+        let read = move |offset: u64, length: u32| {
+            // The disk may be longer than its image.
+            let mut data = vec![0; length.min(read::READ_BYTES_MAX) as usize];
+            let stored = image.bytes.saturating_sub(offset).min(data.len() as u64);
+            image.read_into(offset, &mut data[..stored as usize])?;
+            Ok(if bellwether_tracking::thin::is_zero(&data) { Vec::new() } else { data })
+        };
+        readers.insert(Path::new(path), Arc::new(read));
+    }
+    link.wait(feed(socket, &readers, link)).map(|()| <_>::default())
 }
 
 async fn feed(socket: &str, readers: &Readers<'_>, link: &Link) -> Result<()> {
@@ -57,7 +79,7 @@ async fn feed(socket: &str, readers: &Readers<'_>, link: &Link) -> Result<()> {
                 }
                 pass(at_half.take_if(|_| missing_bytes <= total_bytes / 2)).await?;
                 let (reader, blocks) = (reader_of(readers, &request.path)?, blocks.clone());
-                reads.spawn_blocking(move || supply(&reader, request, &blocks));
+                reads.spawn_blocking(move || supply(&*reader, request, &blocks));
             }
             Some(read) = reads.join_next() => {
                 read.map_err(|error| Status::internal(error.to_string()))??;
@@ -86,7 +108,7 @@ fn supply(
     v1::FillRequest { path, offset, length, .. }: v1::FillRequest,
     blocks: &mpsc::Sender<v1::FillBlock>,
 ) -> Result<()> {
-    let data = read::answer(reader, offset, length)?.data;
+    let data = reader(offset, length)?;
     // Ignore a send error. It means that the gRPC call has ended, and `feed` gets the reason from the stream of the
     // VMM's requests.
     let _ = blocks.blocking_send(v1::FillBlock { path, offset, data });

@@ -60,12 +60,15 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
                 if target.resumable { to.resumable_file(path) } else { to.file(path, Write) }
             }
         }
-        Kind::Feed(_) => {
+        Kind::Feed(feed) => {
+            let images = feed.files.values().filter(|_| job.location.is_none());
+            images.for_each(|path| to.file(path, Read));
             to.add(repository, Reach::Tree, Read);
             to.vmm(&job.vmm_socket, &[]);
         }
         Kind::Mirror(mirror) => to.state_files(&mirror.storage, &mirror.vm_id, Read),
         Kind::Send(send) => {
+            to.0.peer = send.direct.as_ref().and_then(|it| it.address.parse().ok());
             let replica = send.replica.clone().unwrap_or_default();
             // The sender needs write access, because it deletes the journal that is left from when this site held the
             // replica.
@@ -130,7 +133,8 @@ impl Builder<'_> {
             Kind::Points(v1::PointsJob { replica: Some(replica), .. }) => {
                 self.replica(replica, Read);
             }
-            Kind::Receive(v1::ReceiveJob { replica: Some(replica), .. }) => {
+            Kind::Receive(v1::ReceiveJob { replica: Some(replica), listen, .. }) => {
+                self.0.listen = listen.as_ref().and_then(crate::direct::ports);
                 self.replica(replica, Write);
                 let state = state_directory(Path::new(storage_of(replica)));
                 self.add(state.join(incoming_prefix(&replica.id)), Reach::Prefix, Write);

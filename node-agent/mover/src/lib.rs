@@ -10,6 +10,7 @@ mod backup;
 mod browse;
 mod catalog;
 mod copy;
+mod direct;
 mod failure;
 mod feed;
 pub mod grants;
@@ -132,6 +133,9 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         Kind::Verify(verify) => catalog()?.verify(verify, link),
         Kind::Prune(prune) => catalog()?.prune(prune, inputs, link),
         Kind::Restore(restore) => restore::run(&catalog()?, restore, link),
+        Kind::Feed(feed) if job.location.is_none() => {
+            feed::from_images(feed, &job.vmm_socket, link)
+        }
         Kind::Feed(feed) => feed::run(&catalog()?, feed, &job.vmm_socket, link),
         Kind::Read(read) => read::run(&catalog()?, read, inputs, link),
     }

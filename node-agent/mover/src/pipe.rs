@@ -9,8 +9,9 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 pub const MESSAGE_BYTES_MAX: u32 = 16 << 20;
 
 pub fn encode(message: &impl Message) -> Vec<u8> {
-    let mut frame = (message.encoded_len() as u32).to_be_bytes().to_vec();
-    frame.append(&mut message.encode_to_vec());
+    let mut frame = Vec::with_capacity(4 + message.encoded_len());
+    frame.extend((message.encoded_len() as u32).to_be_bytes());
+    let _a_vector_grows = message.encode(&mut frame);
     frame
 }
 

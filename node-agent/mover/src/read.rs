@@ -14,7 +14,7 @@ use crate::catalog::Catalog;
 use crate::failure::Result;
 use crate::link::{Inputs, Link, on_thread};
 
-const READ_BYTES_MAX: u32 = 2 << 20;
+pub const READ_BYTES_MAX: u32 = 2 << 20;
 /// How many reads run concurrently, for a caller that pipelines its requests.
 const READS_AT_ONCE: usize = 4;
 

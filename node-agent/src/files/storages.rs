@@ -12,6 +12,7 @@ use super::parse_path;
 use crate::storage::{self, StorageError};
 
 /// A checked `StorageRef`.
+#[derive(Clone)]
 pub(super) struct Storage {
     pub(super) path: PathBuf,
     /// The marker that identifies the directory as this storage; `None` for the default storage.

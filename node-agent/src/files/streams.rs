@@ -28,7 +28,7 @@ pub(super) fn progress_channel()
 /// Streams the work's latest progress. The first message is sent at once, and more follow at intervals, even while the
 /// work is blocked. The last message is the result.
 pub(super) fn with_progress(
-    work: impl Future<Output = Result<u64, Status>> + Send + 'static,
+    work: impl Future<Output = Result<v1::FileProgress, Status>> + Send + 'static,
     reports: watch::Receiver<Progress>,
 ) -> Replies<v1::FileProgress> {
     let mut ticks = interval(PROGRESS_INTERVAL);
@@ -37,10 +37,10 @@ pub(super) fn with_progress(
         let (mut work, mut ticks, reports) = state?;
         tokio::select! {
             biased;
-            result = &mut work => Some((result.map(finished), None)),
+            result = &mut work => Some((result, None)),
             _ = ticks.tick() => {
                 let Progress { bytes, total_bytes } = *reports.borrow();
-                let progress = v1::FileProgress { bytes, total_bytes, done: false };
+                let progress = v1::FileProgress { bytes, total_bytes, ..Default::default() };
                 Some((Ok(progress), Some((work, ticks, reports))))
             }
         }
@@ -50,7 +50,7 @@ pub(super) fn with_progress(
 }
 
 pub(super) fn finished(bytes: u64) -> v1::FileProgress {
-    v1::FileProgress { bytes, total_bytes: bytes, done: true }
+    v1::FileProgress { bytes, total_bytes: bytes, done: true, incomplete: false }
 }
 
 /// Sends the frames that the work produces, and its error if it fails.

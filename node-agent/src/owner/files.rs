@@ -47,6 +47,7 @@ pub(super) async fn remove_state(
                 StorageError::Io { operation, path, source }
             })?;
             moves::remove(&root, vm)?;
+            storage::remove_thin_copies(&root, vm)?;
         }
         Ok(states + u64::from(claim.unwrap_or(false)))
     };

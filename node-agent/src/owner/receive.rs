@@ -18,8 +18,12 @@ const RECEIVE_MAX: Duration = Duration::from_secs(10);
 pub(super) async fn listen(host: &VmHost, order: &Stamped, ports: Ports) -> Result<Reply, Failure> {
     let mut client = host.connection()?.client();
     let Ports { ip, first, last } = ports;
-    let request =
-        v1::ReceiveRequest { ip: ip.to_string(), first_port: first.into(), last_port: last.into() };
+    let request = v1::ReceiveRequest {
+        ip: ip.to_string(),
+        first_port: first.into(),
+        last_port: last.into(),
+        streams: host.node.migration_streams,
+    };
     grants::set_listen(host, Some(ports))?;
     let reply = host.call(order, host.node.allow(RECEIVE_MAX), client.receive(request)).await;
     grants::set_listen(host, None)?;

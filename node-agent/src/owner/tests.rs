@@ -49,6 +49,7 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
         timeout_multiplier: 1,
         address: std::net::Ipv4Addr::LOCALHOST.into(),
         migration_ports: [7420, 7483],
+        migration_streams: 0,
     })
 }
 

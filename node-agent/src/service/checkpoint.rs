@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bellwether_agent_core::AgentCommand;
 use bellwether_proto::v1;
+use bellwether_types::capability::THIN_CHECKPOINTS;
 use bellwether_types::{StateFileRef, VmId};
 use tonic::Status;
 
 use super::AgentService;
-use super::pre_copy::status;
+use super::pre_copy::{require, status};
 use crate::owner::Details;
 use crate::storage;
 use crate::vmm::bounded;
@@ -26,11 +27,12 @@ impl AgentService {
         &self,
         request: v1::CheckpointVmRequest,
     ) -> Result<v1::CheckpointReply, Status> {
-        let v1::CheckpointVmRequest { order, storage, rate_bytes_per_s } = request;
+        let v1::CheckpointVmRequest { order, storage, rate_bytes_per_s, thin } = request;
         let (directory, generation) = directory(order.as_ref(), storage.as_ref())?;
         let details = Details::PreCopy { storage: storage.into(), checkpoint: true, peer: None };
         let vmm = self.connection(order, AgentCommand::Checkpoint, details).await?;
-        let asked = v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s };
+        require(&vmm, thin.then(|| THIN_CHECKPOINTS.to_owned()).as_slice()).await?;
+        let asked = v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s, thin };
         let mut client = vmm.client();
         bounded("checkpoint", TAKE_MAX, None, client.take_checkpoint(asked)).await.map_err(status)
     }

@@ -28,7 +28,7 @@ const LOAD_MAX: Duration = Duration::from_secs(60);
 const SAMPLE_MAX: Duration = Duration::from_secs(10);
 
 /// Refuses a VMM that lacks one of these capabilities, because it was started before its node's upgrade.
-async fn require(vmm: &Vmm, needs: &[String]) -> Result<(), Status> {
+pub(super) async fn require(vmm: &Vmm, needs: &[String]) -> Result<(), Status> {
     if needs.is_empty() {
         return Ok(());
     }
@@ -86,7 +86,7 @@ impl AgentService {
             tell_pieces: request.tell_pieces,
             compress: request.compress,
             slow_down: request.slow_down,
-            with_disks: checkpoint,
+            with_disks: checkpoint && !request.thin,
             distant: request.distant,
             destination: request.destination,
             ..v1::PreCopyRequest::default()

@@ -67,7 +67,7 @@ fn vm_tasks() -> Vec<(TaskKind, How)> {
         SavePacked => How::Requests(&[|vm| Change::BeginTask(request(vm, TaskKind::SavePacked))]),
         Plug => How::Requests(&[plug]),
         Checkpoint => How::Requests(&[take_checkpoint]),
-        DeleteCheckpoint => How::Requests(&[take_checkpoint, delete_checkpoint]),
+        DeleteCheckpoint => How::Requests(&[take_thin_checkpoint, delete_checkpoint]),
         MoveDisk => in_file!("disk-move"),
         Protect => in_file!("protect"),
     })
@@ -95,6 +95,13 @@ fn plug(vm: VmId) -> Change {
 
 fn take_checkpoint(vm: VmId) -> Change {
     Change::BeginCheckpoint { request: request(vm, TaskKind::Checkpoint), name: "before".into() }
+}
+
+fn take_thin_checkpoint(vm: VmId) -> Change {
+    Change::BeginThinCheckpoint {
+        request: request(vm, TaskKind::Checkpoint),
+        name: "before".into(),
+    }
 }
 
 fn delete_checkpoint(vm: VmId) -> Change {

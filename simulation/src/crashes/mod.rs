@@ -223,6 +223,7 @@ fn step_name(state: &State, change: &Change) -> Option<String> {
         Change::BeginTask(request)
         | Change::Begin { request, .. }
         | Change::BeginCheckpoint { request, .. }
+        | Change::BeginThinCheckpoint { request, .. }
         | Change::ReconfigureNow { request, .. } => {
             format!("{} begins", request.kind.as_str())
         }

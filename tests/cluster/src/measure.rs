@@ -68,6 +68,21 @@ pub fn cpu_time_s(root: &Path) -> f64 {
     ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
+/// The CPU time of one process.
+pub fn process_time_s(pid: u32) -> Option<f64> {
+    Some(Stat::read(pid)?.ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
+}
+
+/// The time that this machine's CPUs have worked.
+pub fn busy_time_s() -> Result<f64> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    // User, nice, system, interrupts and soft interrupts.
+    let ticks = [1, 2, 3, 6, 7]
+        .into_iter()
+        .filter_map(|at| stat.split_whitespace().nth(at)?.parse::<f64>().ok());
+    Ok(ticks.sum::<f64>() / rustix::param::clock_ticks_per_second() as f64)
+}
+
 /// The fields of `/proc/PID/stat` that are needed here (proc(5)).
 #[derive(PartialEq, Eq, Debug)]
 struct Stat {

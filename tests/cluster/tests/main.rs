@@ -67,6 +67,7 @@ mod standby;
 mod state_files;
 mod storage_full;
 mod tasks;
+mod thin;
 mod torture;
 mod transfers;
 mod tutorial;

@@ -25,7 +25,7 @@ impl Target for Batches {
     fn run(&mut self, mut input: &[u8]) -> bool {
         let region = |start, pages| MemoryRegion { start, length: pages * PAGE_SIZE };
         let ram = Arc::new(GuestRam::with_regions(&[region(0, 300), region(1 << 32, 70)]).unwrap());
-        let mut receiver = BatchReceiver::new(Arc::clone(&ram)).unwrap();
+        let receiver = BatchReceiver::new(Arc::clone(&ram)).unwrap();
         let is_accepted = loop {
             match receiver.receive(&mut input) {
                 Ok(_) if !input.is_empty() => {}

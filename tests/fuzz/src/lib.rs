@@ -21,6 +21,7 @@ mod queues;
 mod rfb;
 mod state_file;
 mod state_sums;
+mod thin_map;
 mod tpm;
 mod vga;
 
@@ -83,6 +84,7 @@ pub fn target(name: &str) -> Box<dyn Target> {
         "rng" => Box::new(Queues::new(simple::Entropy::new)),
         "state-file" => Box::new(state_file::StateFiles::new()),
         "vga" => Box::new(vga::Adapter::new()),
+        "thin-map" => Box::new(thin_map::Maps),
         "tpm" => Box::new(tpm::Tpm),
         "uhci" => Box::new(legacy::uhci::Schedules::new()),
         "vsock" => Box::new(Queues::new(vsock::Sockets::new)),

@@ -61,6 +61,7 @@ mod files_and_answers {
         qcow2,
         rfb,
         state_file,
+        thin_map,
         tpm,
         vga
     );

@@ -21,6 +21,7 @@ const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub struct BellwetherVm<'a> {
     cluster: &'a Cluster,
     id: String,
+    memory_mib: u64,
     serial: Serial,
 }
 
@@ -29,7 +30,7 @@ impl<'a> BellwetherVm<'a> {
         let guest =
             cluster.guest(NAME)?.memory_mib(workload.memory_mib).cmdline(workload.cmdline(0));
         let (id, serial) = boot(cluster, &guest, workload).await?;
-        Ok(Self { cluster, id, serial })
+        Ok(Self { cluster, id, memory_mib: workload.memory_mib, serial })
     }
 
     pub async fn remove(self) -> Result<()> {
@@ -73,6 +74,7 @@ impl Vm for BellwetherVm<'_> {
         let earlier = cluster.incarnations(&self.id);
         let request =
             v1::MigrateVmRequest { vm: NAME.into(), node: format!("node{to}"), via: via.into() };
+        let cpu = super::cpu_meter(self.memory_mib)?;
         let (mark, requested_at) = (self.serial.mark(), Instant::now());
         let reply =
             cluster.admin().ask(async |mut it| it.migrate_vm(request.clone()).await).await?;
@@ -86,7 +88,7 @@ impl Vm for BellwetherVm<'_> {
                 pace.tick().await;
                 let status = vmm::status_over(&socket, &mut client).await?;
                 if status.memory_loaded_bytes == status.memory_total_bytes {
-                    return anyhow::Ok((serial, Instant::now()));
+                    return anyhow::Ok((serial, Instant::now(), cpu()?));
                 }
             }
         };
@@ -94,12 +96,20 @@ impl Vm for BellwetherVm<'_> {
             let outcome = tokio::time::timeout(MIGRATION_TIMEOUT, observe).await;
             outcome.context("the destination does not finish loading the memory")?
         };
-        let (task, (serial, ended_at)) = tokio::try_join!(done(cluster, reply.task), observe)?;
+        let (task, (serial, ended_at, cpu_s_per_gib)) =
+            tokio::try_join!(done(cluster, reply.task), observe)?;
         ensure!(task.via == via, "the migration went via {}, not {via}: {:?}", task.via, task.log);
         let source = std::mem::replace(&mut self.serial, serial);
         self.serial.ticks(STEADY_TICKS).await?;
         self.cleaned_up().await?;
-        Ok(Some(Completed { source, mark, requested_at, ended_at, measures: task.measures }))
+        Ok(Some(Completed {
+            source,
+            mark,
+            requested_at,
+            ended_at,
+            cpu_s_per_gib,
+            measures: task.measures,
+        }))
     }
 }
 

@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::Cluster;
+use bellwether_cluster_tests::measure::busy_time_s;
 use clap::ValueEnum;
 use serde_json::Value;
 
@@ -36,10 +37,12 @@ pub enum Contender {
     Network,
     /// QEMU with its default settings
     QemuDefault,
-    /// QEMU as in qemu-tuned, but over mutual TLS
+    /// QEMU with a short downtime limit and no bandwidth limit
     QemuTuned,
     /// QEMU with the settings of qemu-tuned, over mutual TLS
     QemuTls,
+    /// QEMU as in qemu-tls, with four multifd channels
+    QemuMultifd,
 }
 
 impl Contender {
@@ -51,6 +54,7 @@ impl Contender {
             Self::QemuDefault => "qemu_default",
             Self::QemuTuned => "qemu_tuned",
             Self::QemuTls => "qemu_tls",
+            Self::QemuMultifd => "qemu_multifd",
         }
     }
 }
@@ -73,7 +77,7 @@ pub struct Plan {
         long,
         value_name = "NAME,..",
         value_delimiter = ',',
-        default_value = "storage,network,qemu-default,qemu-tuned,qemu-tls"
+        default_value = "storage,network,qemu-default,qemu-tuned,qemu-tls,qemu-multifd"
     )]
     contenders: Vec<Contender>,
 }
@@ -110,6 +114,8 @@ struct Completed {
     requested_at: Instant,
     /// The moment at which the guest was running on the destination with all its memory.
     ended_at: Instant,
+    /// The whole machine's CPU time until then, for each GiB of the guest's memory.
+    cpu_s_per_gib: f64,
     /// The measurements that the contender itself reports.
     measures: BTreeMap<String, u64>,
 }
@@ -117,9 +123,16 @@ struct Completed {
 struct Migration {
     silence: Silence,
     total_s: f64,
+    cpu_s_per_gib: f64,
     /// The guest's actual dirty rate.
     dirtied_mib_s: f64,
     measures: BTreeMap<String, u64>,
+}
+
+/// Begins to measure [`Completed::cpu_s_per_gib`].
+fn cpu_meter(memory_mib: u64) -> Result<impl Fn() -> Result<f64>> {
+    let before = busy_time_s()?;
+    Ok(move || Ok((busy_time_s()? - before) * 1024.0 / memory_mib as f64))
 }
 
 /// Runs the comparison for one workload, and returns one entry of the report for each dirty rate.
@@ -139,6 +152,7 @@ pub async fn run(cluster: &Cluster, plan: &Plan, workload: &Workload) -> Result<
                     Contender::QemuDefault => take_turn(&mut peer, Settings::Default, rate).await,
                     Contender::QemuTuned => take_turn(&mut peer, Settings::Tuned, rate).await,
                     Contender::QemuTls => take_turn(&mut peer, Settings::Tls, rate).await,
+                    Contender::QemuMultifd => take_turn(&mut peer, Settings::Multifd, rate).await,
                 };
                 cell.add(
                     contender,
@@ -174,7 +188,7 @@ async fn take_turn<V: Vm>(vm: &mut V, method: V::Method, rate: u64) -> Result<Op
 }
 
 async fn measure(destination: &Serial, done: Completed, before: (f64, f64)) -> Result<Migration> {
-    let Completed { source, mark, requested_at, ended_at, measures } = done;
+    let Completed { source, mark, requested_at, ended_at, cpu_s_per_gib, measures } = done;
     let samples = [source.samples(mark, requested_at), destination.samples(0, requested_at)];
     let attached_ms = destination.attached_at.duration_since(requested_at).as_secs_f64() * 1e3;
     ensure!(
@@ -185,6 +199,7 @@ async fn measure(destination: &Serial, done: Completed, before: (f64, f64)) -> R
     let after = destination.rewritten().await?;
     Ok(Migration {
         silence,
+        cpu_s_per_gib,
         total_s: ended_at.duration_since(requested_at).as_secs_f64(),
         dirtied_mib_s: (after.1 - before.1) / (after.0 - before.0),
         measures,

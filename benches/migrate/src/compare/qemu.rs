@@ -31,6 +31,8 @@ pub enum Settings {
     Tuned,
     /// Like `Tuned`, which sets a short downtime limit and a very high bandwidth limit, but over mutual TLS.
     Tls,
+    /// Like `Tls`, with four channels.
+    Multifd,
 }
 
 pub struct QemuVm {
@@ -66,9 +68,7 @@ impl QemuVm {
         self.started += 1;
         let files = self.directory.join(self.started.to_string());
         let mut process = Process::start(&self.guest, &files, &["-incoming", "defer"]).await?;
-        if settings == Settings::Tls {
-            process.use_tls(&self.directory, "server")?;
-        }
+        process.configure(settings, &self.directory, "server")?;
         let uri = process.listen()?;
         Ok((process, uri))
     }
@@ -85,10 +85,7 @@ impl QemuVm {
         let parameters =
             json!({ "downtime-limit": downtime_ms, "max-bandwidth": bytes_per_s, "tls-creds": "" });
         self.process.qmp.execute("migrate-set-parameters", parameters)?;
-        if settings == Settings::Tls {
-            self.process.use_tls(&self.directory, "client")?;
-        }
-        Ok(())
+        self.process.configure(settings, &self.directory, "client")
     }
 
     /// The source's final status, or None if the migration took too long and was cancelled.
@@ -129,6 +126,7 @@ impl Vm for QemuVm {
         let (mut destination, uri) = self.start_destination(settings).await?;
         let defaults = destination.qmp.execute("query-migrate-parameters", json!({}))?;
         self.configure_source(settings, &defaults)?;
+        let cpu = super::cpu_meter(self.guest.memory_mib)?;
         let (mark, requested_at) = (self.process.serial.mark(), Instant::now());
         self.process.qmp.execute("migrate", json!({ "uri": uri }))?;
         let Some(status) = self.outcome().await.with_context(|| destination.log())? else {
@@ -137,9 +135,17 @@ impl Vm for QemuVm {
         // Without post-copy, the guest resumes only when all its memory has arrived.
         let ended_at = destination.serial.first_line(ANSWER_TIME).await;
         let ended_at = ended_at.with_context(|| destination.log())?;
+        let cpu_s_per_gib = cpu()?;
         destination.serial.ticks(STEADY_TICKS).await?;
         let source = std::mem::replace(&mut self.process, destination).serial;
-        Ok(Some(Completed { source, mark, requested_at, ended_at, measures: measures(&status) }))
+        Ok(Some(Completed {
+            source,
+            mark,
+            requested_at,
+            ended_at,
+            cpu_s_per_gib,
+            measures: measures(&status),
+        }))
     }
 }
 
@@ -169,7 +175,12 @@ impl Process {
     }
 
     /// `endpoint` is "server" or "client". Each verifies the other's certificate.
-    fn use_tls(&mut self, directory: &Path, endpoint: &str) -> Result<()> {
+    fn configure(&mut self, settings: Settings, directory: &Path, endpoint: &str) -> Result<()> {
+        let multifd = json!({ "capability": "multifd", "state": settings == Settings::Multifd });
+        self.qmp.execute("migrate-set-capabilities", json!({ "capabilities": [multifd] }))?;
+        if !matches!(settings, Settings::Tls | Settings::Multifd) {
+            return Ok(());
+        }
         let objects = self.qmp.execute("qom-list", json!({ "path": "/objects" }))?;
         if !objects.as_array().into_iter().flatten().any(|it| it["name"] == endpoint) {
             let credentials = json!({
@@ -182,7 +193,10 @@ impl Process {
             });
             self.qmp.execute("object-add", credentials)?;
         }
-        self.qmp.execute("migrate-set-parameters", json!({ "tls-creds": endpoint }))?;
+        self.qmp.execute(
+            "migrate-set-parameters",
+            json!({ "tls-creds": endpoint, "multifd-channels": 4 }),
+        )?;
         Ok(())
     }
 

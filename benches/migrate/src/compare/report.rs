@@ -12,7 +12,7 @@ type Metric = fn(&Migration) -> f64;
 
 const DOWNTIME: Metric = |it| it.silence.downtime_ms;
 const TOTAL: Metric = |it| it.total_s;
-const METRICS: [(&str, Metric); 8] = [
+const METRICS: [(&str, Metric); 9] = [
     ("downtime_ms", DOWNTIME),
     ("switchover_ms", |it| it.silence.switchover_ms),
     ("arrival_gap_ms", |it| it.silence.arrival_gap_ms),
@@ -20,6 +20,7 @@ const METRICS: [(&str, Metric); 8] = [
     ("guest_clock_gap_ms", |it| it.silence.guest_clock_gap_ms),
     ("guest_clock_lag_ms", |it| it.silence.guest_clock_lag_ms),
     ("total_s", TOTAL),
+    ("cpu_s_per_gib", |it| it.cpu_s_per_gib),
     ("dirtied_mib_s", |it| it.dirtied_mib_s),
 ];
 
@@ -32,7 +33,21 @@ struct Goal {
     ratio_max: f64,
 }
 
-const GOALS: [Goal; 3] = [
+const GOALS: [Goal; 5] = [
+    Goal {
+        key: "network_total_plain",
+        metric: TOTAL,
+        ours: Contender::Network,
+        peer: Contender::QemuTuned,
+        ratio_max: 1.2,
+    },
+    Goal {
+        key: "network_total_multifd",
+        metric: TOTAL,
+        ours: Contender::Network,
+        peer: Contender::QemuMultifd,
+        ratio_max: 0.7,
+    },
     Goal {
         key: "network_downtime",
         metric: DOWNTIME,

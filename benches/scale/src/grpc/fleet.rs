@@ -182,5 +182,6 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
         timeout_multiplier: 1,
         address: std::net::Ipv4Addr::LOCALHOST.into(),
         migration_ports: [7420, 7483],
+        migration_streams: 0,
     })
 }

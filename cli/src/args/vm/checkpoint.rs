@@ -8,11 +8,12 @@ use super::{ConfirmArgs, VmName};
 pub enum CheckpointCommand {
     /// Take a checkpoint of a running or stopped VM
     ///
-    /// A running guest is paused for no longer than in a live migration. It keeps running while its disks are copied
-    /// as they were at that instant. The checkpoint needs as much space on the shared storage as the VM's memory
-    /// plus the used part of its disks. If the operation fails, no checkpoint is created and the VM keeps running.
+    /// A running guest is paused for no longer than in a live migration, and its memory is part of the checkpoint. That
+    /// of a stopped VM has only its writable disks. If the operation fails, the VM keeps running.
     ///
-    /// The checkpoint of a stopped VM holds only copies of its writable disks.
+    /// A full checkpoint copies the used part of each disk. A thin one copies no disk at first, and grows as the guest
+    /// overwrites blocks. It becomes invalid if the default storage fills up or another program writes a disk.
+    /// `bell cluster set --thin-checkpoints` chooses the default.
     #[command(after_help = "Example:\n  bell vm checkpoint create web-1 --name before-upgrade")]
     Create {
         /// VM name or ID
@@ -20,6 +21,12 @@ pub enum CheckpointCommand {
         /// Checkpoint name: letters, digits, hyphens, underscores and dots [default: checkpoint-N]
         #[arg(long)]
         name: Option<String>,
+        /// Keep only the blocks that are overwritten later
+        #[arg(long, conflicts_with = "full")]
+        thin: bool,
+        /// Make independent copies of the disks
+        #[arg(long)]
+        full: bool,
     },
     /// List the checkpoints of a VM
     #[command(after_help = "Example:\n  bell vm checkpoint list web-1")]

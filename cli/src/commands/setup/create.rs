@@ -194,6 +194,7 @@ async fn set_policy(cluster: &Cluster) -> Result<(), Failure> {
     let request = v1::SetClusterRequest {
         return_after_drain: Some(true),
         enforce_rules: Some(true),
+        thin_checkpoints: Some(true),
         host_shutdown: Some("migrate-or-save".into()),
         ..Default::default()
     };

@@ -42,9 +42,11 @@ pub async fn delete(
         Some(vm) => vec![get_to(&cluster, "delete", vm).await?],
         None => batch::select(&cluster, "delete", &args.vms).await?,
     };
-    if let Some(vm) = vms.iter().find(|vm| !vm.restoring_backup.is_empty() && !delete_disks) {
+    if let Some(vm) = vms.iter().find(|vm| lacks_blocks(vm) && !delete_disks) {
         let name = name_of(vm);
-        let why = format!("cannot keep the disks of VM {name}: their restore is not complete");
+        let why = format!(
+            "cannot keep the disks of VM {name}: their copy from a backup or an image is not complete"
+        );
         return Err(Failure::new(Exit::Conflict, why).remedy(
             "let the VM run until `bell backup status` shows no restore, or add --delete-disks",
         ));
@@ -195,9 +197,7 @@ async fn settle_disks(
             match delete_disk(cluster, disk, path).await {
                 Ok(()) => gone.push(path.clone()),
                 // A disk whose restore was unfinished is already gone: the cluster deleted it together with its VM.
-                Err(failure)
-                    if failure.exit == Exit::NotFound && !vm.restoring_backup.is_empty() =>
-                {
+                Err(failure) if failure.exit == Exit::NotFound && lacks_blocks(vm) => {
                     gone.push(path.clone())
                 }
                 Err(failure) => _ = deletion.failure.get_or_insert(failure),
@@ -277,4 +277,8 @@ pub async fn discard(session: &Session<'_>, args: &ConfirmArgs) -> Result<(), Fa
             })
         }
     }
+}
+
+fn lacks_blocks(vm: &v1::Vm) -> bool {
+    !vm.restoring_backup.is_empty() || !vm.filling_image.is_empty()
 }

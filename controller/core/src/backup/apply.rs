@@ -73,8 +73,10 @@ impl State {
             To::ReplaceDisks { vm, replacement } => self.replace_disks(at, vm, replacement),
             To::NoteFeed { vm, error } => self.note_feed(at, vm, error),
             To::EndRestore { vm, backup } => self.note(at, vm, |name, profile| {
-                profile.restoring.take_if(|it| it.backup == backup);
-                let text = format!("VM {name} was restored from backup {backup}");
+                let ended = profile.restoring.take_if(|it| it.backup == backup);
+                let origin =
+                    ended.map_or(format!("restored from backup {backup}"), |it| it.origin());
+                let text = format!("VM {name} was {origin}");
                 profile.restoring.is_none().then_some((Level::Info, text))
             }),
             To::Inherit { vm, deleted, predecessors } => {
@@ -396,7 +398,7 @@ impl State {
     /// Checks that a VM can be given the disks of a backup.
     pub fn check_replaceable(&self, vm: &Vm) -> Result<(), Rejection> {
         self.check_stopped(vm)?;
-        vm.check_not_reverting()
+        self.check_no_revert_to_finish(vm)
     }
 
     /// Replaces a VM's disks and marks the new volumes as complete, atomically. Old disks that were still being
@@ -425,7 +427,7 @@ impl State {
         vm.spec.ext.restore(ext);
         vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         crate::vm::hardware::drives::check_nvram(&vm.spec)?;
-        vm.profile.restoring = restoring;
+        (vm.profile.restoring, vm.profile.reverting) = (restoring, None);
         vm.profile.begin_generation(self.version, at);
         for (repository, backup) in source {
             vm.profile.last_backups.entry(repository).or_insert(backup);
@@ -466,8 +468,16 @@ impl State {
         vm.profile.last_backups.keys().try_for_each(|name| self.check_repository_known(name))?;
         let Some(restoring) = &vm.profile.restoring else { return Ok(()) };
         let name = &restoring.repository;
-        let repository = self.backups.repositories.get(name).ok_or_else(|| no_repository(name))?;
-        repository.check_not_deleting(&restoring.backup)?;
+        if !restoring.is_from_image() {
+            let repository =
+                self.backups.repositories.get(name).ok_or_else(|| no_repository(name))?;
+            repository.check_not_deleting(&restoring.backup)?;
+        } else if !restoring
+            .images()
+            .all(|it| self.volume_at(it).is_some_and(|it| it.state == VolumeState::Ready))
+        {
+            return Err(Rejection::conflict("the image was deleted meanwhile; choose another"));
+        }
         let is_managed = |path: &String| {
             let volume = self.volume_at(Path::new(path));
             volume.is_some_and(|it| (it.kind, it.state) == (VolumeKind::Disk, VolumeState::Ready))

@@ -137,9 +137,11 @@ pub struct Correction {
 /// An unfinished instant restore: the VM's disks have not received all blocks of the backup yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restoring {
+    /// Empty if the disks of a new VM are filled from images.
     pub repository: String,
+    /// The backup's ID, or the name of the first image.
     pub backup: String,
-    /// The name of each file in the backup, by the path of its disk.
+    /// The name of each file in the backup, or the path of each image, by the path of its disk.
     pub files: BTreeMap<String, String>,
     /// Why the restore has stalled, if an event has reported a stall.
     pub error: Option<String>,
@@ -387,17 +389,32 @@ impl Vm {
         let Some(restoring) = &self.profile.restoring else { return Ok(()) };
         let name = &self.spec.name;
         let remedy = match self.place.runner() {
+            Some(_) if restoring.is_from_image() => "wait until its creation has ended".into(),
             Some(_) => "wait until `bell backup status` shows that the restore is complete".into(),
-            None => format!("the restore continues while the VM runs, so start VM {name} and wait"),
+            None => format!("that continues while the VM runs, so start VM {name} and wait"),
         };
         Err(Rejection::conflict(format!(
-            "cannot {action} VM {name}: its disks are still being restored from backup {}; {remedy}",
-            restoring.backup
+            "cannot {action} VM {name}: its disks are still being {}; {remedy}",
+            restoring.origin()
         )))
     }
 }
 
 impl Restoring {
+    pub fn is_from_image(&self) -> bool {
+        self.repository.is_empty()
+    }
+
+    pub(crate) fn origin(&self) -> String {
+        let how = if self.is_from_image() { "filled from image" } else { "restored from backup" };
+        format!("{how} {}", self.backup)
+    }
+
+    /// The paths of the images that are still needed.
+    pub(crate) fn images(&self) -> impl Iterator<Item = &Path> {
+        self.files.values().filter(|_| self.is_from_image()).map(Path::new)
+    }
+
     /// Whether `disks` contains, as a writable disk, every disk that is being filled.
     pub(crate) fn fits(&self, disks: &[DiskSpec]) -> bool {
         let has =

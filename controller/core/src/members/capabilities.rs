@@ -25,6 +25,9 @@ impl Vm {
         // During an instant restore, the node must support such restores. An older VMM would read the disk blocks that
         // are not restored yet as zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
+        let is_thin = self.has_thin_checkpoint()
+            || self.profile.restoring.as_ref().is_some_and(|it| it.is_from_image());
+        let for_restore = for_restore.or_else(|| is_thin.then(|| node.lacking_for_thin())?);
         // A paused VM needs the capability `PAUSED_START`. Check it separately, because it is added to `needs` only
         // once the migration has begun.
         let is_paused = self.paused && self.place.runner().is_some();

@@ -43,7 +43,8 @@ pub fn events_of<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = &
         let by_name = || event.vm.as_ref() == Some(&task.vm_name);
         let of_vm = event.vm_id.map_or_else(by_name, |id| id == task.vm);
         let of_node = event.node.as_ref().is_some_and(|node| nodes.contains(node));
-        let of_cluster = event.vm.is_none() && event.node.is_none() && event.level != crate::state::Level::Info;
+        let of_cluster =
+            event.vm.is_none() && event.node.is_none() && event.level != crate::state::Level::Info;
         let near = (first..=last).contains(&event.at) && (of_vm || of_node || of_cluster);
         event.task == Some(task.id) || near && event.task.is_none()
     })

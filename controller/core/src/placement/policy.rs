@@ -27,6 +27,8 @@ pub struct Policy {
     pub migrate_via: Via,
     /// Where destinations listen for migrations over the network; `None` for the nodes' own addresses.
     pub migration_network: Option<Cidr>,
+    /// Whether checkpoints are thin by default, and new VMs start before their images are copied.
+    pub thin_checkpoints: bool,
 }
 
 /// The policy for the VMs of a host that is shut down without a drain.
@@ -64,6 +66,7 @@ pub struct PolicyPatch {
     pub host_shutdown: Option<HostShutdown>,
     pub migrate_via: Option<Via>,
     pub migration_network: Option<Option<Cidr>>,
+    pub thin_checkpoints: Option<bool>,
 }
 
 impl Policy {
@@ -92,6 +95,7 @@ impl Policy {
             host_shutdown: patch.host_shutdown.unwrap_or(self.host_shutdown),
             migrate_via: patch.migrate_via.unwrap_or(self.migrate_via),
             migration_network: patch.migration_network.unwrap_or(self.migration_network),
+            thin_checkpoints: patch.thin_checkpoints.unwrap_or(self.thin_checkpoints),
         })
     }
 }

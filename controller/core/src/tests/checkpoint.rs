@@ -275,3 +275,43 @@ fn a_checkpoint_restore_uses_a_new_epoch_so_a_delayed_purge_spares_its_file() {
     let name = file.path.file_name().unwrap().to_str().unwrap();
     assert!(name.starts_with(&format!("{vm}.{next}.")), "{name}");
 }
+
+#[test]
+fn a_thin_checkpoint_needs_current_nodes_and_is_reported_once_when_invalid() {
+    use bellwether_types::capability::{THIN_CHECKPOINTS, THIN_FILES};
+    let (mut model, vm, node) = running();
+    (model.state.version, model.state.policy.thin_checkpoints) = (crate::version::THIN, true);
+    let takes = |it: &Model, wanted| it.state.takes_thin(&it.state.vms[&vm], wanted).ok();
+    assert_eq!([None, Some(true)].map(|it| takes(&model, it)), [Some(false), None]);
+    let old = model.state.nodes[&node].clone();
+    for node in model.state.nodes.values_mut() {
+        node.capabilities.extend([THIN_CHECKPOINTS, THIN_FILES].map(String::from));
+    }
+    assert_eq!([None, Some(false)].map(|it| takes(&model, it)), [Some(true), Some(false)]);
+    let hardware =
+        vec![HardwareChange::AddDisk(bellwether_types::vm::DiskSpec::raw("/s/data.raw"))];
+    model.apply(Change::Reconfigure { vm, name: None, patch: VmPatch::default(), hardware });
+    stop(&mut model, vm);
+    model.begin(vm, TaskKind::Start);
+    model.settle(4);
+    let request = TaskRequest { vm, kind: TaskKind::Checkpoint, node: None, by: "admin".into() };
+    model.apply(Change::BeginThinCheckpoint { request, name: "a".into() });
+    model.settle(4);
+    assert_eq!(model.state.vms[&vm].lacking_on(&old, false), Some(THIN_CHECKPOINTS));
+    stop(&mut model, vm);
+    for _ in 0..2 {
+        let reasons =
+            [(model.state.thin_copies(&model.state.vms[&vm]).remove(0).path, "of a test".into())]
+                .into();
+        model.apply(Change::Profile {
+            vm,
+            change: crate::vm::profile::ProfileChange::NoteInvalidCopies { reasons },
+        });
+    }
+    assert_eq!(
+        model.state.events.iter().filter(|it| it.text.contains("because of a test")).count(),
+        1
+    );
+    refused(begin(&mut model, vm, TaskKind::Restore, "a"), RejectionKind::Conflict, "is invalid");
+    assert!(matches!(begin(&mut model, vm, TaskKind::DeleteCheckpoint, "a"), Outcome::Task(_)));
+}

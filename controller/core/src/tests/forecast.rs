@@ -226,9 +226,11 @@ fn a_failover_is_explained_by_the_loss_of_its_node() {
     let (mut model, vms) = busy(3, 3);
     let vm = vms[0];
     let node = model.place(vm).runner().unwrap().node;
-    model.apply(crate::command::Change::SetCluster { patch: crate::ClusterPatch { pre_copy_mib_s: Some(9), ..Default::default() } });
-let unrelated = model.state.events.back().unwrap().text.clone();
-model.power_off(node);
+    model.apply(crate::command::Change::SetCluster {
+        patch: bellwether_types::ClusterPatch { pre_copy_mib_s: Some(9), ..Default::default() },
+    });
+    let unrelated = model.state.events.back().unwrap().text.clone();
+    model.power_off(node);
     model.settle(20);
     let task = model.state.vms[&vm].placed.as_ref().unwrap().task;
     let task = &model.state.tasks[&task];
@@ -236,7 +238,7 @@ model.power_off(node);
     let events: Vec<&str> =
         explain::events_of(&model.state, task).map(|event| event.text.as_str()).collect();
     assert!(!events.contains(&unrelated.as_str()), "{events:?}");
-let lost = format!("n{node} is unreachable");
+    let lost = format!("n{node} is unreachable");
     assert!(events.iter().any(|text| text.starts_with(&lost)), "{events:?}");
     let others = format!("VM {}", model.state.vms[&vms[1]].spec.name);
     assert!(!events.iter().any(|text| text.starts_with(&others)), "{events:?}");

@@ -105,6 +105,7 @@ impl Definition {
             // These fields are read separately, for each NIC.
             attachments: _, firewalls: _,
             // These fields describe the VM's files in this cluster.
+            invalid_copies: _,
             checkpoints: _, reverting: _, checkpoint_reserve_bytes: _, last_backups: _, backup_error: _, restoring: _,
             seed_before_revert: _, restore_test: _,
             disk_move: _,

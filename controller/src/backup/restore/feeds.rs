@@ -114,8 +114,11 @@ async fn attempt(
         runner: Some(v1::RunnerRef { vm_id: vm.to_string() }),
         files: mark.files.clone(),
     });
-    let access = Access::to(controller, &mark.repository)?;
-    let mut mover = Mover::on(controller, node, &access, job).await?;
+    let mut mover = if mark.is_from_image() {
+        Mover::start(controller, node, v1::MoverJob { kind: Some(job), ..<_>::default() }).await?
+    } else {
+        Mover::on(controller, node, &Access::to(controller, &mark.repository)?, job).await?
+    };
     let (mut is_stalled, mut first_bytes) = (mark.error.is_some(), None);
     loop {
         let Output::Progress(report) = mover.next().await? else { continue };

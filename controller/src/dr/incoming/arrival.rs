@@ -309,7 +309,7 @@ pub async fn switchover_here(
 ) -> Result<v1::RecoveryReport, Status> {
     let (controller, id) = (&task.controller, &replication.id);
     // Set once the leader of either site has changed, which may have left an attempt under way.
-let mut interrupted = task.is_resumed.then(Instant::now);
+    let mut interrupted = task.is_resumed.then(Instant::now);
     loop {
         let now = find(controller, id)?;
         if interrupted.is_some() && now.owns() {
@@ -323,7 +323,9 @@ let mut interrupted = task.is_resumed.then(Instant::now);
         match request_switchover(task, &now, cold, &mut interrupted).await {
             Ok(Some(report)) => return Ok(report),
             Ok(None) => {}
-            Err(_) if interrupted.is_some_and(|at| at.elapsed() < LAST_ATTEMPT_WAIT_MAX) => sleep(RETRY_INTERVAL).await,
+            Err(_) if interrupted.is_some_and(|at| at.elapsed() < LAST_ATTEMPT_WAIT_MAX) => {
+                sleep(RETRY_INTERVAL).await
+            }
             Err(status) => return Err(status),
         }
     }
@@ -397,7 +399,8 @@ async fn await_owner(controller: &Arc<Controller>, replication: &Replication) ->
 async fn request_switchover(
     task: &Task,
     replication: &Replication,
-    cold: bool, interrupted: &mut Option<Instant>,
+    cold: bool,
+    interrupted: &mut Option<Instant>,
 ) -> Result<Option<v1::RecoveryReport>, Status> {
     let (controller, progress) = (&task.controller, &task.progress);
     let Replication { id, name, peer, generation, role, .. } = tokio::select! {
@@ -425,13 +428,16 @@ async fn request_switchover(
             next = reports.message() => next,
             _ = task.cancellation() => return Ok(None),
         };
-        if next.as_ref().is_err_and(link::is_broken) {
-interrupted.get_or_insert_with(Instant::now);
-}
-let Some(next) = next.map_err(failed)? else { break };
+        // The call has no deadline, so that code is the owner's own answer.
+        if next.as_ref().is_err_and(|it| link::is_broken(it) && it.code() != Code::DeadlineExceeded)
+        {
+            *interrupted = Some(Instant::now());
+        }
+        let Some(next) = next.map_err(failed)? else { break };
         if next.done {
             return Ok(Some(next.report.unwrap_or_default()));
         }
+
         progress.warn(next.warnings);
         progress.report(next.step, next.bytes, next.total_bytes);
     }

@@ -90,6 +90,10 @@ impl<'a> Receiving<'a> {
                     .await?;
                 Ok(Some(Kind::Committed(v1::ReplicaPoint { number, attempt, ..<_>::default() })))
             }
+            Kind::Sent(sent) => {
+                self.count(sent.direct_bytes.min(u32::MAX.into()) as usize);
+                Ok(None)
+            }
             kind @ (Kind::Hashes(_) | Kind::Mark(_)) => Ok(Some(kind)),
             _ => Ok(None),
         }

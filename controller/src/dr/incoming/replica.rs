@@ -198,6 +198,11 @@ pub async fn demote(
         return Err(Status::aborted("no VMs are leaving"));
     };
     let (point, vms) = as_replica(&controller.state(), replication)?;
+    for (id, placed) in &vms {
+        let Some(vm) = controller.state().vms.get(id).cloned() else { continue };
+        let is_replica = |disk: &str| placed.files.values().any(|it| it.path == disk);
+        crate::storage::thin::make_full(controller, None, &vm, is_replica).await?;
+    }
     let (point, now_ms) = (Some(point), controller.clock.now_ms());
     let job =
         |replica| Job::Demote(v1::DemoteJob { replica, point, unreplicated, base_tokens, now_ms });

@@ -48,13 +48,20 @@ pub async fn replicate(
     let known = controller.state().dr.replications.get(&open.id).cloned();
     let mut replication = check_open(known.filter(|it| it.peer == peer), &open)?;
     let displaced = controller.part::<Incoming>().begin_stream(&open.id, open.term)?;
+    let is_direct = open.direct;
     configure(controller, &mut replication, open).await?;
 
     // Serve the stream in its own task, so that it can end even while the link is stalled and nothing polls the reply
     // stream. The receiving mover must be able to end during such a stall, because a failover needs the locks that it
     // holds.
     let (answers, queue) = mpsc::channel(ANSWERS_MAX);
-    let task = tokio::spawn(serve(Arc::clone(controller), replication, input, answers, displaced));
+    let task = tokio::spawn(serve(
+        Arc::clone(controller),
+        replication,
+        (input, is_direct),
+        answers,
+        displaced,
+    ));
     let failure = futures::stream::once(task).filter_map(|ended| async move {
         let result = ended.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
         result.err().map(Err::<v1::ReplicaFrame, Status>)
@@ -94,7 +101,7 @@ async fn configure(
 async fn serve(
     controller: Arc<Controller>,
     replication: Replication,
-    input: Frames,
+    input: (Frames, bool),
     answers: mpsc::Sender<v1::ReplicaFrame>,
     displaced: oneshot::Receiver<()>,
 ) -> Result<(), Status> {
@@ -118,12 +125,13 @@ async fn serve(
 async fn relay(
     controller: &Arc<Controller>,
     replication: &Replication,
-    input: Frames,
+    (input, is_direct): (Frames, bool),
     answers: &mpsc::Sender<v1::ReplicaFrame>,
 ) -> Result<(), Status> {
     let files = replication.vms.values().flat_map(|vm| vm.files.values());
     let job = v1::ReceiveJob {
         replica: None,
+        listen: is_direct.then(Default::default),
         journal_s: replication.settings.journal_s,
         journal_bytes: replication.journal_bytes(files.map(|file| file.bytes).sum()),
         now_ms: controller.clock.now_ms(),

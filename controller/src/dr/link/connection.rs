@@ -199,7 +199,7 @@ fn no_answer() -> Status {
 }
 
 /// Whether the connection has failed, or leads to a controller that is not the leader.
-fn is_broken(status: &Status) -> bool {
+pub fn is_broken(status: &Status) -> bool {
     use Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
     matches!(status.code(), Unavailable | Unknown | Cancelled | DeadlineExceeded)
         || std::error::Error::source(status).is_some()

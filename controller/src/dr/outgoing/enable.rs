@@ -171,7 +171,8 @@ async fn start(
     replica: &v1::ReplicaRef,
     subjects: &[Subject],
 ) -> Result<Vec<Sender>, Status> {
-    let starts = try_join_all(subjects.iter().map(|it| Sender::start(controller, replica, it)));
+    let starts =
+        try_join_all(subjects.iter().map(|it| Sender::start(controller, replica, it, None)));
     starts.await
 }
 

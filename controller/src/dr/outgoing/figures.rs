@@ -34,6 +34,9 @@ pub struct Figures {
     pub backlog_bytes: u64,
     pub done_bytes: u64,
     pub link: Meter,
+    /// The part of `link` that bypassed the leaders, and the time until which that is not tried again.
+    pub direct_bytes: u64,
+    pub relayed_until_ms: u64,
     pub changed: Meter,
     pub demand: Demand,
     pub pace: Pace,

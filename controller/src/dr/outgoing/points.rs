@@ -201,7 +201,15 @@ impl Points<'_> {
             starts.push(async move {
                 match kept {
                     Some(sender) => Ok(sender),
-                    None => Sender::start(&stream.controller, replica, subject).await,
+                    None => {
+                        Sender::start(
+                            &stream.controller,
+                            replica,
+                            subject,
+                            stream.direct.get().cloned(),
+                        )
+                        .await
+                    }
                 }
             });
         }
@@ -243,6 +251,7 @@ impl Points<'_> {
     /// Builds the request that captures a point. The request includes a guest freeze and a full comparison if those are
     /// due.
     fn extras(&self) -> v1::CutRequest {
+        let direct = self.stream.allows_direct();
         let mut figures = self.stream.flow.figures();
         let due_ms = figures.freeze_due_ms(&self.stream.replication.settings);
         let freeze = due_ms.is_some_and(|due_ms| due_ms <= self.asked_ms);
@@ -252,7 +261,7 @@ impl Points<'_> {
             figures.frozen_ms = Some(self.asked_ms);
         }
         let compare = figures.comparisons_done < figures.comparisons_asked;
-        v1::CutRequest { freeze, compare, ..<_>::default() }
+        v1::CutRequest { freeze, compare, direct, ..<_>::default() }
     }
 
     /// Removes the lists of possibly changed blocks from the VMs' files, and records the total size of those blocks as

@@ -169,9 +169,10 @@ impl Sender {
         controller: &Controller,
         replica: &v1::ReplicaRef,
         subject: &Subject,
+        direct: Option<v1::MigrationTarget>,
     ) -> Result<Self, Status> {
         let (vm, replica, runs_here) = (&subject.vm, Some(replica.clone()), subject.is_running());
-        let job = Job::Send(v1::SendJob { replica, vm_id: vm.id.to_string(), runs_here });
+        let job = Job::Send(v1::SendJob { replica, vm_id: vm.id.to_string(), runs_here, direct });
         let mover = subject.start(controller, job).await?;
         let runner = vm.place.runner().cloned();
         Ok(Self { name: vm.spec.name.clone(), mover, runner, follows: false })
@@ -231,13 +232,14 @@ impl Sender {
 
     /// Forwards all disk data of the point to the other site, and returns the size of that data in bytes.
     pub async fn transfer(&mut self, stream: &Stream) -> Result<u64, Status> {
-        let mut last = v1::FilesSent::default();
+        let (mut last, mut last_us) = (v1::FilesSent::default(), stream.controller.clock.now_us());
         while !last.complete {
             match next_frame(&mut self.mover, &self.name).await? {
                 pages @ Kind::Pages(_) => stream.send(pages).await?,
                 Kind::Sent(sent) => {
                     note_progress(stream, &last, &sent);
-                    last = sent;
+                    stream.note_direct((&last, last_us), &sent)?;
+                    (last, last_us) = (sent, stream.controller.clock.now_us());
                 }
                 _ => return Err(confused(&self.name)),
             }

@@ -150,6 +150,7 @@ fn as_owner(
         link_bytes_per_s: figures.link.per_s(now_ms),
         changed_bytes_per_s: figures.changed.per_s(now_ms),
         link_bytes: figures.link.total,
+        direct_bytes: figures.direct_bytes,
         changed_bytes: figures.changed.total,
         notes: Vec::from_iter(note),
         ..common

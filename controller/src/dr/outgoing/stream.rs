@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bellwether_core::Vm;
@@ -25,6 +25,8 @@ use crate::dr::outgoing::Outgoing;
 
 /// The most frames queued for the link. It is small, because queued frames delay the final point of a switchover.
 const QUEUED_FRAMES_MAX: usize = 2;
+/// How long pages go through the leaders after a direct connection has broken.
+const RELAYED_MS: u64 = 600_000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a stream may stall before it is abandoned, if the other site is not answering other calls either.
 const SILENCE_MS_MAX: u64 = 3_000;
@@ -49,6 +51,8 @@ pub struct Stream {
     moved_ms: AtomicU64,
     /// Whether the other site keeps encrypted disks encrypted. Release 0.2 does not.
     keeps_encryption: AtomicBool,
+    /// The receiver's address and keys for direct connections. They are secret.
+    pub direct: OnceLock<v1::MigrationTarget>,
 }
 
 /// Sends recovery points until a switchover has sent its final point. Returns the change that surrenders the VMs to the
@@ -70,6 +74,7 @@ pub async fn run(
         awaited: Mutex::default(),
         moved_ms: AtomicU64::new(opened_ms),
         keeps_encryption: AtomicBool::new(false),
+        direct: OnceLock::new(),
     };
     let work = async {
         let (replies, base) = stream.open(queue).await?;
@@ -107,6 +112,7 @@ impl Stream {
             generation: replication.generation,
             term: self.controller.raft.status().term,
             name: replication.name.clone(),
+            direct: true,
             settings: Some(wire_settings(&replication.settings)),
         };
         self.send(Kind::Open(open)).await?;
@@ -120,7 +126,50 @@ impl Stream {
         figures.has_point = Some(base.has_point);
         figures.point_ms = base.has_point.then(|| self.now_ms().saturating_sub(base.age_ms));
         self.keeps_encryption.store(base.keeps_encryption, Ordering::Relaxed);
+        let _set_once = base.direct.map(|it| self.direct.set(it));
         Ok((replies, base.files))
+    }
+
+    /// Whether a bandwidth limit applies. Only a leader can divide it among the senders.
+    fn is_limited(&self) -> bool {
+        let state = self.controller.state();
+        self.replication.settings.bytes_per_s > 0
+            || state.dr.sites.get(&self.replication.peer).is_some_and(|it| it.bytes_per_s > 0)
+    }
+
+    pub fn allows_direct(&self) -> bool {
+        !self.is_limited() && self.flow.figures().relayed_until_ms <= self.now_ms()
+    }
+
+    /// Accounts for what a sender has sent directly between two of its reports, of which the first came at `last_us`.
+    pub fn note_direct(
+        &self,
+        (last, last_us): (&v1::FilesSent, u64),
+        sent: &v1::FilesSent,
+    ) -> Result<(), Status> {
+        if sent.direct_failed {
+            self.flow.figures().relayed_until_ms = self.now_ms() + RELAYED_MS;
+        }
+        let bytes = sent.direct_bytes.saturating_sub(last.direct_bytes);
+        if bytes == 0 {
+            return Ok(());
+        }
+        self.count(bytes);
+        self.flow.figures().direct_bytes += bytes;
+        // The link was the limit if the sender spent most of the time waiting for it.
+        let (now_us, waited_us) = (
+            self.controller.clock.now_us(),
+            sent.direct_wait_us.saturating_sub(last.direct_wait_us),
+        );
+        lock(&self.line).note(
+            if waited_us > now_us.saturating_sub(last_us) / 2 { last_us } else { now_us },
+            now_us,
+            bytes,
+        );
+        if !sent.complete && self.is_limited() {
+            return Err(Status::aborted("the point is repeated under the new bandwidth limit"));
+        }
+        Ok(())
     }
 
     pub fn check_encryption(&self, vm: &Vm) -> Result<(), Status> {

@@ -72,12 +72,21 @@ fn copied(disks: v1::CopyProgress) -> Measures {
 }
 
 impl Commands {
+    /// Whether this task takes a thin checkpoint.
+    pub(super) fn is_thin(&self) -> bool {
+        self.vm
+            .iter()
+            .flat_map(|vm| &vm.checkpoints)
+            .any(|it| it.task == self.task.id && it.is_thin)
+    }
+
     /// Starts the checkpoint of this task, or queries its progress.
     async fn request_checkpoint(&self, runner: &Runner) -> Result<v1::CheckpointReply> {
         let request = v1::CheckpointVmRequest {
             order: self.order(runner.node, runner.epoch)?,
             storage: self.storage(),
             rate_bytes_per_s: self.rate(),
+            thin: self.is_thin(),
         };
         let mut agent = self.agent(runner.node)?;
         let reply = agent.checkpoint_vm(within(SEAL, request)).await;

@@ -6,6 +6,7 @@
 mod data_map;
 mod operation;
 mod replace;
+mod reserve;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use rustix::fs::FallocateFlags;
 pub use self::data_map::{CEPH_OBJECT_BYTES, DataMap, register_ceph_mount};
 use self::operation::{OnFile, OnPath, Outcome, Request};
 pub use self::replace::{parent, replace, replace_durably, replace_with, sync_parent};
+pub use self::reserve::SpaceReserve;
 pub use self::service::FileService;
 pub use self::values::{Entry, Kind, Open, Space, Stat};
 use crate::client::jailer_serves;

@@ -218,7 +218,7 @@ fn unreplicated_writes_are_kept_until_they_are_deleted() {
     let point = site.promote(0).unwrap();
     // Changed-block tracking also records the growth of a disk while no VMM runs.
     let disk = bellwether_volume::Target::new(None, &site.path("disk-0")).unwrap();
-    bellwether_volume::grow(&disk, 10 * BLOCK as u64, Some(site.storage.path())).unwrap();
+    bellwether_volume::grow(&disk, 10 * BLOCK as u64, Some(site.storage.path()), None).unwrap();
     let unreplicated = read(&point);
     (site.generation, site.journal_bytes) = (3, 0);
     let mut job = demote_job(&site, &point, true);

@@ -10,9 +10,9 @@ fn a_disk_grows_but_never_shrinks() {
     let dir = tempdir().unwrap();
     let disk = target(dir.path(), "disk");
     sparse(disk.path().into(), 2, [1]);
-    grow(&disk, 8 * MIB, None).unwrap();
-    grow(&disk, 8 * MIB, None).unwrap();
-    assert_fails(grow(&disk, 4 * MIB, None), "give at least 8 MiB");
+    grow(&disk, 8 * MIB, None, None).unwrap();
+    grow(&disk, 8 * MIB, None, None).unwrap();
+    assert_fails(grow(&disk, 4 * MIB, None, None), "give at least 8 MiB");
     assert_same(disk.path(), &sparse(dir.path().join("expected"), 8, [1]));
 }
 
@@ -22,7 +22,7 @@ fn a_disk_that_a_vm_uses_is_not_changed() {
     let (disk, other) = (target(dir.path(), "disk"), sparse(dir.path().join("other"), 1, []));
     fs::write(disk.path(), "data").unwrap();
     let _reading = vm_lock(disk.path(), true);
-    assert_fails(grow(&disk, MIB, None), "in use by a VM");
+    assert_fails(grow(&disk, MIB, None, None), "in use by a VM");
     assert_fails(remove(&disk), "in use by a VM");
     assert_fails(replace(&other, disk.path()), "in use by a VM");
     assert_fails(create(&disk, None, MIB, &proceed), "in use by a VM");

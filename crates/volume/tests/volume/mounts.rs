@@ -102,6 +102,6 @@ fn a_block_device_is_read_sparsely_and_never_changed() {
     let link = target(dir.path(), "link");
     std::os::unix::fs::symlink(&device.0, link.path()).unwrap();
     assert_fails(replace(disk.path(), link.path()), "not a regular file");
-    assert_fails(grow(&link, 40 * MIB, None), "not a regular file");
+    assert_fails(grow(&link, 40 * MIB, None, None), "not a regular file");
     assert_fails(remove(&link), "not a regular file");
 }

@@ -23,7 +23,7 @@ fn a_disk_that_is_still_being_restored_cannot_be_read_or_changed() {
     let words = "still being restored";
     assert_fails(create(&other, Some(disk.path()), 0, &proceed), words);
     assert_fails(download(disk.path(), |_| Ok(()), &proceed), words);
-    assert_fails(grow(&disk, 8 * MIB, None), words);
+    assert_fails(grow(&disk, 8 * MIB, None, None), words);
     assert_fails(replace(&sparse(other.path().into(), 4, [0]), disk.path()), words);
     assert_same(disk.path(), other.path());
 }

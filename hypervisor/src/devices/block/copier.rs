@@ -25,6 +25,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const FINAL_BYTES: u64 = 4 << 20;
 /// The target is synced each time this much has been copied, so that no single sync looks like a stall.
 const SYNC_BYTES: u64 = 32 << 20;
+const STEP_PAUSE: Duration = Duration::from_millis(5);
 const HOLDS_MAX: u32 = 5;
 const THROTTLED_PASSES_MAX: u32 = 100;
 const IDLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,6 +59,18 @@ impl<'a> Copier<'a> {
             buffer: AlignedBuf::new(CHUNK_BYTES as usize),
             unsynced_bytes: 0,
         }
+    }
+
+    /// Makes the source's thin checkpoints full, because its file will be deleted.
+    pub fn release_checkpoints(&self, source: &super::Locked<'_>) -> io::Result<()> {
+        self.source.thin().make_full(source, &|_| {
+            self.mirror.advance(0);
+            // The guest's writes wait during each step, so let them in.
+            self.timer.wait(STEP_PAUSE);
+            (self.mirror.stage() == Stage::Copying)
+                .then_some(())
+                .ok_or_else(|| io::Error::other("the move has ended"))
+        })
     }
 
     /// Copies until the copy has been reported as complete (`Stage::Promised`) or has failed. `drain` must wait until

@@ -32,7 +32,7 @@ impl Block {
     /// does not block the access.
     pub fn access(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
         // Hold this lock during the access, so that `drain`, which takes it too, waits until the access has ended.
-        let _in_flight = self.shared.active();
+        let _in_flight = self.shared.lanes.active(0);
         self.access_alone(access, despite)
     }
 
@@ -45,7 +45,7 @@ impl Block {
         despite: Option<Hold>,
     ) -> Result<(), Refusal> {
         // No other write may come between the read and the write.
-        let _in_flight = self.shared.active();
+        let _in_flight = self.shared.lanes.active(0);
         self.access_alone(&mut Access::Read(offset, buffer), despite)?;
         if is_write {
             self.access_alone(&mut Access::Write(offset, buffer), despite)?;
@@ -67,7 +67,14 @@ impl Block {
             return Err(Refusal::Wait(DELAY_POLL_INTERVAL));
         }
         if is_change {
-            if !disk.track(&range) {
+            let preserve = || {
+                disk.thin().preserve_all(
+                    &self.shared.locked(despite),
+                    &[disk.codec().to_file(&range)],
+                    &|_| Ok(()),
+                )
+            };
+            if !disk.track(&range) || preserve().is_err() {
                 return Err(Refusal::Wait(RETRY_INTERVAL));
             }
             disk.is_to_change(&range);

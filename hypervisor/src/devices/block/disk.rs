@@ -18,6 +18,7 @@ use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_luks::{Codec, Content};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Tracker;
+use bellwether_tracking::thin::ThinCopies;
 use bellwether_types::encryption::disk_bytes;
 pub use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::vm::{DiskBus, DiskSpec, LARGE_SECTOR_BYTES, SECOND_CD_SERIAL};
@@ -134,6 +135,7 @@ pub struct Disk {
     mirror: RwLock<Option<Arc<Mirror>>>,
     written_bytes: AtomicU64,
     tracker: Tracker,
+    thin: ThinCopies,
     filling: Filling,
 }
 
@@ -188,6 +190,7 @@ impl Disk {
             index,
             bus: spec.options.bus,
             tracker: Tracker::new(path.clone(), index),
+            thin: ThinCopies::new(path.clone()),
             filling,
             is_vectored: codec.key_id().is_none() && tolerates_unstable_pages(&file),
             path,
@@ -355,6 +358,10 @@ impl Disk {
         &self.tracker
     }
 
+    pub fn thin(&self) -> &ThinCopies {
+        &self.thin
+    }
+
     pub fn filling(&self) -> &Filling {
         &self.filling
     }
@@ -510,7 +517,12 @@ impl Disk {
     /// Like [`Self::sync`], but on CephFS it also syncs the file's length and modification time. CephFS would otherwise
     /// lose them if this host failed. Call this before recording those two values.
     pub fn sync_version(&self) -> Result<(), SyncError> {
-        if self.may_be_cephfs { self.synced(sync_all(&self.for_syncs)) } else { self.sync() }
+        if self.may_be_cephfs { self.sync_all() } else { self.sync() }
+    }
+
+    /// Like [`Self::sync`], with the length and the modification time.
+    pub fn sync_all(&self) -> Result<(), SyncError> {
+        self.synced(sync_all(&self.for_syncs))
     }
 
     /// Interprets the result of a sync. After one failure, all later syncs fail too: the kernel drops the pages

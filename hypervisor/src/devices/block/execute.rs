@@ -15,6 +15,7 @@
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bellwether_claim::DiskLock;
 use rustix::fs::FallocateFlags;
@@ -88,7 +89,10 @@ impl<'a> Executor<'a> {
     }
 
     pub fn has_room(&self) -> bool {
-        self.buffers.has_room() && self.vectored_bytes < VECTORED_BYTES_MAX
+        // Only its own completions wake a lane, so each may have one request.
+        self.buffers.has_room()
+            && (self.vectored_bytes == 0
+                || self.shared.lanes.vectored_bytes.load(Ordering::Relaxed) < VECTORED_BYTES_MAX)
     }
 
     /// Starts a request. `has_flush` is false if the driver has not negotiated flushes, and then every change is
@@ -153,6 +157,7 @@ impl<'a> Executor<'a> {
         let len = (job.range.end - offset).min(PART_BYTES) as usize;
         if let Some(part) = self.vectored(job, offset, len) {
             self.vectored_bytes += len;
+            self.shared.lanes.vectored_bytes.fetch_add(len, Ordering::Relaxed);
             return Some(Io::Vectored(part));
         }
         let codec = self.shared.disk.codec();
@@ -244,7 +249,10 @@ impl<'a> Executor<'a> {
     pub fn give_up(&mut self, io: Io) {
         match io {
             Io::Read(part) | Io::Write(part) => self.buffers.take_back(part.buffer),
-            Io::Vectored(part) => self.vectored_bytes -= part.len,
+            Io::Vectored(part) => {
+                self.vectored_bytes -= part.len;
+                self.shared.lanes.vectored_bytes.fetch_sub(part.len, Ordering::Relaxed);
+            }
             Io::Allocate { .. } => {}
         }
     }

@@ -25,10 +25,13 @@ pub struct Fault {
     pub may_repeat: bool,
 }
 
+/// A disk's slot, and the number of one of its workers. Each worker retries its own requests.
+type Lane = (usize, usize);
+
 /// The disks that have a storage error, each with the error's cause. The guest stays paused while any disk has one.
 pub struct DiskFaults {
     gate: Arc<Gate>,
-    faults: Mutex<BTreeMap<usize, Fault>>,
+    faults: Mutex<BTreeMap<Lane, Fault>>,
     shut_out: OnceLock<String>,
 }
 
@@ -43,12 +46,16 @@ impl DiskFaults {
 
     /// Pauses the guest, until [`Self::retry`] or [`Self::clear_fault`].
     pub fn hold(&self, disk: usize, fault: Fault) {
+        self.hold_in((disk, 0), fault);
+    }
+
+    pub(super) fn hold_in(&self, lane @ (disk, _): Lane, fault: Fault) {
         let mut faults = self.lock();
-        if faults.get(&disk) != Some(&fault) {
+        if faults.get(&lane) != Some(&fault) {
             let why = &fault.why;
             tracing::error!(disk, why, "guest paused: disk request failed");
         }
-        faults.insert(disk, fault);
+        faults.insert(lane, fault);
         // Close the gate while still holding the mutex of `faults`, so that the status never shows a paused guest
         // without a reason.
         self.gate.hold(Hold::DiskError);
@@ -80,13 +87,21 @@ impl DiskFaults {
 
     /// Whether this disk has a fault that may be retried automatically.
     pub fn may_repeat(&self, disk: usize) -> bool {
-        self.lock().get(&disk).is_some_and(|fault| fault.may_repeat)
+        self.may_repeat_in((disk, 0))
+    }
+
+    pub(super) fn may_repeat_in(&self, lane: Lane) -> bool {
+        self.lock().get(&lane).is_some_and(|fault| fault.may_repeat)
     }
 
     /// Clears a disk's fault. The hold on the vCPU gate is released unless another disk also has a fault.
     pub fn clear_fault(&self, disk: usize) {
+        (0..super::QUEUES_MAX).for_each(|lane| self.clear_in((disk, lane)));
+    }
+
+    pub(super) fn clear_in(&self, lane @ (disk, _): Lane) {
         let mut faults = self.lock();
-        if faults.remove(&disk).is_some() {
+        if faults.remove(&lane).is_some() {
             tracing::info!(disk, "disk error cleared");
         }
         if faults.is_empty() {
@@ -100,7 +115,7 @@ impl DiskFaults {
         self.lock().values().next().map(|fault| fault.why.clone()).unwrap_or_default()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<usize, Fault>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Lane, Fault>> {
         self.faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

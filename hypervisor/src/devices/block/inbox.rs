@@ -65,7 +65,7 @@ impl Block {
         if let Source::Inbox(inbox) = &self.shared.source {
             let ticket = self.shared.faults.gate().barrier.ticket();
             lock(&inbox.requests).push_back((Origin::Inbox { tag }, request, ticket));
-            let _rung = self.shared.doorbell.write(1);
+            self.shared.lanes.ring();
         }
     }
 
@@ -75,7 +75,7 @@ impl Block {
         let Source::Inbox(inbox) = &self.shared.source else { return };
         lock(&inbox.requests).clear();
         self.shared.is_resetting.store(true, Ordering::SeqCst);
-        if let Some(active) = self.shared.active().as_mut() {
+        if let Some(active) = self.shared.lanes.active(0).as_mut() {
             active.again.clear();
         }
         self.shared.is_resetting.store(false, Ordering::SeqCst);

@@ -2,9 +2,9 @@
 //! on another bus gets its requests from an inbox instead of virtqueues (`inbox.rs`), and processes them in the same
 //! way.
 //!
-//! Each disk has one worker thread. It takes requests from the queues, keeps several in flight, and adds each to the
-//! used ring on completion. It leaves the vCPU gate only when no request is in flight, so a disk is *drained* once its
-//! worker has left. Multiple queues avoid contention between vCPUs; they are served round-robin and share one doorbell.
+//! A worker thread takes requests from its queues, keeps several in flight, and adds each to the used ring on completion.
+//! It leaves the vCPU gate only when none is in flight, so a disk is *drained* once its workers have left. With io_uring each
+//! queue has a worker (`lanes.rs`); otherwise one serves them round-robin.
 //!
 //! The PCI transport negotiates with the driver. While the worker is inside the gate, no other thread accesses the
 //! queues. The worker leaves when nothing is left to do, the gate closes or the device is reset. [`Block::save`]
@@ -18,6 +18,7 @@ mod execute;
 mod fault;
 mod filling;
 mod inbox;
+mod lanes;
 mod limits;
 mod mirror;
 mod old;
@@ -28,21 +29,24 @@ mod ring;
 mod rings;
 mod saved;
 mod submit;
+mod thin;
 mod threads;
 mod vectored;
 mod worker;
 
+pub use bellwether_tracking::thin::is_zero;
 pub use copier::Copier;
 pub use direct::{Access, Refusal};
 pub use disk::{Caching, Disk, DiskError, SECTOR_BYTES, SyncError};
 pub use fault::DiskFaults;
 pub use inbox::{Client, DiskController};
 pub use mirror::{Mirror, Stage};
-pub use old::{OldContent, data_from, is_zero};
+pub use old::{OldContent, data_from};
 pub use preserved::Preserved;
 pub use request::{Parsed, RANGE_BYTES_MAX, Request, RequestError, RequestKind, parse};
 pub use rings::{probe_io_uring, reserve_rings};
 pub use saved::{BlockV2, DiskV1};
+pub use thin::Locked;
 pub(crate) use worker::{DELAY_POLL_INTERVAL, RETRY_INTERVAL, wait};
 
 use std::collections::VecDeque;
@@ -66,10 +70,11 @@ use super::virtio::{
 use crate::GuestMemory;
 use crate::barrier::{Outlet, Window};
 use inbox::Inbox;
+use lanes::Lanes;
 use limits::Limits;
 use submit::IoBackend;
 
-/// The maximum number of queues. A guest with more vCPUs shares them, and one thread serves them all.
+/// The maximum number of queues. A guest with more vCPUs shares them.
 pub const QUEUES_MAX: usize = 4;
 const QUEUE_SIZES: [u16; QUEUES_MAX] = [256; QUEUES_MAX];
 const DEVICE_TYPE: u16 = 2;
@@ -119,15 +124,13 @@ struct Active {
     again: VecDeque<(Origin, Request)>,
     /// Whether the driver negotiated flushes. If not, each write is made durable before it is acknowledged.
     has_flush: bool,
-    /// Set if the driver has corrupted a queue, and must reset the device.
-    is_broken: bool,
 }
 
 impl Active {
     /// Returns `None` if the driver uses no queue.
-    fn new(queues: Vec<Option<Queue>>, has_flush: bool, is_broken: bool) -> Option<Self> {
+    fn new(queues: Vec<Option<Queue>>, has_flush: bool) -> Option<Self> {
         let is_used = queues.iter().any(Option::is_some);
-        is_used.then(|| Self { queues, has_flush, is_broken, ..Self::default() })
+        is_used.then(|| Self { queues, has_flush, ..Self::default() })
     }
 
     /// Returns the queue states as if the requests in `again` had never been taken from their queues. To that end,
@@ -183,8 +186,7 @@ struct Shared {
     memory: GuestMemory,
     faults: Arc<DiskFaults>,
     source: Source,
-    doorbell: EventFd,
-    active: Mutex<Option<Active>>,
+    lanes: Lanes,
     /// Tells the worker to stop taking requests, because a reset is waiting for the queues.
     is_resetting: AtomicBool,
     /// Tells the worker to exit, because the device was dropped.
@@ -195,7 +197,7 @@ struct Shared {
 /// controller through an inbox (`inbox.rs`).
 pub struct Block {
     shared: Arc<Shared>,
-    /// The eventfd that notifies the worker, once for each queue. All entries are duplicates of the same eventfd.
+    /// For each queue, the eventfd that notifies its worker.
     doorbells: Vec<EventFd>,
     /// Number of queues offered to the driver.
     queues: AtomicUsize,
@@ -241,13 +243,15 @@ impl Block {
         faults: Arc<DiskFaults>,
         source: Source,
     ) -> io::Result<Self> {
-        // The eventfd is blocking, because the worker reads it to sleep when it has nothing else to do.
-        let doorbell = EventFd::new(0)?;
         let (queues, active) = match &source {
             Source::Virtio(link) => (link.queues().min(QUEUES_MAX), None),
             Source::Inbox(_) => (0, Some(Active { has_flush: true, ..Active::default() })),
         };
-        let doorbells = (0..queues).map(|_| doorbell.try_clone()).collect::<Result<_, _>>()?;
+        let ways = way.for_queues(&disk, queues);
+        let lanes = Lanes::new(ways.len())?;
+        *lanes.active(0) = active;
+        let doorbells =
+            (0..queues).map(|it| lanes.doorbell(it).try_clone()).collect::<Result<_, _>>()?;
         let shared = Arc::new(Shared {
             disk,
             is_measured,
@@ -256,16 +260,17 @@ impl Block {
             memory,
             faults,
             source,
-            doorbell,
-            active: Mutex::new(active),
+            lanes,
             is_resetting: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
         });
         shared.faults.gate().barrier.register(&shared);
-        let worker = Arc::clone(&shared);
-        let name = format!("disk{}", shared.disk.index());
-        thread::Builder::new().name(name).spawn(move || worker::run(&worker, way))?;
-        Ok(Self { shared, doorbells, queues: AtomicUsize::new(queues) })
+        let this = Self { shared, doorbells, queues: AtomicUsize::new(queues) };
+        for (lane, way) in ways.into_iter().enumerate() {
+            let (shared, name) = (Arc::clone(&this.shared), format!("disk{}", this.disk().index()));
+            thread::Builder::new().name(name).spawn(move || worker::run(&shared, lane, way))?;
+        }
+        Ok(this)
     }
 
     pub fn disk(&self) -> &Disk {
@@ -274,7 +279,7 @@ impl Block {
 
     /// Waits until the requests that are in flight have ended.
     pub fn drain(&self) {
-        drop(self.shared.active());
+        self.shared.lanes.each(|_| ());
     }
 
     fn queues(&self) -> usize {
@@ -283,6 +288,12 @@ impl Block {
 
     /// Makes the disk larger, and tells a virtio driver.
     pub fn resize(&self, bytes: u64) -> Result<(), DiskError> {
+        let announced = self.disk().thin().preserve(&self.locked(), &[]);
+        announced.map_err(|source| DiskError::Open {
+            path: self.disk().path().into(),
+            access: "growing",
+            source,
+        })?;
         self.shared.disk.resize(bytes)?;
         self.shared.link().inspect(|link| link.notify_config());
         Ok(())
@@ -317,7 +328,7 @@ impl Drop for Block {
     /// Tells the worker to exit. The disk is closed once the worker has exited.
     fn drop(&mut self) {
         self.shared.is_over.store(true, Ordering::SeqCst);
-        let _rung = self.shared.doorbell.write(1);
+        self.shared.lanes.ring();
     }
 }
 
@@ -326,15 +337,16 @@ impl SavedDevice for Block {
 
     /// Returns the device's state. The worker must be outside the vCPU gate, so that no request is half done.
     fn save(&self) -> BlockV2 {
-        let active = self.shared.active();
-        let untaken = |active: &Active| active.untaken(&self.shared.memory);
-        BlockV2 {
-            sectors: self.shared.disk.sectors(),
-            read_only: self.shared.disk.is_read_only(),
-            has_flush: active.as_ref().is_some_and(|active| active.has_flush),
-            is_broken: active.as_ref().is_some_and(|active| active.is_broken),
-            queues: active.as_ref().map_or_else(|| vec![None; self.queues()], untaken),
-        }
+        let (mut queues, mut has_flush) = (vec![None; self.queues()], false);
+        self.shared.lanes.each(|active| {
+            has_flush = active.has_flush;
+            queues
+                .iter_mut()
+                .zip(active.untaken(&self.shared.memory))
+                .for_each(|(all, own)| *all = all.or(own));
+        });
+        let DiskV1 { sectors, read_only } = self.save_disk();
+        BlockV2 { sectors, read_only, has_flush, is_broken: self.shared.is_broken(), queues }
     }
 
     /// Restores the device. Fails unless the disk's size and read-only mode match the saved state.
@@ -352,20 +364,18 @@ impl SavedDevice for Block {
         if queues.iter().flatten().any(|queue| !queue.is_valid(&self.shared.memory)) {
             return Err("a queue is not in guest memory".into());
         }
-        *self.shared.active() = Active::new(queues, state.has_flush, state.is_broken);
+        self.shared.lanes.assign(queues, state.has_flush, state.is_broken);
         Ok(())
     }
 }
 
 impl Outlet for Shared {
     fn cut(&self, is_first: bool) {
-        if let Some(Active { windows, queues, .. }) = self.active().as_mut() {
-            Window::cut_all(windows, queues, &self.memory, is_first);
-        }
+        self.lanes.each(|it| Window::cut_all(&mut it.windows, &it.queues, &self.memory, is_first));
     }
 
     fn release(&self, _: bool) {
-        let _rung = self.doorbell.write(1);
+        self.lanes.ring();
     }
 }
 
@@ -377,8 +387,8 @@ impl Shared {
         }
     }
 
-    fn active(&self) -> MutexGuard<'_, Option<Active>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+    fn is_broken(&self) -> bool {
+        self.lanes.is_broken.load(Ordering::SeqCst)
     }
 
     fn limits(&self) -> MutexGuard<'_, Limits> {
@@ -453,20 +463,20 @@ impl VirtioDevice for Block {
     }
 
     fn restore_features(&self, features: u64) {
-        self.shared.active().iter_mut().for_each(|active| negotiate(&mut active.queues, features));
+        self.shared.lanes.each(|active| negotiate(&mut active.queues, features));
     }
 
     fn activate(&self, features: u64, mut queues: Vec<Option<Queue>>) {
         negotiate(&mut queues, features);
         let has_flush = features & FEATURE_FLUSH != 0;
-        *self.shared.active() = Active::new(queues, has_flush, false);
+        self.shared.lanes.assign(queues, has_flush, false);
     }
 
     fn reset(&self) {
         // The worker holds the lock for as long as it serves requests. So once we have the lock, no request is
         // outstanding.
         self.shared.is_resetting.store(true, Ordering::SeqCst);
-        *self.shared.active() = None;
+        self.shared.lanes.assign(Vec::new(), false, false);
         self.shared.is_resetting.store(false, Ordering::SeqCst);
     }
 }

@@ -20,6 +20,8 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use bellwether_broker::fs::{DataMap, clone_file, may_be_cephfs};
 use bellwether_statefile::{AlignedBuf, SpaceReserve};
 
+use super::is_zero;
+
 /// The unit of copying. The guest's first write to a block waits until that block has been copied.
 const BLOCK: u64 = 128 << 10;
 /// The copy is synced after this many bytes, so that the final sync is short.
@@ -158,12 +160,6 @@ pub fn data_from(map: &DataMap, file: &File, offset: u64) -> Option<u64> {
         // A block device, or a file system without SEEK_DATA: assume that there is data.
         Err(_) => Some(offset),
     }
-}
-
-/// Whether all bytes are zero, so that a sparse file can omit them.
-pub fn is_zero(bytes: &[u8]) -> bool {
-    const PAGE: [u8; 4096] = [0; 4096];
-    bytes.chunks(PAGE.len()).all(|chunk| chunk == &PAGE[..chunk.len()])
 }
 
 #[cfg(test)]

@@ -17,7 +17,9 @@ use super::submit::REQUESTS_MAX;
 pub const SLOTS: usize = REQUESTS_MAX + 1;
 /// The size of the pool. It has spares, because a removed disk's worker may still hold its ring when another disk is
 /// added.
-const POOL_RINGS: usize = DISKS_MAX + 2;
+const POOL_RINGS: usize = DISKS_MAX + 2 + (PARALLEL_DISKS + 1) * (super::QUEUES_MAX - 1);
+/// The disks in this many slots get a worker for each queue. Every reserved ring costs each VM memory and start time.
+pub const PARALLEL_DISKS: usize = 4;
 const OPERATIONS: [u8; 6] = [
     opcode::Read::CODE,
     opcode::Write::CODE,

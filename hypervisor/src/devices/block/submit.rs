@@ -102,6 +102,14 @@ impl IoBackend {
         })
     }
 
+    /// This backend, and one for each further queue that gets its own worker. Only io_uring needs those.
+    pub fn for_queues(self, disk: &Disk, queues: usize) -> Vec<Self> {
+        let is_parallel =
+            matches!(self, Self::Ring(_)) && disk.index() < super::rings::PARALLEL_DISKS;
+        let more = (1..queues).filter(|_| is_parallel).map_while(|_| Ring::new(disk.file()).ok());
+        std::iter::once(self).chain(more.map(|ring| Self::Ring(Box::new(ring)))).collect()
+    }
+
     pub fn requests_max(&self) -> usize {
         match self {
             Self::Ring(_) => REQUESTS_MAX,
@@ -176,8 +184,6 @@ pub fn wait_readable(
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DirectIo {
     On,
-    /// The storage has refused a request. The disk falls back once no request is in flight.
-    Refused,
     Off,
 }
 

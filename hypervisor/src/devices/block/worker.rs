@@ -1,4 +1,4 @@
-//! The worker thread of one disk.
+//! A worker thread of a disk.
 //!
 //! ```text
 //! wait for the doorbell -> enter the gate -> [ take, submit, wait, complete ]* -> leave
@@ -23,8 +23,9 @@ use vm_memory::Bytes;
 
 use super::execute::{Executor, Job, Next, STATUS_IO_ERROR, STATUS_OK};
 use super::fault::Fault;
+use super::lanes::Turn;
 use super::polling::Polling;
-use super::request::{Parsed, Request, parse};
+use super::request::{Parsed, Request, RequestKind, parse};
 use super::submit::{DirectIo, Done, IoBackend, Submission, is_refused_transfer, stop_direct_io};
 use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
@@ -41,6 +42,8 @@ pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The most operations in one submission. The storage works on them while the worker prepares the next ones.
 const BATCH: usize = 16;
+/// How long a worker gives way to the others while they take turns.
+const TURN_PAUSE: Duration = Duration::from_micros(100);
 
 /// Why the worker has stopped serving requests and left the vCPU gate. No request is in flight at that time.
 enum Pass {
@@ -53,12 +56,12 @@ enum Pass {
     Throttled(Duration),
 }
 
-pub(super) fn run(shared: &Shared, way: IoBackend) {
-    let mut worker = Worker::new(shared, way);
+pub(super) fn run(shared: &Shared, lane: usize, way: IoBackend) {
+    let mut worker = Worker::new(shared, lane, way);
     // Check `is_over` on every iteration. Dropping the device rings the doorbell one last time, but the worker may
     // consume that notification while it serves requests.
     while !shared.is_over.load(Ordering::SeqCst) {
-        match shared.doorbell.read() {
+        match shared.lanes.doorbell(lane).read() {
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => {
@@ -112,6 +115,9 @@ impl Active {
 
 struct Worker<'a> {
     shared: &'a Shared,
+    lane: usize,
+    /// If set, no more requests are taken, and the worker rests for this long once it has left the gate.
+    pause: Option<Duration>,
     executor: Executor<'a>,
     way: IoBackend,
     direct_io: DirectIo,
@@ -121,7 +127,15 @@ struct Worker<'a> {
     ready: Vec<Submission>,
     /// Requests that wait for the next sync.
     unsynced: Vec<Job>,
+    /// The number of the sync that they need.
+    wanted_sync: u64,
     is_syncing: bool,
+    /// The requests that another lane's sync has covered.
+    covered: Option<Done>,
+    /// Whether a request has begun since the last wait for the rate limits.
+    has_paid: bool,
+    /// Changes whose old blocks the thin checkpoints still need.
+    unpreserved: Vec<(Origin, Request)>,
     /// Set if a request has failed with a storage error during the current call of `serve`.
     is_refused: bool,
     /// The queues whose next request the barrier has held back during the current call of `take`.
@@ -138,16 +152,22 @@ struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    fn new(shared: &'a Shared, way: IoBackend) -> Self {
+    fn new(shared: &'a Shared, lane: usize, way: IoBackend) -> Self {
         Self {
             shared,
+            lane,
+            pause: None,
             executor: Executor::new(shared),
             way,
             direct_io: DirectIo::of(shared.disk.file()),
             under_way: 0,
             ready: Vec::new(),
             unsynced: Vec::new(),
+            wanted_sync: 0,
             is_syncing: false,
+            covered: None,
+            has_paid: false,
+            unpreserved: Vec::new(),
             is_refused: false,
             held_back: [false; QUEUES_MAX],
             answered: [0; QUEUES_MAX],
@@ -162,7 +182,7 @@ impl<'a> Worker<'a> {
     fn wait_for_the_gate(&mut self) {
         let (faults, disk) = (&self.shared.faults, self.shared.disk.index());
         self.despite = None;
-        if !faults.may_repeat(disk) {
+        if !faults.may_repeat_in((disk, self.lane)) {
             faults.gate().wait_open();
         } else if !faults.gate().wait_open_within(RETRY_INTERVAL) {
             self.despite = Some(Hold::DiskError);
@@ -172,21 +192,35 @@ impl<'a> Worker<'a> {
     /// Clears this disk's fault, so that it no longer pauses the guest.
     fn clear_fault(&mut self) {
         self.despite = None;
-        self.shared.faults.clear_fault(self.shared.disk.index());
+        self.shared.faults.clear_in((self.shared.disk.index(), self.lane));
     }
 
     /// Serves requests until none is left, the gate closes or the limits are reached.
     fn serve(&mut self) -> Pass {
+        let lanes = &self.shared.lanes;
+        if !lanes.is_cached.load(Ordering::SeqCst) {
+            let _shared = lanes.mode.read();
+            return self.serve_in_gate();
+        }
+        let _alone = lanes.mode.write();
+        if std::mem::replace(&mut self.direct_io, DirectIo::Off) != DirectIo::Off {
+            stop_direct_io(self.shared.disk.file());
+        }
+        self.serve_in_gate()
+    }
+
+    fn serve_in_gate(&mut self) -> Pass {
         // The worker leaves the gate when `_pass` is dropped, which happens last. A thread that waits for this worker
         // to leave therefore finds the used ring complete and the interrupt sent.
         let Some(_pass) = self.shared.faults.gate().try_enter(self.despite) else {
             return Pass::Closed;
         };
-        let mut active = self.shared.active();
-        let Some(active) = active.as_mut().filter(|active| !active.is_broken) else {
+        let mut active = self.shared.lanes.active(self.lane);
+        let Some(active) = active.as_mut().filter(|_| !self.shared.is_broken()) else {
             return Pass::Idle;
         };
-        self.is_refused = false;
+        (self.is_refused, self.pause) = (false, None);
+        let mut completed = 0;
         let mut done = Vec::new();
         let mut is_busy = false;
         loop {
@@ -194,7 +228,15 @@ impl<'a> Worker<'a> {
             is_busy |= self.under_way > 0;
             self.submit(active);
             self.way.take_done(&mut done);
+            done.extend(self.covered.take());
             if !done.is_empty() {
+                completed += done.len();
+                if completed >= BATCH
+                    && self.direct_io == DirectIo::Off
+                    && self.shared.lanes.count() > 1
+                {
+                    self.pause.get_or_insert(TURN_PAUSE);
+                }
                 done.drain(..).for_each(|done| self.settle(active, done));
                 continue;
             }
@@ -211,7 +253,8 @@ impl<'a> Worker<'a> {
                 let rest = if active.again.is_empty() { Pass::Idle } else { Pass::Closed };
                 return end.unwrap_or(rest);
             }
-            self.way.wait(takes.then_some(&self.shared.doorbell));
+            let awaits_turn = !self.is_syncing && !self.unsynced.is_empty();
+            self.way.wait((takes || awaits_turn).then(|| self.shared.lanes.doorbell(self.lane)));
         }
     }
 
@@ -249,16 +292,45 @@ impl<'a> Worker<'a> {
     /// Takes requests from the queues while there is capacity. Returns a reason if the worker must stop taking requests
     /// and leave the vCPU gate.
     fn take(&mut self, active: &mut Active) -> Option<Pass> {
-        if self.direct_io == DirectIo::Refused && self.under_way == 0 {
-            stop_direct_io(self.shared.disk.file());
-            self.direct_io = DirectIo::Off;
+        loop {
+            let end = self.take_allowed(active);
+            if self.unpreserved.is_empty() {
+                return end;
+            }
+            // Preserve for all waiting changes at once, so that they share the flushes.
+            let disk = &self.shared.disk;
+            let ranges = Vec::from_iter(
+                self.unpreserved.iter().map(|it| disk.codec().to_file(&it.1.range())),
+            );
+            self.unpreserved.drain(..).rev().for_each(|it| active.again.push_front(it));
+            self.submit(active);
+            if self.is_refused || !self.may_submit() {
+                return Some(Pass::Closed);
+            }
+            match disk.thin().preserve(&self.shared.locked(None), &ranges) {
+                Ok(true) => {}
+                Ok(false) => return Some(Pass::Throttled(Duration::ZERO)),
+                Err(error) => {
+                    self.executor.warn(&format!("preserve blocks for a checkpoint: {error}"));
+                    self.pause = Some(RETRY_INTERVAL);
+                }
+            }
+        }
+    }
+
+    fn take_allowed(&mut self, active: &mut Active) -> Option<Pass> {
+        if self.direct_io == DirectIo::On && self.shared.lanes.is_cached.load(Ordering::SeqCst) {
+            self.pause.get_or_insert(Duration::ZERO);
+        }
+        if let Some(pause) = self.pause {
+            return Some(if self.is_refused { Pass::Closed } else { Pass::Throttled(pause) });
         }
         self.held_back = [false; QUEUES_MAX];
         while self.has_room() {
             if self.is_refused || !self.may_submit() {
                 return Some(Pass::Closed);
             }
-            if active.is_broken || self.shared.is_resetting.load(Ordering::SeqCst) {
+            if self.shared.is_broken() || self.shared.is_resetting.load(Ordering::SeqCst) {
                 return Some(Pass::Idle);
             }
             if self.shared.faults.gate().is_freezing() {
@@ -266,7 +338,9 @@ impl<'a> Worker<'a> {
             }
             let rest = self.shared.limits().wait(clock::boottime_ns());
             if !rest.is_zero() {
-                return Some(Pass::Throttled(rest));
+                // The lanes that got nothing of the last budget wake first.
+                let gives_way = std::mem::take(&mut self.has_paid) && self.shared.lanes.count() > 1;
+                return Some(Pass::Throttled(rest + TURN_PAUSE * u32::from(gives_way)));
             }
             let next = active.again.pop_front();
             if next.is_none() && self.despite.is_some() {
@@ -278,6 +352,15 @@ impl<'a> Worker<'a> {
             if let Some(delay) = self.delay_of(&request) {
                 active.again.push_front((origin, request));
                 return Some(Pass::Throttled(delay));
+            }
+            let disk = &self.shared.disk;
+            let is_ignored = matches!(request.kind, RequestKind::Discard { .. }) && !disk.unmaps();
+            if request.kind.is_change()
+                && !is_ignored
+                && !disk.thin().allows(&disk.codec().to_file(&request.range()))
+            {
+                self.unpreserved.push((origin, request));
+                continue;
             }
             self.begin(active, origin, request);
             if self.ready.len() >= BATCH {
@@ -301,14 +384,13 @@ impl<'a> Worker<'a> {
     /// Whether another request can be taken. Failed requests are retried one at a time.
     fn has_room(&self) -> bool {
         let most = match self.direct_io {
-            DirectIo::Refused => 0,
             // A cached write with O_DSYNC ends in a sync. The kernel reports a lost write to only one of two concurrent
             // syncs, so that write could be acknowledged.
             DirectIo::Off if self.shared.disk.writes_through() => 1,
             _ if self.despite.is_some() => 1,
             _ => self.way.requests_max(),
         };
-        self.under_way < most && self.executor.has_room()
+        self.under_way + self.unpreserved.len() < most && self.executor.has_room()
     }
 
     fn barrier(&self) -> &Barrier {
@@ -326,7 +408,7 @@ impl<'a> Worker<'a> {
         }
         let memory = &self.shared.memory;
         let next = active.next_chain(memory, self.held_back).unwrap_or_else(|error| {
-            self.break_queue(active, &error.to_string());
+            self.break_queue(&error.to_string());
             None
         });
         let (queue, chain) = next?;
@@ -347,7 +429,7 @@ impl<'a> Worker<'a> {
                 Some((Origin::Queue { queue, head, status }, request))
             }
             Err(error) => {
-                self.break_queue(active, &error.to_string());
+                self.break_queue(&error.to_string());
                 None
             }
         }
@@ -355,6 +437,7 @@ impl<'a> Worker<'a> {
 
     fn begin(&mut self, active: &mut Active, origin: Origin, request: Request) {
         self.under_way += 1;
+        self.has_paid = true;
         self.shared.limits().pay(clock::boottime_ns(), &request);
         // A standby's guest knows which writes have completed, so none may exist only in this host's cache.
         let may_cache = self.direct_io == DirectIo::On || self.barrier().is_open();
@@ -367,7 +450,10 @@ impl<'a> Worker<'a> {
     fn advance(&mut self, active: &mut Active, mut job: Job) {
         match self.executor.next(&mut job) {
             Next::Submit(io) => self.ready.push(Submission::One(job, io)),
-            Next::Sync => self.unsynced.push(job),
+            Next::Sync => {
+                self.wanted_sync = self.shared.lanes.next_sync();
+                self.unsynced.push(job);
+            }
             Next::Answer(status, written) => self.answer(active, &job, status, written),
         }
     }
@@ -375,10 +461,16 @@ impl<'a> Worker<'a> {
     /// Submits the ready operations. Gathering their data may have taken a long time, so the vCPU gate is checked again
     /// first.
     fn submit(&mut self, active: &mut Active) {
-        // Run one sync at a time. The kernel would report a lost write to only one of two concurrent syncs.
-        if !self.is_syncing && !self.unsynced.is_empty() {
+        if !self.is_syncing
+            && !self.unsynced.is_empty()
+            && let Some(turn) = self.shared.lanes.begin_sync(self.lane, self.wanted_sync)
+        {
             self.is_syncing = true;
-            self.ready.push(Submission::Sync(std::mem::take(&mut self.unsynced)));
+            let sync = Submission::Sync(std::mem::take(&mut self.unsynced));
+            match turn {
+                Turn::Needed => self.ready.push(sync),
+                Turn::Covered => self.covered = Some((sync, Ok(0))),
+            }
         }
         if self.ready.is_empty() {
             return;
@@ -394,6 +486,7 @@ impl<'a> Worker<'a> {
                 }
                 Submission::Sync(jobs) => {
                     self.is_syncing = false;
+                    self.shared.lanes.end_sync(false);
                     jobs.into_iter().for_each(|job| self.put_aside(active, job));
                 }
             }
@@ -406,7 +499,7 @@ impl<'a> Worker<'a> {
         let (submission, outcome) = done;
         match submission {
             Submission::One(job, io) if needs_cache => {
-                self.direct_io = DirectIo::Refused;
+                self.shared.lanes.is_cached.store(true, Ordering::SeqCst);
                 self.executor.give_up(io);
                 self.put_aside(active, job);
             }
@@ -417,6 +510,7 @@ impl<'a> Worker<'a> {
             Submission::Sync(jobs) => {
                 self.is_syncing = false;
                 let outcome = self.shared.disk.synced(outcome.map(drop));
+                self.shared.lanes.end_sync(outcome.is_ok());
                 for mut job in jobs {
                     let outcome = self.executor.synced(&mut job, &outcome);
                     self.advance_or_fail(active, job, outcome);
@@ -439,7 +533,7 @@ impl<'a> Worker<'a> {
                 // Record only the first fault. The exception is a later fault that needs an operator, because it must
                 // not be hidden by one that is retried automatically.
                 if !self.is_refused || !fault.may_repeat {
-                    self.shared.faults.hold(self.shared.disk.index(), fault);
+                    self.shared.faults.hold_in((self.shared.disk.index(), self.lane), fault);
                 }
                 self.is_refused = true;
                 self.put_aside(active, job);
@@ -468,7 +562,7 @@ impl<'a> Worker<'a> {
             (Origin::Inbox { tag }, Source::Inbox(inbox)) => {
                 return inbox.complete(tag, status == STATUS_OK);
             }
-            (Origin::Queue { queue, head, status }, _) if !active.is_broken => {
+            (Origin::Queue { queue, head, status }, _) if !self.shared.is_broken() => {
                 (queue, head, status)
             }
             _ => return,
@@ -480,13 +574,13 @@ impl<'a> Worker<'a> {
                 .is_some_and(|ring| ring.add_used(memory, head, written + 1).is_ok());
         self.answered[queue] += usize::from(is_answered);
         if !is_answered {
-            self.break_queue(active, "the status byte or used ring is outside guest memory");
+            self.break_queue("the status byte or used ring is outside guest memory");
         }
     }
 
-    fn break_queue(&mut self, active: &mut Active, why: &str) {
+    fn break_queue(&self, why: &str) {
         self.executor.warn(why);
-        active.is_broken = true;
+        self.shared.lanes.is_broken.store(true, Ordering::SeqCst);
         self.shared.link().inspect(|link| link.set_needs_reset());
     }
 }

@@ -9,12 +9,17 @@ use bellwether_proto::v1::replica_frame::Kind as Frame;
 use bellwether_proto::v1::{self, mover_input};
 use bellwether_replica::wire::DATA_BYTES_MAX;
 use bellwether_replica::{Hasher, Receiver};
-use tokio::sync::Notify;
+use prost::Message;
+use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 
+use crate::direct::{self, Arrival};
 use crate::failure::{Result, cancelled, no_thread};
 use crate::link::{Inputs, Link};
 use crate::memory::Incoming;
+
+/// The leader is told of directly received data in steps of this size, and at the end of a point.
+const REPORT_BYTES: u64 = 32 << 20;
 
 /// Signals between the job's thread and the hashing thread.
 #[derive(Default)]
@@ -24,6 +29,9 @@ struct Signals {
 }
 
 struct Stream<'a> {
+    direct: mpsc::Receiver<Arrival>,
+    /// What has arrived directly since the leader was last told.
+    direct_bytes: u64,
     inputs: Inputs,
     link: &'a Link,
     signals: &'a Signals,
@@ -37,13 +45,21 @@ pub fn run(job: &v1::ReceiveJob, inputs: Inputs, link: &Link) -> Result<()> {
     link.meter.begin("opening the replica".into(), 0);
     let receiver = Receiver::open(job)?;
     let now_ms = job.now_ms.saturating_add(link.started.elapsed().as_millis() as u64);
-    link.send_frame(Frame::Base(receiver.base(now_ms)))?;
+    let (arrivals, direct) = mpsc::channel(4);
+    let ports = job.listen.as_ref().and_then(direct::ports);
+    let target =
+        link.wait(async { Ok(ports.map(|it| direct::listen(it, arrivals))) })?.and_then(|it| {
+            it.inspect_err(|error| tracing::warn!(%error, "cannot listen on `replication_ports`"))
+                .ok()
+        });
+    link.send_frame(Frame::Base(v1::ReplicaBase { direct: target, ..receiver.base(now_ms) }))?;
     link.meter.begin("receiving".into(), 0);
 
     let v1::ReplicaRef { id, storage, .. } = job.replica.clone().unwrap_or_default();
     let memory = Incoming::new(Path::new(&storage.unwrap_or_default().path), &id, &job.state_key);
     let signals = Signals::default();
-    let mut stream = Stream { inputs, link, signals: &signals, memory, receiver };
+    let mut stream =
+        Stream { direct, direct_bytes: 0, inputs, link, signals: &signals, memory, receiver };
     let last = thread::scope(|scope| {
         let last = stream.until_final(scope);
         signals.stop.store(true, Ordering::Relaxed);
@@ -63,8 +79,7 @@ impl<'a> Stream<'a> {
         // Answer `mark` frames on another thread, because sending blocks while the output queue is full of hashes. That
         // queue drains only while this thread keeps reading the input, so blocking here would deadlock.
         let (marks, to_answer) = std::sync::mpsc::channel();
-        let answer =
-            move || to_answer.iter().try_for_each(|mark| link.send_frame(Frame::Mark(mark)));
+        let answer = move || to_answer.iter().try_for_each(|frame| link.send_frame(frame));
         let started = thread::Builder::new().spawn_scoped(scope, answer);
         started.map_err(no_thread)?;
         loop {
@@ -72,6 +87,12 @@ impl<'a> Stream<'a> {
                 self.stop(hashing.take())?;
                 continue;
             };
+            if self.direct_bytes >= if matches!(frame, Frame::End(_)) { 1 } else { REPORT_BYTES } {
+                let direct_bytes = std::mem::take(&mut self.direct_bytes);
+                marks
+                    .send(Frame::Sent(v1::FilesSent { direct_bytes, ..<_>::default() }))
+                    .map_err(|_| cancelled())?;
+            }
             match frame {
                 Frame::Begin(point) => {
                     self.stop(hashing.take())?;
@@ -94,7 +115,7 @@ impl<'a> Stream<'a> {
                 }
                 Frame::Mark(mark) => {
                     self.memory.sync(&mark.vm_id)?;
-                    marks.send(mark).map_err(|_| cancelled())?;
+                    marks.send(Frame::Mark(mark)).map_err(|_| cancelled())?;
                 }
                 Frame::Sealed(sealed) => self.memory.seal(sealed)?,
                 _ => {
@@ -115,6 +136,16 @@ impl<'a> Stream<'a> {
             loop {
                 let input = tokio::select! {
                     () = failed.notified() => return Ok(None),
+                    Some(arrival) = self.direct.recv() => match arrival {
+                        Arrival::Pages(pages) => {
+                            self.direct_bytes += pages.encoded_len() as u64;
+                            return Ok(Some(Frame::Pages(pages)));
+                        }
+                        Arrival::Flush(flushed) => {
+                            let _the_sender_is_gone = flushed.send(());
+                            continue;
+                        }
+                    },
                     input = inputs.recv() => input.ok_or_else(cancelled)?,
                 };
                 if let Some(mover_input::Kind::Frame(v1::ReplicaFrame { kind: Some(frame) })) =

@@ -9,9 +9,11 @@ use bellwether_proto::v1::{self, mover_input};
 use bellwether_replica::wire::{
     BLOCK_BYTES, BLOCK_HASH_BYTES, Changes, HASH_BYTES, PAGE_BYTES, ZERO_HASH, page_hash,
 };
+use futures::FutureExt;
 use tonic::Status;
 
 use super::{Offer, malformed};
+use crate::direct::Connection;
 use crate::failure::{Failure, Result};
 use crate::link::{Inputs, Link};
 
@@ -25,15 +27,21 @@ pub struct Comparison<'a> {
     vm_id: &'a str,
     inputs: &'a mut Inputs,
     link: &'a Link,
+    direct: Option<&'a mut Connection>,
     sent: v1::FilesSent,
     reported_at: Instant,
     changes: Changes,
 }
 
 impl<'a> Comparison<'a> {
-    pub fn new(vm_id: &'a str, inputs: &'a mut Inputs, link: &'a Link) -> Self {
+    pub fn new(
+        vm_id: &'a str,
+        inputs: &'a mut Inputs,
+        link: &'a Link,
+        direct: Option<&'a mut Connection>,
+    ) -> Self {
         let (sent, changes) = <_>::default();
-        Self { vm_id, inputs, link, sent, reported_at: Instant::now(), changes }
+        Self { vm_id, inputs, link, direct, sent, reported_at: Instant::now(), changes }
     }
 
     /// Compares the blocks of one file that may differ from the replica's (`offer.candidates`), and sends the pages
@@ -85,7 +93,10 @@ impl<'a> Comparison<'a> {
         self.flush(name)
     }
 
-    pub fn complete(self) -> Result<()> {
+    pub fn complete(mut self) -> Result<()> {
+        if let Some(direct) = self.direct.as_mut().filter(|_| self.sent.direct_bytes > 0) {
+            self.link.wait(direct.flush().map(Ok))?.map_err(|it| self.broken(&it))?;
+        }
         self.link.send_frame(Frame::Sent(v1::FilesSent { complete: true, ..self.sent }))
     }
 
@@ -125,7 +136,24 @@ impl<'a> Comparison<'a> {
         if changes.is_empty() {
             return Ok(());
         }
-        self.link.send_frame(Frame::Pages(changes.pack(self.vm_id, name).map_err(malformed)?))
+        let pages = changes.pack(self.vm_id, name).map_err(malformed)?;
+        let Some(direct) = &mut self.direct else {
+            return self.link.send_frame(Frame::Pages(pages));
+        };
+        let begun = Instant::now();
+        self.sent.direct_bytes +=
+            self.link.wait(direct.send(&pages).map(Ok))?.map_err(|it| self.broken(&it))?;
+        self.sent.direct_wait_us += begun.elapsed().as_micros() as u64;
+        Ok(())
+    }
+
+    /// Tells the leader that the direct connection has failed, so that the next attempt avoids it.
+    fn broken(&self, error: &std::io::Error) -> Failure {
+        let _cancelled =
+            self.link.send_frame(Frame::Sent(v1::FilesSent { direct_failed: true, ..self.sent }));
+        Failure(Status::aborted(format!(
+            "the connection to the replica's node has failed: {error}"
+        )))
     }
 
     fn advance(&mut self, bytes: u64) -> Result<()> {

@@ -14,10 +14,12 @@ use bellwether_proto::v1::{self, BackupStage, mover_input, mover_output};
 use bellwether_replica::wire::{BLOCK_BYTES, FILE_BYTES_MAX, pack_blocks, unpack_blocks};
 use bellwether_tracking::Bitmap;
 use bellwether_volume::Source;
+use futures::FutureExt;
 use tonic::Status;
 
 use self::at_rest::{AtRest, Seen};
 use self::compare::Comparison;
+use crate::direct::Route;
 use crate::failure::{Failure, Result, pass};
 use crate::link::{Inputs, Link};
 use crate::point::Point;
@@ -38,6 +40,7 @@ struct Sender<'a> {
     consumer: &'a str,
     storage: PathBuf,
     vmm_socket: &'a str,
+    route: Route,
     inputs: Inputs,
     link: &'a Link,
     /// The files that no VMM was writing when the last point was sent, by name. Each has the size, version and content
@@ -58,7 +61,16 @@ pub fn run(
     let _tried_again_by_the_next_job =
         bellwether_replica::drop_stale_journal(&storage, &replica.id, replica.generation);
     let (consumer, seen) = (&replica.id, BTreeMap::new());
-    let mut sender = Sender { job, consumer, storage, vmm_socket, inputs, link, seen };
+    let mut sender = Sender {
+        job,
+        consumer,
+        storage,
+        vmm_socket,
+        inputs,
+        link,
+        seen,
+        route: Route::new(job.direct.clone()),
+    };
     loop {
         let mover_input::Kind::Frame(frame) = link.receive(&mut sender.inputs)? else { continue };
         match frame.kind {
@@ -89,6 +101,9 @@ impl<'a> Sender<'a> {
         for source in request.sources.iter().filter(|it| !is_live(it)) {
             offers.insert(&source.name, self.offer_at_rest(request, source)?);
         }
+        if request.direct {
+            self.link.wait(self.route.connect().map(Ok))?;
+        }
         self.wait_at(request, BackupStage::Prepared)?;
         let (mut point, mut consistency) = (None, "stopped".to_owned());
         if request.at_rest {
@@ -115,7 +130,8 @@ impl<'a> Sender<'a> {
         let offers: Vec<Offer> = offers.collect();
         self.announce(offers.iter().map(Offer::packed).collect::<Result<_>>()?, consistency)?;
 
-        let mut comparison = Comparison::new(&self.job.vm_id, &mut self.inputs, self.link);
+        let direct = self.route.connection.as_mut().filter(|_| request.direct);
+        let mut comparison = Comparison::new(&self.job.vm_id, &mut self.inputs, self.link, direct);
         for offer in &offers {
             match (&offer.at_rest, &mut point, offer.file.slot) {
                 (Some(file), ..) => comparison.send(offer, |at, into| file.read(at, into))?,

@@ -75,7 +75,7 @@ async fn tracking_is_used_until_something_else_writes_the_disk() {
     assert_eq!(site.back_up_by("tracked").await.read_bytes, 512);
 
     let disk = Target::new(None, &site.path("disk")).unwrap();
-    grow(&disk, 20 * MIB, Some(site.dir.path())).unwrap();
+    grow(&disk, 20 * MIB, Some(site.dir.path()), None).unwrap();
     site.back_up_by("tracked").await;
 
     site.write(3 * MIB, b"edited");

@@ -156,7 +156,8 @@ fn only_a_job_on_s3_has_a_port() {
 
 #[test]
 fn send_job_is_granted_read_access_to_the_files_in_a_cut_request() {
-    let send = v1::SendJob { replica: Some(replica()), vm_id: VM.into(), runs_here: false };
+    let send =
+        v1::SendJob { replica: Some(replica()), vm_id: VM.into(), runs_here: false, direct: None };
     let send = job(Job::Send(send));
     assert_grants(&send, &[DIRECTORIES, &TRACKING.replace("w ", "r ")]);
     let sources = vec![v1::FileSource { file: Some(file("/kernel")), ..<_>::default() }];

@@ -18,6 +18,7 @@ const SETTINGS: Record<keyof Values, { label: string; hint?: string; options?: s
   enforce_rules: { label: 'Migrate VMs that break a hard rule' },
   balance: { label: 'Balance automatically' },
   balance_threshold_percent: { label: 'Tolerated imbalance (%)' },
+  thin_checkpoints: { label: 'Thin checkpoints, and instant starts from images' },
   quarantine_exits: { label: 'Failures that quarantine a node', hint: '0 for never.' },
   quarantine_window_s: { label: 'Count failures for (s)' },
   quarantine_s: { label: 'Quarantine for (s)' },

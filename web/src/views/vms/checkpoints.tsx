@@ -15,6 +15,7 @@ import {
   Menu,
   Notice,
   openDialog,
+  SelectField,
   Table,
   TextField,
   Time,
@@ -36,7 +37,7 @@ export function Checkpoints({ vm }: { vm: Vm }) {
       small
       label={`Actions for ${checkpoint.name}`}
       items={[
-        (isOff(vm) || can('vm.power', vm.pool)) && {
+        !checkpoint.invalid && (isOff(vm) || can('vm.power', vm.pool)) && {
           label: 'Revert…',
           icon: 'restore',
           onSelect: () => openDialog(<Revert {...{ vm, checkpoint }} />),
@@ -65,9 +66,10 @@ export function Checkpoints({ vm }: { vm: Vm }) {
           { title: 'Name', cell: (it) => <span class="strong">{it.name}</span> },
           {
             title: 'State',
-            cell: (it) => <Badge tone={it.state === 'taken' ? 'ok' : 'busy'}>{sentence(it.state)}</Badge>,
+            cell: (it) => it.invalid ? <><Badge tone="error">Invalid</Badge> {sentence(it.invalid)}</> : <Badge tone={it.state === 'taken' ? 'ok' : 'busy'}>{sentence(it.state)}</Badge>,
           },
           { title: 'Contents', cell: (it) => (it.disks_only ? 'Disks' : 'Memory and disks') },
+          { title: 'Copy', cell: (it) => (it.thin ? 'Thin' : 'Full') },
           { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
           { title: 'Taken', cell: (it) => <Time ms={it.at_ms} never="Not yet" /> },
           { title: 'By', cell: (it) => it.requested_by },
@@ -79,18 +81,20 @@ export function Checkpoints({ vm }: { vm: Vm }) {
 }
 
 function Take({ vm }: { vm: Vm }) {
-  const { values: body, bind } = useForm({ name: dateTime(Date.now()).replace(' ', '-').replaceAll(':', '') });
+  const { values, bind } = useForm({ copy: '', name: dateTime(Date.now()).replace(' ', '-').replaceAll(':', '') });
+  const body = { name: values.name, thin: values.copy ? values.copy === 'thin' : null };
   const title = `Checkpoint ${nameOf(vm)}`;
   const take = () =>
     isOff(vm)
       ? startWork(title, { route: path`/vms/${vm.id}/disk-checkpoints`, body })
       : api.POST('/vms/{vm}/checkpoints', { ...about(vm), body });
   const hint = isOff(vm)
-    ? 'The VM is off, so only its disks are copied.'
-    : 'Its memory and disks are copied. The guest pauses briefly.';
+    ? 'The VM is off, so only its disks are kept.'
+    : 'Its memory and disks are kept. The guest pauses briefly.';
   return (
     <FormDialog title={title} action="Take checkpoint" onSubmit={take}>
       <TextField label="Name" hint={hint} required {...bind('name')} />
+<SelectField label="Copy" hint="A thin one is quick, grows as the guest writes, and depends on the disks." options={[['', 'As the cluster is set'], ['thin', 'Thin'], ['full', 'Full']]} {...bind('copy')} />
     </FormDialog>
   );
 }

@@ -133,6 +133,7 @@ function Notices({ vm }: { vm: Vm }) {
           It can reach {vm.quarantine_allow.join(', ') || 'no address'}.
         </Notice>
       )}
+      {vm.filling_image && <Notice title={`Image ${vm.filling_image} is still being copied while it runs`} />}
       {vm.restoring_backup && <Notice title="Its disks are still being filled from a backup" />}
     </>
   );

@@ -22,6 +22,9 @@ options:
     type: str
     choices: ["present", "absent", "restored"]
     default: present
+  thin:
+    description: Whether a new checkpoint is thin or a full copy. The default is the cluster's.
+    type: bool
 """
 
 EXAMPLES = """
@@ -33,6 +36,7 @@ EXAMPLES = """
 ARGUMENTS = {
     "vm": {"type": "str", "required": True},
     "name": {"type": "str", "required": True},
+    "thin": {"type": "bool"},
     "state": {
         "type": "str",
         "choices": ["present", "absent", "restored"],
@@ -58,11 +62,12 @@ def work(run: Run) -> None:
     if state == "absent":
         api.finish(api.send("DELETE", route + path(name)))
     else:
+        thin = {} if run.options["thin"] is None else {"thin": run.options["thin"]}
         api.finish(
             api.send(
                 "POST",
                 route + path(name, "restore") if found else route,
-                {"name": name, "detach": True},
+                {"name": name, "detach": True, **thin},
             )
         )
 

@@ -156,7 +156,7 @@ impl Vm {
                 _ => {}
             }
         }
-        let taken = self.checkpoints.iter().filter_map(|it| Some(it.taken.as_ref()?.bytes));
+        let taken = self.checkpoints.iter().map(crate::Checkpoint::quota_bytes);
         let disk_bytes = taken.fold(self.profile.checkpoint_reserve_bytes, u64::saturating_add);
         let vmms = 1 + u64::from(self.profile.fault_tolerance.is_on());
         let (vcpus, memory_mib) = (u64::from(vcpus) * vmms, memory_mib.saturating_mul(vmms));

@@ -206,6 +206,7 @@ impl State {
         Profile {
             attachments: self.available_attachments(id, wanted),
             checkpoints: kept.checkpoints,
+            invalid_copies: kept.invalid_copies,
             last_backups: kept.last_backups,
             backup_error: kept.backup_error,
             restore_test: kept.restore_test,

@@ -294,7 +294,8 @@ impl Vm {
             _ => None,
         });
         let disks = self.all_disks().map(|disk| disk.path.as_path());
-        disks.chain(kernels).chain(coming).chain(self.checkpointed_files()).collect()
+        let images = self.profile.restoring.iter().flat_map(|it| it.images());
+        disks.chain(kernels).chain(coming).chain(images).chain(self.checkpointed_files()).collect()
     }
 
     /// The files that a revert to one of its checkpoints needs.

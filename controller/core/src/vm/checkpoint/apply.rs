@@ -19,6 +19,7 @@ impl State {
         at: u64,
         request: TaskRequest,
         name: String,
+        is_thin: bool,
     ) -> Applied {
         match (request.kind, self.vms.get(&request.vm)) {
             (TaskKind::Checkpoint, Some(vm)) => vm.check_not_restoring("take a checkpoint of")?,
@@ -26,7 +27,7 @@ impl State {
             _ => {}
         }
         match request.kind {
-            TaskKind::Checkpoint => self.take_checkpoint(at, request, name),
+            TaskKind::Checkpoint => self.take_checkpoint(at, request, name, is_thin),
             TaskKind::Restore => self.restore_checkpoint(at, request, &name),
             TaskKind::DeleteCheckpoint => self.delete_checkpoint(at, request, &name),
             kind => Err(Rejection::invalid(format!(
@@ -36,7 +37,13 @@ impl State {
         }
     }
 
-    fn take_checkpoint(&mut self, at: u64, request: TaskRequest, name: String) -> Applied {
+    fn take_checkpoint(
+        &mut self,
+        at: u64,
+        request: TaskRequest,
+        name: String,
+        is_thin: bool,
+    ) -> Applied {
         let (vm, by) = (request.vm, request.actor());
         let name = if name.is_empty() { format!("checkpoint-{}", self.next_task) } else { name };
         if let Some(refusal) = refuse_name(&name) {
@@ -59,7 +66,14 @@ impl State {
         let reserve_bytes = self.vms.get(&vm).map_or(Ok(0), |vm| self.checkpoint_reserve(vm))?;
         let begun = self.begin_task(at, request, Some(format!("{name}, requested by {by}")))?;
         if let (&Outcome::Task(task), Some(vm)) = (&begun, self.vms.get_mut(&vm)) {
-            vm.checkpoints.push(Checkpoint { name, task, by, taken: None, is_coming_back: false });
+            vm.checkpoints.push(Checkpoint {
+                name,
+                task,
+                by,
+                taken: None,
+                is_coming_back: false,
+                is_thin,
+            });
             vm.profile.checkpoint_reserve_bytes = reserve_bytes;
         }
         Ok(begun)
@@ -82,6 +96,7 @@ impl State {
         let Some(before) = self.vms.get(&request.vm).cloned() else {
             return Ok(Outcome::Unchanged);
         };
+        self.check_valid(&before, name)?;
         self.check_restorable(&before, name)?;
         let spec = before.spec_of(&taken.spec);
         self.check_fits_somewhere(&spec)?;

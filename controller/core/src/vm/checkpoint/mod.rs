@@ -18,6 +18,7 @@
 //! specification back ([`Vm::untouched`]).
 
 pub(crate) mod apply;
+pub mod thin;
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,7 @@ use crate::Actor;
 use crate::state::Vm;
 use crate::storage::catalog::Finished;
 
-/// The most checkpoints per VM. Each needs as much space as the VM's disks.
+/// The most checkpoints per VM. Each can need as much space as the VM's disks.
 pub const CHECKPOINTS_MAX: usize = 16;
 const NAME_CHARS_MAX: usize = 64;
 
@@ -43,6 +44,7 @@ pub struct Checkpoint {
     pub taken: Option<Taken>,
     /// Whether the VM's disks are being reverted to this checkpoint, and so may be partly reverted.
     pub is_coming_back: bool,
+    pub is_thin: bool,
 }
 
 /// The contents of a complete checkpoint.
@@ -51,7 +53,7 @@ pub struct Taken {
     pub at: u64,
     /// The state file with the memory and the devices. Its path is the one that a restore of the checkpoint will load.
     pub file: StateFileRef,
-    /// The total size of its files.
+    /// The total size of its files, without thin copies.
     pub bytes: u64,
     /// The VM's specification at that time.
     pub spec: Spec,

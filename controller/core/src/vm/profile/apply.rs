@@ -108,6 +108,9 @@ impl State {
             ProfileChange::NoteMachine { epoch, keeps_firmware, clock_offset_minutes } => {
                 return Ok(self.note_machine(id, epoch, keeps_firmware, clock_offset_minutes));
             }
+            ProfileChange::NoteInvalidCopies { reasons } => {
+                return Ok(self.note_invalid_copies(at, id, reasons));
+            }
             ProfileChange::NoteHeartbeat { lost } => {
                 profile.heartbeat_lost = lost;
                 level = if lost { Level::Warn } else { Level::Info };
@@ -158,7 +161,10 @@ impl State {
             }
             ProfileChange::DeleteCheckpoint { name: checkpoint } => {
                 disk_checkpoint(vm, &checkpoint)?;
-                vm.check_not_reverting()?;
+                // A revert in place may need the space of the other checkpoints.
+                if profile.reverting.as_ref() == Some(&checkpoint) || !vm.has_thin_checkpoint() {
+                    vm.check_not_reverting()?;
+                }
                 profile.checkpoints.retain(|it| it.name != checkpoint);
                 format!("checkpoint {checkpoint} of VM {name} was deleted")
             }
@@ -230,8 +236,9 @@ impl State {
         let checkpoint = disk_checkpoint(vm, name)?;
         self.check_stopped(vm)?;
         vm.check_not_restoring("revert")?;
+        self.check_valid(vm, name)?;
         if vm.profile.reverting.as_deref() != Some(name) {
-            vm.check_not_reverting()?;
+            self.check_no_revert_to_finish(vm)?;
         }
         let has =
             |path: &str| vm.spec.disks.iter().any(|it| it.path == Path::new(path) && !it.read_only);

@@ -46,6 +46,8 @@ pub struct Profile {
     pub quarantine: Option<Quarantine>,
     /// The checkpoints that were taken while the VM was stopped, the oldest first.
     pub checkpoints: Vec<DiskCheckpoint>,
+    /// Why a thin copy is invalid, by its path.
+    pub invalid_copies: BTreeMap<String, String>,
     /// The checkpoint that its disks are being reverted to. The VM cannot start meanwhile.
     pub reverting: Option<String>,
     /// The VM's last good backup in each repository, by the repository's name.
@@ -152,6 +154,10 @@ pub enum ProfileChange {
     /// Records that the guest's file systems may still be frozen after a backup, or that they have been thawed.
     NoteThaw {
         overdue: bool,
+    },
+    /// Replaces [`Profile::invalid_copies`].
+    NoteInvalidCopies {
+        reasons: BTreeMap<String, String>,
     },
     NoteApplication {
         verdict: Verdict,

@@ -343,6 +343,7 @@ impl Commands {
             tell_pieces,
             compress: self.task.kind == TaskKind::SavePacked,
             checkpoint: self.task.kind == TaskKind::Checkpoint,
+            thin: self.is_thin(),
             distant: false,
             destination: None,
             needs: Vec::new(),

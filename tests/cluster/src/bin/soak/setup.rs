@@ -30,7 +30,11 @@ impl Soak {
     /// Starts both sites. East has three hosts. West has one, so that losing its leader means losing its whole control
     /// plane.
     pub async fn start(cli: &Cli, release: Release, has_bridge: bool) -> Result<Self> {
-        let options = |nodes| Options { manage_networks: false, ..Options::patient(nodes) };
+        let options = |nodes| Options {
+            manage_networks: false,
+            direct_replication: true,
+            ..Options::patient(nodes)
+        };
         let mut soak = Self {
             pair: Pair::start([options(3), options(1)], Shape::NEAR).await?,
             model: Model::default(),

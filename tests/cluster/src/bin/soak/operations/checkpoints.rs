@@ -29,7 +29,8 @@ pub async fn take(soak: &mut Soak, vm: &Vm) -> Result<()> {
     let name = soak.rng.one_of(NAMES.into_iter().filter(is_free))?;
     let then = Vm { checkpoints: Vec::new(), ..vm.clone() };
     let checkpoint = Checkpoint { name: name.into(), vm: then, has_travelled: false };
-    let line = format!("vm checkpoint create {} --name {name}", vm.name);
+    let kind = soak.rng.one_of(["--thin", "--thin", "--full", ""])?;
+    let line = format!("vm checkpoint create {} --name {name} {kind}", vm.name);
     soak.step(vm.site, line).changes_vm(vm, |vm| vm.checkpoints.push(checkpoint)).await
 }
 

@@ -118,6 +118,8 @@ async fn set(soak: &mut Soak) -> Result<()> {
     let line = soak.rng.one_of([
         "cluster set --migrate-via network",
         "cluster set --migrate-via storage",
+        "cluster set --thin-checkpoints on",
+        "cluster set --thin-checkpoints off",
         "cluster set --return-after-drain on",
         "cluster set --return-after-drain off",
         "node set node1 --rack r1",

@@ -43,7 +43,8 @@ async fn import_or_delete(soak: &mut Soak) -> Result<()> {
 }
 
 async fn import(soak: &mut Soak, site: usize) -> Result<()> {
-    let data = soak.random_disk();
+    // A VM starts before an image of 32 MiB is copied.
+    let data = soak.random_disk().repeat(if soak.rng.one_in(3) { 33 } else { 1 });
     let raw = soak.write_file(site, "import.raw", &data)?;
     let effect = |model: &mut Model| {
         model.sites[site].images.insert(IMAGE.into(), Contents::of(&data));

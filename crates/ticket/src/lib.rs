@@ -1,5 +1,7 @@
-//! Mutual TLS 1.3 with raw public keys (RFC 7250). Each migration has keys of its own, so a VMM never holds its node's
-//! key.
+//! Mutual TLS 1.3 with raw public keys (RFC 7250). Each migration and each replication stream has keys of its own, so
+//! neither a VMM nor a data mover holds its node's key.
+
+#![forbid(unsafe_code)]
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -21,14 +23,13 @@ use rustls::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The ALPN name, which includes the protocol version.
-const ALPN: &[u8] = b"bellwether-migrate/1";
-
 /// The keys that a source needs to connect. They are secret, and reach the source through the agents and the leader.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ticket {
     source_private_key: Vec<u8>,
     destination_public_key: Vec<u8>,
+    /// How many connections the source may use. Release 0.2 neither writes nor reads this last byte.
+    pub streams: u8,
 }
 
 impl fmt::Debug for Ticket {
@@ -39,21 +40,23 @@ impl fmt::Debug for Ticket {
 
 impl Ticket {
     /// Creates a new ticket, and the TLS settings for a server that accepts only the holder of that ticket.
-    pub(super) fn issue() -> io::Result<(Self, Arc<ServerConfig>)> {
+    /// `protocol` is the ALPN name, with its version.
+    pub fn issue(protocol: &[u8], streams: u8) -> io::Result<(Self, Arc<ServerConfig>)> {
         let source_private_key = new_key()?;
         let (source, own) = (identity(&source_private_key)?, identity(&new_key()?)?);
-        let ticket = Self { source_private_key, destination_public_key: own.cert[0].to_vec() };
+        let ticket =
+            Self { source_private_key, destination_public_key: own.cert[0].to_vec(), streams };
         let mut config = ServerConfig::builder_with_provider(crypto())
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .with_client_cert_verifier(Arc::new(Pinned(source.cert[0].to_vec())))
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(own)));
-        config.alpn_protocols = vec![ALPN.to_vec()];
+        config.alpn_protocols = vec![protocol.to_vec()];
         config.send_tls13_tickets = 0;
         Ok((ticket, Arc::new(config)))
     }
 
-    pub(super) fn client(&self) -> io::Result<Arc<ClientConfig>> {
+    pub fn client(&self, protocol: &[u8]) -> io::Result<Arc<ClientConfig>> {
         let own = AlwaysResolvesClientRawPublicKeys::new(identity(&self.source_private_key)?);
         let mut config = ClientConfig::builder_with_provider(crypto())
             .with_protocol_versions(&[&TLS13])
@@ -61,7 +64,7 @@ impl Ticket {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Pinned(self.destination_public_key.clone())))
             .with_client_cert_resolver(Arc::new(own));
-        config.alpn_protocols = vec![ALPN.to_vec()];
+        config.alpn_protocols = vec![protocol.to_vec()];
         Ok(Arc::new(config))
     }
 
@@ -70,7 +73,7 @@ impl Ticket {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
+        postcard::from_bytes(&[bytes, &[1]].concat()).ok()
     }
 }
 
@@ -195,7 +198,8 @@ mod tests {
     }
 
     fn handshake(ticket: &Ticket, server: &Arc<ServerConfig>) -> Result<(), Error> {
-        let client = ClientConnection::new(ticket.client().unwrap(), "vmm".try_into().unwrap())?;
+        let client =
+            ClientConnection::new(ticket.client(b"test").unwrap(), "vmm".try_into().unwrap())?;
         let (mut client, mut server) =
             (client.into(), ServerConnection::new(server.clone())?.into());
         for _ in 0..2 {
@@ -207,8 +211,20 @@ mod tests {
     }
 
     #[test]
+    fn tickets_pass_to_and_from_release_0_2() {
+        let (ticket, _) = Ticket::issue(b"test", 4).unwrap();
+        assert_eq!(Ticket::decode(&ticket.encode().unwrap()).unwrap().streams, 4);
+        let old: (Vec<u8>, Vec<u8>) = postcard::from_bytes(&ticket.encode().unwrap()).unwrap();
+        assert_eq!(
+            Ticket::decode(&postcard::to_stdvec(&old).unwrap()),
+            Some(Ticket { streams: 1, ..ticket })
+        );
+    }
+
+    #[test]
     fn each_side_refuses_any_other_key() {
-        let ((ticket, server), (other, _)) = (Ticket::issue().unwrap(), Ticket::issue().unwrap());
+        let ((ticket, server), (other, _)) =
+            (Ticket::issue(b"test", 4).unwrap(), Ticket::issue(b"test", 4).unwrap());
         handshake(&Ticket::decode(&ticket.encode().unwrap()).unwrap(), &server).unwrap();
         let other_source =
             Ticket { source_private_key: other.source_private_key.clone(), ..ticket.clone() };

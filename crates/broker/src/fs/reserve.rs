@@ -36,7 +36,7 @@ impl SpaceReserve {
 
     /// Fails if writing `bytes` more bytes in this directory would use reserved space.
     pub fn check(directory: &Path, bytes: u64) -> io::Result<()> {
-        let space = bellwether_broker::fs::space(directory)?;
+        let space = super::space(directory)?;
         Self::of_size(space.total_bytes).take_of(bytes, || Ok(space.available_bytes))
     }
 

@@ -1,0 +1,160 @@
+//! Has nodes work on the copies of thin checkpoints, and watches their sizes and whether they are valid.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::DEFAULT_STORAGE;
+use bellwether_core::vm::profile::ProfileChange;
+use bellwether_core::{State, Vm};
+use bellwether_proto::v1;
+use bellwether_proto::v1::thin_copy_request::Verb;
+use futures::StreamExt;
+use tonic::Status;
+
+use super::new_volumes::follow_copy;
+use crate::base::agents::within;
+use crate::base::commit::{commit, refusal};
+use crate::base::controller::Controller;
+use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
+use crate::base::lock;
+use crate::base::pace::Changes;
+use crate::tasks::Task;
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(5);
+const VMS_AT_ONCE: usize = 4;
+
+/// The last status of each copy, by its path.
+#[derive(Default)]
+struct Seen(Mutex<BTreeMap<String, v1::ThinCopyStatus>>);
+
+async fn prepare(
+    controller: &Controller,
+    vm: &Vm,
+    (disk, copy): (&str, &str),
+) -> Result<(Worker, v1::ThinCopyRequest), Status> {
+    let (storage, request) = {
+        let state = controller.state();
+        let storage = Some(storage_ref(&state.storage(DEFAULT_STORAGE).map_err(refusal)?));
+        let request = v1::ThinCopyRequest {
+            verb: 0,
+            disk: Some(file_ref(&state, disk)),
+            storage,
+            copy: copy.into(),
+        };
+        (state.storage(state.storage_of(Path::new(disk))).map_err(refusal)?, request)
+    };
+    Ok((Worker::find(controller, &storage, Some(&vm.spec)).await?, request))
+}
+
+/// Works on a disk of a stopped VM. `files` are the disk and its copy.
+pub async fn change(
+    controller: &Controller,
+    task: Option<&Task>,
+    vm: &Vm,
+    verb: Verb,
+    files: (&str, &str),
+) -> Result<u64, Status> {
+    let step = match verb {
+        Verb::Take => "taking the checkpoint",
+        Verb::Verify => "verifying the checkpoint",
+        Verb::Revert => "reverting",
+        Verb::MakeFull | Verb::MakeFullOrInvalid => "making thin checkpoints full",
+    };
+    let attempt = || async {
+        let (mut worker, request) = prepare(controller, vm, files).await?;
+        // A later leader may have finished this work, and the VM may have run since.
+        crate::base::commit::confirm(controller)
+            .await
+            .map_err(|it| Status::aborted(it.message()))?;
+        let started = worker
+            .checkpoints
+            .change_thin_copy(v1::ThinCopyRequest { verb: verb.into(), ..request })
+            .await;
+        follow_copy(task, step, &worker, started).await.map(|it| it.total_bytes)
+    };
+    match task {
+        Some(task) => task.despite_last_leader(attempt).await,
+        None => attempt().await,
+    }
+}
+
+/// Makes a stopped VM's checkpoints independent of the disks whose files are about to be replaced. Without a task that could
+/// report a lack of space, that invalidates them.
+pub async fn make_full(
+    controller: &Controller,
+    task: Option<&Task>,
+    vm: &Vm,
+    is_replaced: impl Fn(&str) -> bool,
+) -> Result<(), Status> {
+    let disks = BTreeMap::from_iter(
+        controller.state().thin_copies(vm).into_iter().map(|it| (it.disk, it.path)),
+    );
+    let verb = if task.is_some() { Verb::MakeFull } else { Verb::MakeFullOrInvalid };
+    for (disk, copy) in disks {
+        if is_replaced(&disk) {
+            change(controller, task, vm, verb, (&disk, &copy)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Inspects a VM's copies, and records those that are invalid.
+pub async fn refresh(controller: &Controller, vm: &Vm) -> Result<(), Status> {
+    let (copies, mut reasons) = (controller.state().thin_copies(vm), BTreeMap::new());
+    for copy in copies {
+        let (mut worker, request) = prepare(controller, vm, (&copy.disk, &copy.path)).await?;
+        let status = worker.checkpoints.inspect_thin_copy(within(CALL_TIMEOUT, request)).await;
+        let status = status.map_err(|it| worker.failed(&it))?.into_inner();
+        if !status.invalid.is_empty() {
+            reasons.insert(copy.path.clone(), status.invalid.clone());
+        }
+        lock(&controller.part::<Seen>().0).insert(copy.path, status);
+    }
+    if reasons != vm.profile.invalid_copies {
+        let change = ProfileChange::NoteInvalidCopies { reasons };
+        commit(controller, Change::Profile { vm: vm.id, change }).await?;
+    }
+    Ok(())
+}
+
+pub async fn watch(controller: Arc<Controller>) {
+    let (mut changes, controller) = (Changes::of(&controller), &*controller);
+    loop {
+        let vms = Vec::from_iter(
+            controller.state().vms.values().filter(|it| it.has_thin_checkpoint()).cloned(),
+        );
+        let paths = BTreeSet::from_iter(
+            vms.iter().flat_map(|vm| controller.state().thin_copies(vm)).map(|it| it.path),
+        );
+        lock(&controller.part::<Seen>().0).retain(|path, _| paths.contains(path));
+        let each = futures::stream::iter(vms).for_each_concurrent(VMS_AT_ONCE, |vm| async move {
+            if let Err(status) = refresh(controller, &vm).await {
+                tracing::debug!(vm_id = %vm.id, error = status.message(), "cannot inspect thin checkpoints");
+            }
+        });
+        each.await;
+        changes.rest(paths.is_empty(), WATCH_INTERVAL).await;
+    }
+}
+
+/// Adds the state of their thin copies to the descriptions of a VM's checkpoints.
+pub fn describe(
+    controller: &Controller,
+    state: &State,
+    vm: &Vm,
+    checkpoints: &mut [v1::Checkpoint],
+) {
+    let (copies, seen) = (state.thin_copies(vm), controller.part::<Seen>());
+    for shown in checkpoints.iter_mut().filter(|it| it.at_ms > 0) {
+        shown.thin = false;
+        for copy in copies.iter().filter(|it| it.checkpoint == shown.name) {
+            let status = lock(&seen.0).get(&copy.path).cloned().unwrap_or_default();
+            shown.bytes += status.bytes;
+            shown.thin |= !status.full;
+        }
+        shown.invalid = state.why_invalid(vm, &shown.name).cloned().unwrap_or_default();
+    }
+}

@@ -1,0 +1,179 @@
+//! Thin checkpoints together with the other features, and VMs that start before their images are copied.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::backup::{
+    JOURNAL_BYTES, SOON, Site, Subject, files_below, reach, same_bytes,
+};
+use bellwether_cluster_tests::dr::{DATA_BYTES, EAST, Pair, WEST, append_random};
+use bellwether_cluster_tests::encryption::read_disk;
+use bellwether_cluster_tests::wan::Shape;
+use bellwether_cluster_tests::{Options, wait_for};
+use bellwether_proto::v1;
+use bellwether_types::thin::is_thin;
+
+use crate::tasks::through_kills;
+
+async fn run(site: &Site, lines: &[&str]) -> Result<()> {
+    for line in lines {
+        site.bell(line).await?;
+    }
+    Ok(())
+}
+
+async fn data(site: &Site) -> Result<Vec<u8>> {
+    Ok(Subject::restored(site, "web").await?.read()?.split_off(JOURNAL_BYTES))
+}
+
+/// Changes a tenth of the running guest's data, and returns all of it.
+async fn change(site: &Site) -> Result<Vec<u8>> {
+    let web = Subject::restored(site, "web").await?;
+    web.writes().await?;
+    web.change(site, 10).await?;
+    data(site).await
+}
+
+async fn reverts(site: &Site, name: &str, expected: &[u8]) -> Result<()> {
+    site.bell(&format!("vm checkpoint restore web {name} --stop --yes")).await?;
+    same_bytes(&data(site).await?, expected).with_context(|| format!("checkpoint {name}"))
+}
+
+async fn shows(site: &Site, name: &str, is_so: impl Fn(&v1::Checkpoint) -> bool) -> Result<()> {
+    wait_for("the checkpoint's state", SOON, async || {
+        let all = site.cluster.admin().vm("web").await?.checkpoints;
+        ensure!(all.iter().any(|it| it.name == name && is_so(it)), "{all:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn thin_checkpoints_survive_whatever_happens_to_their_vm() -> Result<()> {
+    let mut pair = Pair::start([Options::default(), Options::patient(1)], Shape::NEAR).await?;
+    let web = pair.run(&pair.guest("web", DATA_BYTES)?).await?;
+    let east = &pair.sites[EAST];
+    let first = data(east).await?;
+    run(east, &["vm checkpoint create web --name full", "cluster set --thin-checkpoints on"])
+        .await?;
+    let second = change(east).await?;
+    east.bell("vm checkpoint create web --name warm").await?;
+    change(east).await?;
+    east.bell("vm migrate web").await?;
+    change(east).await?;
+    pair.crash_host(&web).await?;
+    drop(web);
+    let east = &mut pair.sites[EAST];
+    let third = change(east).await?;
+    east.bell("vm stop web --yes").await?;
+    through_kills(east, "vm checkpoint create web --name cold", false).await?;
+    shows(east, "full", |it| !it.thin).await?;
+    shows(east, "cold", |it| it.thin && it.bytes == 0).await?;
+    reverts(east, "warm", &second).await?;
+    reverts(east, "full", &first).await?;
+    east.bell("vm stop web --yes").await?;
+    through_kills(east, "vm checkpoint restore web cold --yes", true).await?;
+    same_bytes(&data(east).await?, &third)?;
+
+    east.new_recovery_key().await?;
+    run(
+        east,
+        &[
+            "vm start web",
+            "vm disk move web --all --encrypt",
+            "vm checkpoint create web --name secret",
+        ],
+    )
+    .await?;
+    shows(east, "warm", |it| !it.thin && it.invalid.is_empty()).await?;
+    reverts(east, "warm", &second).await?;
+    reverts(east, "secret", &third).await?;
+    change(east).await?;
+    reverts(east, "cold", &third).await?;
+
+    run(east, &["vm start web", "vm checkpoint create web --name home"]).await?;
+    pair.sites[WEST].new_recovery_key().await?;
+    pair.enable("web").await?;
+    let [east, west] = &pair.sites;
+    east.bell("dr switchover web --to west").await?;
+    change(west).await?;
+    east.bell("dr failback web").await?;
+    reverts(east, "home", &third).await?;
+    for name in ["warm", "cold", "secret", "home"] {
+        east.bell(&format!("vm checkpoint delete web {name} --yes")).await?;
+    }
+    let are_gone =
+        async || Ok((!files_below(east.cluster.storage()).iter().any(is_thin)).then_some(()));
+    wait_for("the copies to be removed", SOON, are_gone).await?;
+    pair.finish()
+}
+
+#[tokio::test]
+async fn an_invalid_checkpoint_is_reported_and_writes_nothing() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    let disk = Subject::run(&site, "web").await?.disk;
+    site.bell("vm checkpoint create web --name damaged --thin").await?;
+    change(&site).await?;
+    let copies = files_below(site.cluster.storage());
+    let copy = copies
+        .iter()
+        .find(|it| is_thin(it) && it.extension().is_some_and(|it| it == "raw"))
+        .context("no copy")?;
+    run(&site, &["vm stop web --yes", "vm checkpoint create web --name cold --thin"]).await?;
+    let before = fs::read(&disk)?;
+    fs::write(copy, vec![5; before.len()])?;
+    site.refused("vm checkpoint restore web damaged --yes", "its files are damaged").await?;
+    same_bytes(&fs::read(&disk)?, &before)?;
+
+    File::options().write(true).open(&disk)?.write_all_at(&before[..512], 0)?;
+    site.refused("vm checkpoint restore web cold --yes", "something other than the vm").await?;
+    site.event(&["checkpoint cold of VM web is invalid"]).await?;
+    site.bell("vm start web").await?;
+    site.refused("vm checkpoint restore web cold --stop --yes", "is invalid").await?;
+    change(&site).await?;
+    site.finish().await
+}
+
+#[tokio::test]
+async fn a_vm_runs_and_migrates_before_its_image_is_copied() -> Result<()> {
+    let site = Site::without_repository(Options::patient(2)).await?;
+    let guest = site.cluster.guest("image")?;
+    let image = guest.disk.context("the guest has no disk")?;
+    append_random(&image, (40 << 20) + 512)?;
+    site.new_recovery_key().await?;
+    run(
+        &site,
+        &[
+            "cluster set --thin-checkpoints on",
+            &format!("image import {} --name big", image.display()),
+        ],
+    )
+    .await?;
+    let half = site.cluster.failpoints()?.hold("mover-fed-half")?;
+    // An encrypted disk cannot be a reflink, whatever the file system.
+    let create = site.spawn_json(&format!(
+        "vm create web --image big --disk-size 64M --encrypt --memory 64M --no-nic --no-cloud-init --start --kernel {}",
+        guest.kernel.display()
+    ));
+    let create = reach(&half, create).await?;
+    let web = Subject::restored(&site, "web").await?;
+    web.watch.ticks_on(SOON).await?;
+    ensure!(site.bell("vm show web").await?["filling_image"] == "big");
+    site.refused("image delete big --yes", "web").await?;
+    site.refused("vm checkpoint create web", "filled from image big").await?;
+    site.refused(
+        &format!("disk import {} --format raw --name half", web.disk.display()),
+        "still being filled",
+    )
+    .await?;
+    site.bell("vm migrate web").await?;
+    half.release();
+    create.json().await?;
+    let mut expected = fs::read(&image)?;
+    expected.resize(64 << 20, 0);
+    same_bytes(&read_disk(&web.disk)?[JOURNAL_BYTES..], &expected[JOURNAL_BYTES..])?;
+    run(&site, &["vm checkpoint create web", "image delete big --yes"]).await?;
+    drop(web);
+    site.finish().await
+}
