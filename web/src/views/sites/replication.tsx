@@ -53,8 +53,8 @@ export function ReplicationPage({ replication }: { replication: Replication }) {
         </Stat>
         <Stat label="Link carries" value={`${bytes(replication.link_bytes_per_s)}/s`}>
           {settings?.bytes_per_s ? `Limited to ${bytes(settings.bytes_per_s)}/s` : 'No limit'}
-{replication.direct_bytes > 0 && `; ${bytes(replication.direct_bytes)} went from node to node`}
-</Stat>
+          {replication.direct_bytes > 0 && `; ${bytes(replication.direct_bytes)} went from node to node`}
+        </Stat>
       </div>
       <Card title="Settings">
         <Facts

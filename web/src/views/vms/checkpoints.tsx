@@ -37,11 +37,12 @@ export function Checkpoints({ vm }: { vm: Vm }) {
       small
       label={`Actions for ${checkpoint.name}`}
       items={[
-        !checkpoint.invalid && (isOff(vm) || can('vm.power', vm.pool)) && {
-          label: 'Revert…',
-          icon: 'restore',
-          onSelect: () => openDialog(<Revert {...{ vm, checkpoint }} />),
-        },
+        !checkpoint.invalid &&
+          (isOff(vm) || can('vm.power', vm.pool)) && {
+            label: 'Revert…',
+            icon: 'restore',
+            onSelect: () => openDialog(<Revert {...{ vm, checkpoint }} />),
+          },
         {
           label: 'Delete…',
           icon: 'trash',
@@ -66,7 +67,14 @@ export function Checkpoints({ vm }: { vm: Vm }) {
           { title: 'Name', cell: (it) => <span class="strong">{it.name}</span> },
           {
             title: 'State',
-            cell: (it) => it.invalid ? <><Badge tone="error">Invalid</Badge> {sentence(it.invalid)}</> : <Badge tone={it.state === 'taken' ? 'ok' : 'busy'}>{sentence(it.state)}</Badge>,
+            cell: (it) =>
+              it.invalid ? (
+                <>
+                  <Badge tone="error">Invalid</Badge> {sentence(it.invalid)}
+                </>
+              ) : (
+                <Badge tone={it.state === 'taken' ? 'ok' : 'busy'}>{sentence(it.state)}</Badge>
+              ),
           },
           { title: 'Contents', cell: (it) => (it.disks_only ? 'Disks' : 'Memory and disks') },
           { title: 'Copy', cell: (it) => (it.thin ? 'Thin' : 'Full') },
@@ -94,7 +102,16 @@ function Take({ vm }: { vm: Vm }) {
   return (
     <FormDialog title={title} action="Take checkpoint" onSubmit={take}>
       <TextField label="Name" hint={hint} required {...bind('name')} />
-<SelectField label="Copy" hint="A thin one is quick, grows as the guest writes, and depends on the disks." options={[['', 'As the cluster is set'], ['thin', 'Thin'], ['full', 'Full']]} {...bind('copy')} />
+      <SelectField
+        label="Copy"
+        hint="A thin one is quick, grows as the guest writes, and depends on the disks."
+        options={[
+          ['', 'As the cluster is set'],
+          ['thin', 'Thin'],
+          ['full', 'Full'],
+        ]}
+        {...bind('copy')}
+      />
     </FormDialog>
   );
 }

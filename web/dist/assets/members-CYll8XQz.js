@@ -1,1 +1,0 @@
-export{n as controllerRemoval}from"./members-gtpz9VN8.js";
