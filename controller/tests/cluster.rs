@@ -77,7 +77,8 @@ impl Cluster {
         std::fs::write(report.data_dir.join("controller.toml"), settings).unwrap();
         let first = Running::start(&report.data_dir);
         let cluster = Self { first, report, network, _port: port, place };
-        wait_for("the first controller", async || cluster.status().await).await;
+        // It answers before it has committed itself as a member.
+        wait_for("the first controller", async || cluster.status().await?.controllers.pop()).await;
         cluster
     }
 

@@ -210,7 +210,8 @@ fn a_checkpoint_of_a_stopped_vm_has_only_disks() {
     }
     let listed = lab.bell("vm checkpoint list idle").stdout;
     assert!(
-        listed.lines().nth(1).unwrap().ends_with(" memory+disks") && listed.ends_with(" disks\n"),
+        listed.lines().nth(1).unwrap().ends_with(" memory+disks  full")
+            && listed.ends_with(" disks         full\n"),
         "{listed}"
     );
     let (old, calls) = Lab::with(Behaviour::Serve);
