@@ -77,7 +77,7 @@ async fn deletes_only_disks_that_the_plan_names(desk: &mut Desk) -> Result<()> {
     let (apply, disks) =
         (format!("{APPLY} -target=bellwether_vm.other"), desk.count("disk").await?);
     desk.edit(
-        MAIN,
+        "other.tf",
         r#"name       = "other""#,
         "name = \"other\"\ndelete_disks = true\nos = \"linux\"",
     )?;
@@ -85,7 +85,7 @@ async fn deletes_only_disks_that_the_plan_names(desk: &mut Desk) -> Result<()> {
     desk.run(&format!("{apply} -replace=bellwether_vm.other"), 0, "the plan did not name them")
         .await?;
     ensure!(desk.count("disk").await? == disks + 1);
-    desk.edit(MAIN, r#"os = "linux""#, r#"os = "other""#)?;
+    desk.edit("other.tf", r#"os = "linux""#, r#"os = "other""#)?;
     desk.run(&apply, 0, "deletes the disks other-1").await?;
     ensure!(desk.count("disk").await? == disks + 1);
     desk.run("tofu destroy -auto-approve -target=bellwether_vm.other", 0, "1 destroyed")
