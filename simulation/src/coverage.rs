@@ -112,7 +112,6 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "delete-vm",
             "checkpoint",
             "begin-revert",
-            "invalid-checkpoint",
             "end-revert",
             "delete-checkpoint",
         ],

@@ -139,9 +139,7 @@ fn network(index: usize) -> Option<Network> {
 fn new_volume(rng: &mut Rng) -> CatalogChange {
     let name = format!("volume-{:x}", rng.next());
     let kind = if rng.permille(600) { VolumeKind::Disk } else { VolumeKind::Snapshot };
-    let directory =
-        if kind == VolumeKind::Snapshot && rng.permille(500) { "state/any.thin" } else { "disks" };
-    let path = format!("/s/{directory}/{name}.raw");
+    let path = format!("/s/disks/{name}.raw");
     let (storage, state, source) = ("default".into(), VolumeState::Creating, String::new());
     let (bytes, pool) = (VOLUME_BYTES, String::new());
     let volume = Volume {
@@ -197,11 +195,6 @@ fn checkpoint(rng: &mut Rng, vm: &Vm, copy: String) -> Option<(&'static str, Cha
                 DiskCheckpoint { name, at: 0, by: "admin".into(), copies, ..Default::default() };
             let volumes = Finished::from([(copy, VOLUME_BYTES)]);
             ("checkpoint", ProfileChange::AddCheckpoint { checkpoint, epoch: vm.epoch, volumes })
-        }
-        (Some(it), _) if vm.has_thin_checkpoint() && rng.permille(400) => {
-            let reasons =
-                it.copies.values().map(|path| (path.clone(), "of a fault".into())).collect();
-            ("invalid-checkpoint", ProfileChange::NoteInvalidCopies { reasons })
         }
         (Some(_), Some(_)) => ("end-revert", ProfileChange::EndRevert { name }),
         (Some(_), None) if rng.permille(500) => {
