@@ -101,7 +101,7 @@ impl ThinCopies {
         Ok(())
     }
 
-    /// Lets go of deleted copies, and watches an idle disk for other writers. Call it every [`crate::SAVE_PERIOD`].
+    /// Releases deleted copies, and watches an idle disk for other writers. Call it every [`crate::SAVE_PERIOD`].
     /// `is_drained` tells, without waiting, whether no request is in flight.
     pub fn tend(&self, disk: &dyn LockedDisk, is_drained: impl FnOnce() -> bool) -> io::Result<()> {
         let mut inner = self.lock();

@@ -314,7 +314,7 @@ impl Buffer {
     }
 }
 
-/// Makes a copy invalid for good, and frees its space.
+/// Invalidates a copy permanently, and frees its space.
 pub(super) fn invalidate(path: &Path, why: Invalid) -> io::Result<()> {
     // The header only explains. The removal decides, because no delayed write can undo it.
     let _recorded = open(&map_path(path), Open::read_write()).and_then(|map| {

@@ -30,7 +30,7 @@ struct Signals {
 
 struct Stream<'a> {
     direct: mpsc::Receiver<Arrival>,
-    /// What has arrived directly since the leader was last told.
+    /// The bytes that have arrived directly since the leader was last told.
     direct_bytes: u64,
     inputs: Inputs,
     link: &'a Link,
