@@ -48,6 +48,9 @@ impl State {
         self.check_affinity(&next)?;
         crate::standby::check_kept(vm, &next, &hardware)?;
         if let Some(name) = name.filter(|name| *name != vm.spec.name) {
+            if self.version >= crate::version::BY_ID {
+                self.check_owned(id, "rename")?;
+            }
             self.check_name_free(&name)?;
             next.spec.name = name;
         }
