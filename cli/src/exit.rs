@@ -145,7 +145,9 @@ impl Failure {
 /// Removes from `cause` what the error's prefix `cannot {what}: ` already says: a second copy of that prefix, and the
 /// `VM NAME: ` before each problem.
 fn without_repeats(what: &str, cause: &str) -> String {
-    let cause = cause.strip_prefix(&format!("cannot {what}: ")).unwrap_or(cause);
+    let prefix = format!("cannot {what}").replace(" VM ", " ");
+    let repeat = cause.split_once(": ").filter(|(start, _)| start.replace(" VM ", " ") == prefix);
+    let cause = repeat.map_or(cause, |(_, rest)| rest);
     let Some((_, name)) = what.rsplit_once(" VM ") else { return cause.to_owned() };
     let label = format!("VM {name}: ");
     cause.strip_prefix(&label).unwrap_or(cause).replace(&format!("; {label}"), "; ")

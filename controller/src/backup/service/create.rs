@@ -147,12 +147,17 @@ impl AdminApi {
     /// How far an instant restore is, or what it waits for.
     pub fn restore_progress(&self, vm: &Vm, mark: &Restoring) -> Report {
         let name = &vm.spec.name;
+        let work = if mark.is_from_image() {
+            format!("filling {name} from image {}", mark.backup)
+        } else {
+            format!("restoring {name}")
+        };
         let step = match (vm.place.runner(), &mark.error) {
-            (Some(_), None) => format!("restoring {name}"),
-            (Some(_), Some(error)) => format!("restoring {name} is stalled: {error}"),
+            (Some(_), None) => work,
+            (Some(_), Some(error)) => format!("{work} is stalled: {error}"),
             (None, _) => {
                 let why = vm.pending.as_deref().unwrap_or("waiting for the VM to run");
-                format!("restoring {name}: {why}")
+                format!("{work}: {why}")
             }
         };
         let feed = self.controller.part::<Activity>().feed_of(vm.id).unwrap_or_default();
