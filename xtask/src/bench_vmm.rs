@@ -38,6 +38,9 @@ pub struct Args {
     /// Encrypt the disk; QEMU opens the same file with its LUKS driver
     #[arg(long)]
     encrypt: bool,
+    /// Begin each turn under a new thin checkpoint; QEMU gets a new qcow2 snapshot
+    #[arg(long)]
+    checkpoint: bool,
     /// The directory in which the disk is created; it must support direct I/O [default: /tmp]
     #[arg(long, value_name = "DIR")]
     storage: Option<String>,
@@ -59,7 +62,12 @@ pub fn bench(args: &Args) -> Result<()> {
         ("storage", &args.storage),
     ];
     let arguments = forwarded(
-        &[("json", args.json), ("quick", args.quick), ("encrypt", args.encrypt)],
+        &[
+            ("json", args.json),
+            ("quick", args.quick),
+            ("encrypt", args.encrypt),
+            ("checkpoint", args.checkpoint),
+        ],
         &options,
     );
     let mut program = Command::new(Profile::Release.directory().join(PROGRAM));

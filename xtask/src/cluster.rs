@@ -132,6 +132,9 @@ pub struct BenchBackup {
     /// Measure copies beside `restic copy`, and single files, instead; needs guestfish
     #[arg(long)]
     recovery: bool,
+    /// Measure thin checkpoints of that disk, and of one ten times as large, instead
+    #[arg(long, conflicts_with = "recovery")]
+    checkpoints: bool,
     /// Print the result as one JSON object on standard output
     #[arg(long)]
     json: bool,
@@ -164,7 +167,7 @@ pub struct BenchDr {
     /// Print the result as one JSON object on standard output
     #[arg(long)]
     json: bool,
-    /// Measure only these rows: rpo, link, crash, cut, switchover, plan
+    /// Measure only these rows: rpo, link, crash, cut, switchover, plan, leaders
     #[arg(long, value_name = "ROW,..")]
     only: Option<String>,
     /// The size of the replicated disk's data [default: 512]
@@ -308,8 +311,10 @@ fn bench_backup(args: &BenchBackup) -> Result<()> {
         apt::install(&["restic", "borgbackup"])?;
     }
     let profile = Profile::parse(&args.profile).unwrap_or(Profile::Release);
-    let arguments =
-        forwarded(&[("json", args.json), ("recovery", args.recovery)], &[("size", &args.size)]);
+    let arguments = forwarded(
+        &[("json", args.json), ("recovery", args.recovery), ("checkpoints", args.checkpoints)],
+        &[("size", &args.size)],
+    );
     launch("bellwether-bench-backup", profile, &arguments)
 }
 
