@@ -1,12 +1,13 @@
 //! Has nodes work on the copies of thin checkpoints, and watches their sizes and whether they are valid.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::storage::catalog::DEFAULT_STORAGE;
+use bellwether_core::storage::catalog::{DEFAULT_STORAGE, Storage};
 use bellwether_core::vm::profile::ProfileChange;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
@@ -30,23 +31,20 @@ const VMS_AT_ONCE: usize = 4;
 #[derive(Default)]
 struct Seen(Mutex<BTreeMap<String, v1::ThinCopyStatus>>);
 
-async fn prepare(
+/// The disk's storage, and a request about its copy.
+fn prepare(
     controller: &Controller,
-    vm: &Vm,
     (disk, copy): (&str, &str),
-) -> Result<(Worker, v1::ThinCopyRequest), Status> {
-    let (storage, request) = {
-        let state = controller.state();
-        let storage = Some(storage_ref(&state.storage(DEFAULT_STORAGE).map_err(refusal)?));
-        let request = v1::ThinCopyRequest {
-            verb: 0,
-            disk: Some(file_ref(&state, disk)),
-            storage,
-            copy: copy.into(),
-        };
-        (state.storage(state.storage_of(Path::new(disk))).map_err(refusal)?, request)
+) -> Result<(Storage, v1::ThinCopyRequest), Status> {
+    let state = controller.state();
+    let storage = Some(storage_ref(&state.storage(DEFAULT_STORAGE).map_err(refusal)?));
+    let request = v1::ThinCopyRequest {
+        verb: 0,
+        disk: Some(file_ref(&state, disk)),
+        storage,
+        copy: copy.into(),
     };
-    Ok((Worker::find(controller, &storage, Some(&vm.spec)).await?, request))
+    Ok((state.storage(state.storage_of(Path::new(disk))).map_err(refusal)?, request))
 }
 
 /// Works on a disk of a stopped VM. `files` are the disk and its copy.
@@ -64,7 +62,8 @@ pub async fn change(
         Verb::MakeFull | Verb::MakeFullOrInvalid => "making thin checkpoints full",
     };
     let attempt = || async {
-        let (mut worker, request) = prepare(controller, vm, files).await?;
+        let (storage, request) = prepare(controller, files)?;
+        let mut worker = Worker::find(controller, &storage, Some(&vm.spec)).await?;
         // A later leader may have finished this work, and the VM may have run since.
         crate::base::commit::confirm(controller)
             .await
@@ -104,8 +103,15 @@ pub async fn make_full(
 /// Inspects a VM's copies, and records those that are invalid.
 pub async fn refresh(controller: &Controller, vm: &Vm) -> Result<(), Status> {
     let (copies, mut reasons) = (controller.state().thin_copies(vm), BTreeMap::new());
+    let mut workers = BTreeMap::new();
     for copy in copies {
-        let (mut worker, request) = prepare(controller, vm, (&copy.disk, &copy.path)).await?;
+        let (storage, request) = prepare(controller, (&copy.disk, &copy.path))?;
+        let worker = match workers.entry(storage.path.clone()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                new.insert(Worker::find(controller, &storage, Some(&vm.spec)).await?)
+            }
+        };
         let status = worker.checkpoints.inspect_thin_copy(within(CALL_TIMEOUT, request)).await;
         let status = status.map_err(|it| worker.failed(&it))?.into_inner();
         if !status.invalid.is_empty() {

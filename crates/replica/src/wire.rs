@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::LazyLock;
 
+pub use bellwether_broker::fs::is_zero;
 use bellwether_proto::v1;
 pub use bellwether_tracking::BLOCK_BYTES;
 use bellwether_tracking::Bitmap;
@@ -42,10 +43,6 @@ pub fn hash_block(block: &[u8], into: &mut Vec<u8>) {
     let hashes = block.chunks(PAGE_BYTES as usize).map(page_hash);
     let padded = hashes.chain(std::iter::repeat(*ZERO_HASH)).take(BLOCK_HASH_BYTES / HASH_BYTES);
     padded.for_each(|hash| into.extend_from_slice(&hash));
-}
-
-pub fn is_zero(data: &[u8]) -> bool {
-    data.chunks(ZERO_PAGE.len()).all(|part| part == &ZERO_PAGE[..part.len()])
 }
 
 /// Encodes which blocks of a file are in `set`, as a compressed bitmap.

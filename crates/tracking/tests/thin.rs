@@ -85,6 +85,7 @@ impl Writer {
         let before = fs::read(&self.path).unwrap();
         assert_eq!(Invalid::of(&self.revert_for(0, i32::MAX).map(drop).unwrap_err()), Some(why));
         assert!(fs::read(&self.path).unwrap() == before);
+        assert_eq!(Invalid::of(&thin::inspect(&self.copy(0), &self.path).unwrap_err()), Some(why));
     }
 }
 
@@ -107,6 +108,7 @@ fn every_checkpoint_survives_writes_growth_crashes_and_reverts_to_the_others() {
                     drop(writer.revert_for(any, random.random_range(0..3)));
                     writer = Writer::next(root.path());
                 }
+                6 => writer.copies.note_quiet(&writer.file, || true),
                 _ => writer.write(
                     random.random_range(0..bytes / 512) * 512,
                     512 << random.random_range(0..12),
@@ -144,7 +146,7 @@ fn an_invalid_copy_is_refused_before_anything_is_written() {
         it.file.set_modified(SystemTime::now() + Duration::from_secs(after_s)).unwrap();
     }
     type Harm = fn(&Writer);
-    let cases: [(Invalid, Harm); 9] = [
+    let cases: [(Invalid, Harm); 11] = [
         (Invalid::Damaged, |it| damage(it.copy(0), 7)),
         (Invalid::Damaged, |it| damage(it.copy(0).with_added_extension("map"), 20)),
         (Invalid::Damaged, |it| damage(it.copy(0).with_added_extension("map"), 512)),
@@ -153,6 +155,16 @@ fn an_invalid_copy_is_refused_before_anything_is_written() {
             fs::remove_file(&it.path).and_then(|()| fs::write(&it.path, [2; 512])).unwrap()
         }),
         (Invalid::Modified, |it| touch(it, 60)),
+        (Invalid::Modified, |it| {
+            it.copies.note_quiet(&it.file, || true);
+            touch(it, 1);
+            it.write(0, 512, 3);
+        }),
+        (Invalid::Modified, |it| {
+            it.copies.note_quiet(&it.file, || true);
+            touch(it, 1);
+            it.copies.settle(&it.file).unwrap();
+        }),
         (Invalid::Modified, |it| it.file.set_len(1 << 20).unwrap()),
         (Invalid::Modified, |it| {
             it.copies.settle(&it.file).unwrap();

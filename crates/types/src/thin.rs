@@ -7,7 +7,7 @@ use crate::VmId;
 use crate::encryption::{KeyId, checkpoint_name};
 
 /// The extension of a directory of thin copies.
-pub const EXTENSION: &str = "thin";
+const EXTENSION: &str = "thin";
 
 /// The directory of a VM's thin copies. `storage` is the default storage.
 pub fn directory(storage: &Path, vm: VmId) -> PathBuf {

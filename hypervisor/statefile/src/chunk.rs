@@ -9,6 +9,7 @@
 //! times slower. 64 KiB chunks would make the table four times larger and halve the throughput. Bulk transfers handle
 //! [`crate::GROUP_CHUNKS`] chunks (1 MiB) at once, and are not affected.
 
+pub use bellwether_broker::fs::is_zero;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::bytes::{Decoder, Encoder};
@@ -85,11 +86,6 @@ pub(crate) fn present_pages(memory: &[u8]) -> u64 {
         present |= u64::from(!is_zero(bytes)) << page;
     }
     present
-}
-
-/// Whether all bytes are zero. The scan stops at the first 256-byte block that has a non-zero byte.
-pub fn is_zero(bytes: &[u8]) -> bool {
-    bytes.chunks(256).all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
 /// The checksum over those pages of a chunk whose bits are set in `present`. Pages beyond the end of `memory` count as

@@ -53,7 +53,7 @@ pub fn from_images(job: &v1::FeedJob, socket: &str, link: &Link) -> Result<v1::B
             let mut data = vec![0; length.min(read::READ_BYTES_MAX) as usize];
             let stored = image.bytes.saturating_sub(offset).min(data.len() as u64);
             image.read_into(offset, &mut data[..stored as usize])?;
-            Ok(if bellwether_tracking::thin::is_zero(&data) { Vec::new() } else { data })
+            Ok(if bellwether_broker::fs::is_zero(&data) { Vec::new() } else { data })
         };
         readers.insert(Path::new(path), Arc::new(read));
     }

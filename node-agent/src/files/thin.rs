@@ -10,7 +10,7 @@ use bellwether_types::encryption::disk_bytes;
 use bellwether_volume::{Context, Report, Target, ThinDisk};
 use tonic::{Request, Response, Status};
 
-use super::{Answered, FileRef, FilesService, Replies, Storage, streams};
+use super::{Answered, FileRef, FilesService, Replies, Storage, parse_path, streams};
 
 impl FilesService {
     /// Returns the disk, the default storage and the copy of a request.
@@ -20,7 +20,7 @@ impl FilesService {
     ) -> Result<(FileRef, PathBuf, PathBuf), Status> {
         let storage = Storage::parse(request.storage.unwrap_or_default())?;
         self.check_mounted(storage.clone()).await?;
-        Ok((FileRef::parse(request.disk)?, storage.path, request.copy.into()))
+        Ok((FileRef::parse(request.disk)?, storage.path, parse_path(&request.copy)?))
     }
 }
 

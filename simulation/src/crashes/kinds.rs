@@ -7,6 +7,7 @@ use bellwether_core::command::Change;
 use bellwether_core::tasks::cluster_task::ClusterTaskKind;
 use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::tasks::work::Operation;
+use bellwether_core::vm::profile::ProfileChange;
 use bellwether_core::{HardwareChange, State, TaskKind, version};
 use bellwether_types::VmId;
 use bellwether_types::vm::DiskSpec;
@@ -48,6 +49,8 @@ enum How {
     /// and crashes are injected only during the last one.
     Requests(&'static [fn(VmId) -> Change]),
     Rotation,
+    /// The deletion of a thin checkpoint that the leader has found invalid.
+    InvalidCheckpoint,
     /// The task is long work. Each of its operations, such as a clone, has its own crash test (`work/kinds.rs`).
     ByOperation,
 }
@@ -67,7 +70,7 @@ fn vm_tasks() -> Vec<(TaskKind, How)> {
         SavePacked => How::Requests(&[|vm| Change::BeginTask(request(vm, TaskKind::SavePacked))]),
         Plug => How::Requests(&[plug]),
         Checkpoint => How::Requests(&[take_checkpoint]),
-        DeleteCheckpoint => How::Requests(&[take_thin_checkpoint, delete_checkpoint]),
+        DeleteCheckpoint => How::Requests(&[take_checkpoint, delete_checkpoint]),
         MoveDisk => in_file!("disk-move"),
         Protect => in_file!("protect"),
     })
@@ -145,6 +148,12 @@ pub fn cases() -> Vec<Case> {
         };
         cases.extend(how.case(format!("task/{kind:?}"), is_done));
     }
+    let is_deleted = |state: &State| {
+        state.events.iter().any(|it| it.text.contains("is invalid"))
+            && state.vms.values().all(|it| it.checkpoints.is_empty())
+            && state.tasks.values().all(|it| it.kind != TaskKind::Restore)
+    };
+    cases.extend(How::InvalidCheckpoint.case("checkpoint/invalid".into(), is_deleted));
     let of_work = |(it, _)| work_case(format!("work/{it:?}"), it, version::LATEST, true);
     cases.extend(work::kinds().into_iter().map(of_work));
     cases.push(work_case("work/bound".into(), Operation::Clone, version::LATEST, false));
@@ -173,7 +182,7 @@ impl How {
             // Ignore a parse error here. Each scenario file is also run as a crash test of its own, which reports the
             // error.
             Self::File(text) => (Script::parse(text).ok()?, &[][..]),
-            Self::Requests(_) => (latest(&["web"]), ALL),
+            Self::Requests(_) | Self::InvalidCheckpoint => (latest(&["web"]), ALL),
             Self::Rotation => (latest(&[]), LEADER),
             Self::ByOperation => return None,
         };
@@ -184,6 +193,7 @@ impl How {
             }
             let plan = |world: &Shared| match self {
                 Self::Requests(all) => spawn_admin(world, send(Rc::clone(world), all)),
+                Self::InvalidCheckpoint => spawn_admin(world, invalidate(Rc::clone(world))),
                 Self::Rotation => spawn_admin(world, rotate(Rc::clone(world))),
                 Self::File(_) | Self::ByOperation => {}
             };
@@ -205,6 +215,25 @@ async fn send(world: Shared, requests: &'static [fn(VmId) -> Change]) {
         }
         admin::ask(&world, ApiCall::Change(request(vm))).await;
     }
+}
+
+async fn invalidate(world: Shared) {
+    let Some(vm) = world.find_vm("web") else { return };
+    let ask = async |change| {
+        admin::ask(&world, ApiCall::Change(change)).await;
+        while world.committed(|state| state.tasks.values().any(|it| it.outcome.is_none())) {
+            world.sleep(HOST, 10 * MS).await;
+        }
+    };
+    ask(take_thin_checkpoint(vm)).await;
+    let copies = world.committed(|state| state.thin_copies(&state.vms[&vm]));
+    let reasons = copies.into_iter().map(|it| (it.path, "its files are damaged".into())).collect();
+    ask(Change::Profile { vm, change: ProfileChange::NoteInvalidCopies { reasons } }).await;
+    ask(Change::BeginTask(request(vm, TaskKind::Stop))).await;
+    ask(Change::BeginCheckpoint { request: request(vm, TaskKind::Restore), name: "before".into() })
+        .await;
+    await_preparation(&world).await;
+    ask(delete_checkpoint(vm)).await;
 }
 
 async fn rotate(world: Shared) {

@@ -98,6 +98,7 @@ async fn thin_checkpoints_survive_whatever_happens_to_their_vm() -> Result<()> {
     let [east, west] = &pair.sites;
     east.bell("dr switchover web --to west").await?;
     change(west).await?;
+    east.refused("vm rename web other", "cannot rename").await?;
     east.bell("dr failback web").await?;
     reverts(east, "home", &third).await?;
     for name in ["warm", "cold", "secret", "home"] {
@@ -125,12 +126,23 @@ async fn an_invalid_checkpoint_is_reported_and_writes_nothing() -> Result<()> {
     fs::write(copy, vec![5; before.len()])?;
     site.refused("vm checkpoint restore web damaged --yes", "its files are damaged").await?;
     same_bytes(&fs::read(&disk)?, &before)?;
+    shows(&site, "damaged", |it| it.invalid.contains("damaged")).await?;
 
     File::options().write(true).open(&disk)?.write_all_at(&before[..512], 0)?;
     site.refused("vm checkpoint restore web cold --yes", "something other than the vm").await?;
     site.event(&["checkpoint cold of VM web is invalid"]).await?;
     site.bell("vm start web").await?;
     site.refused("vm checkpoint restore web cold --stop --yes", "is invalid").await?;
+    change(&site).await?;
+
+    // The guest goes on writing its journal.
+    site.bell("vm checkpoint create web --name busy --thin").await?;
+    wait_for("the other writer to be noticed", SOON, async || {
+        File::options().write(true).open(&disk)?.write_all_at(&[7; 512], JOURNAL_BYTES as u64)?;
+        let all = site.cluster.admin().vm("web").await?.checkpoints;
+        Ok(all.into_iter().find(|it| it.name == "busy" && it.invalid.contains("other than the VM")))
+    })
+    .await?;
     change(&site).await?;
     site.finish().await
 }

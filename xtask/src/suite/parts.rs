@@ -69,6 +69,7 @@ const PARTS: &[Part] = &[
     ])),
     Part("lab-network", Any, Xtask(&["lab run both-networks-cut management-cut one-way-cut flapping-cable handover lease-hiccup"])),
     Part("lab-storage", Any, Xtask(&["lab run storage-cut storage-frozen storage-full storage-lost nfs-restart disk-move"])),
+    Part("lab-checkpoints", Any, Xtask(&["lab run thin-checkpoints", "lab run --storage ceph thin-checkpoints"])),
     Part("lab-locks", Any, Xtask(&["lab run locks long-lease nfs-revoked shut-out"])),
     Part("lab-luns", Any, Xtask(&["lab run lun lun-multipath lun-power-loss"])),
     Part("lab-fencing", Any, Xtask(&["lab run fire-drill no-watchdog watchdog-hang watchdog-partition switch-lies switched-off"])),

@@ -208,6 +208,12 @@ fn extents(objects: &BTreeSet<u32>, object_bytes: u64) -> Vec<Range<u64>> {
     }
 }
 
+/// Whether all bytes are zero, so that a sparse file can omit them.
+pub fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,7 +20,7 @@ use std::path::Path;
 
 use rustix::fs::FallocateFlags;
 
-pub use self::data_map::{CEPH_OBJECT_BYTES, DataMap, register_ceph_mount};
+pub use self::data_map::{CEPH_OBJECT_BYTES, DataMap, is_zero, register_ceph_mount};
 use self::operation::{OnFile, OnPath, Outcome, Request};
 pub use self::replace::{parent, replace, replace_durably, replace_with, sync_parent};
 pub use self::reserve::SpaceReserve;

@@ -8,9 +8,9 @@ use std::slice::from_ref;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use bellwether_broker::fs::{self, SpaceReserve};
+use bellwether_broker::fs::{self, SpaceReserve, is_zero};
 
-use super::copy::{Buffer, invalidate, is_zero, punch};
+use super::copy::{Buffer, invalidate, punch};
 use super::{Advance, Invalid, LockedDisk, ThinCopy, confirm, list};
 
 /// How long a write waits for a copy that has storage errors. A guest's own timeout is usually 30 s.
@@ -35,7 +35,18 @@ struct Inner {
     is_write_waiting: bool,
     failing_since: Option<Instant>,
     is_written: bool,
+    guest: Guest,
     buffer: Buffer,
+}
+
+/// Reveals other writers between the guest's writes, in pauses that are too short to be recorded in the maps.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Guest {
+    #[default]
+    Unknown,
+    Writing,
+    /// It has not written since the disk had this modification time.
+    Quiet((i64, u32)),
 }
 
 impl ThinCopies {
@@ -63,7 +74,7 @@ impl ThinCopies {
     /// Takes the copies over from the previous writer. Returns whether there are any.
     pub fn load(&self, disk: &dyn LockedDisk) -> io::Result<bool> {
         let mut inner = self.lock();
-        inner.load(disk).map(|()| !inner.copies.is_empty())
+        inner.each(disk, |_, _| Ok(())).map(|()| !inner.copies.is_empty())
     }
 
     /// Begins a checkpoint, without I/O. [`Self::load`] must precede the copy's creation. The disk must be drained and flushed.
@@ -74,8 +85,26 @@ impl ThinCopies {
     /// Whether `range` may be changed right now. If not, call [`Self::preserve`].
     pub fn allows(&self, range: &Range<u64>) -> bool {
         let mut inner = self.lock();
-        inner.is_written = true;
+        if matches!(inner.guest, Guest::Quiet(_)) {
+            return false;
+        }
+        (inner.is_written, inner.guest) = (true, Guest::Writing);
         inner.is_loaded && inner.copies.iter().all(|it| it.allows(range))
+    }
+
+    /// Whether to call [`Self::note_quiet`] when the guest pauses its writes. It never waits.
+    pub fn awaits_quiet(&self) -> bool {
+        self.0.try_lock().map_or(true, |it| it.awaits_quiet())
+    }
+
+    /// From now until the next write through these copies, any change of the disk invalidates them.
+    pub fn note_quiet(&self, disk: &dyn LockedDisk, is_drained: impl FnOnce() -> bool) {
+        if let Ok(mut inner) = self.0.try_lock()
+            && inner.awaits_quiet()
+            && is_drained()
+        {
+            inner.guest = disk.modified().map_or(Guest::Unknown, Guest::Quiet);
+        }
     }
 
     /// Preserves a bounded part of these ranges, and returns whether they may now be changed. A copy that cannot take them
@@ -218,13 +247,17 @@ impl ThinCopies {
 }
 
 impl Inner {
+    fn awaits_quiet(&self) -> bool {
+        self.guest == Guest::Writing && !self.copies.is_empty()
+    }
+
     fn preserve(&mut self, disk: &dyn LockedDisk, ranges: &[Range<u64>]) -> io::Result<bool> {
         let mut is_done = true;
         self.is_written = true;
         self.each(disk, |copy, buffer| {
             copy.preserve(disk, ranges, buffer).map(|it| is_done &= it)
         })?;
-        self.failing_since = None;
+        (self.failing_since, self.guest) = (None, Guest::Unknown);
         Ok(is_done)
     }
 
@@ -232,7 +265,7 @@ impl Inner {
         if self.is_loaded {
             return Ok(());
         }
-        self.copies.clear();
+        (self.copies, self.guest) = (Vec::new(), Guest::Unknown);
         if let Some(directory) = self.directory.clone() {
             for path in list(&directory)? {
                 match ThinCopy::take_over(&path, &self.disk, disk) {
@@ -251,14 +284,23 @@ impl Inner {
         mut work: impl FnMut(&mut ThinCopy, &mut Buffer) -> io::Result<()>,
     ) -> io::Result<()> {
         self.load(disk)?;
+        let is_modified = matches!(self.guest, Guest::Quiet(then) if disk.modified()? != then);
         for index in (0..self.copies.len()).rev() {
             let copy = &mut self.copies[index];
-            if let Err(error) = work(copy, &mut self.buffer) {
+            let result = if is_modified && !copy.is_full() {
+                Err(Invalid::Modified.into())
+            } else {
+                work(copy, &mut self.buffer)
+            };
+            if let Err(error) = result {
                 // On NFS, writes fail once another node has deleted the checkpoint.
                 let (error, path) = (copy.check_named().err().unwrap_or(error), copy.path.clone());
                 self.fail(disk, &path, error)?;
                 self.copies.remove(index);
             }
+        }
+        if is_modified || self.copies.is_empty() {
+            self.guest = Guest::Unknown;
         }
         Ok(())
     }

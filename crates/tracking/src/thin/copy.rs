@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
 
-use bellwether_broker::fs::{self, DataMap, Open, SpaceReserve};
+use bellwether_broker::fs::{self, DataMap, Open, SpaceReserve, is_zero};
 use bellwether_claim::identity::{DiskVersion, Naming};
 use rustix::fs::FallocateFlags;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -238,7 +238,7 @@ impl ThinCopy {
         Ok(())
     }
 
-    /// Reads every preserved block, and compares it with the map.
+    /// Reads every preserved block, and compares it with the map. A damaged copy becomes invalid, but keeps its data for a rescue.
     pub fn verify(&self, advance: Advance) -> io::Result<()> {
         let (mut found, mut buffer) = (Blocks::none(&self.header), Buffer::default());
         for run in self.preserved() {
@@ -246,7 +246,11 @@ impl ThinCopy {
             found.add(&Vec::from_iter(entries), None)?;
             advance(run.end - run.start)?;
         }
-        Ok((found == self.blocks).then_some(()).ok_or(Invalid::Damaged)?)
+        if found != self.blocks {
+            record(&self.path, Invalid::Damaged);
+            return Err(Invalid::Damaged.into());
+        }
+        Ok(())
     }
 
     pub(super) fn preserved(&self) -> Vec<Range<u64>> {
@@ -281,12 +285,6 @@ pub(super) fn punch(file: &File, range: &Range<u64>) -> io::Result<()> {
     fs::fallocate(file, hole, range.start, range.end - range.start)
 }
 
-/// Whether all bytes are zero, so that a sparse file can omit them.
-pub fn is_zero(bytes: &[u8]) -> bool {
-    static ZEROS: [u8; PAGE] = [0; PAGE];
-    bytes.chunks(PAGE).all(|chunk| chunk == &ZEROS[..chunk.len()])
-}
-
 /// Memory for one run, aligned for direct I/O.
 #[derive(Default)]
 pub(super) struct Buffer(Vec<u8>);
@@ -314,14 +312,18 @@ impl Buffer {
     }
 }
 
-/// Invalidates a copy permanently, and frees its space.
-pub(super) fn invalidate(path: &Path, why: Invalid) -> io::Result<()> {
-    // The header only explains. The removal decides, because no delayed write can undo it.
+fn record(path: &Path, why: Invalid) {
     let _recorded = open(&map_path(path), Open::read_write()).and_then(|map| {
         tracing::error!(path = %path.display(), %why, "a thin checkpoint is invalid");
         let header = Header::read(&map)?;
         Header { invalid: header.invalid.or(Some(why)), ..header }.write(&map)
     });
+}
+
+/// Invalidates a copy permanently, and frees its space.
+pub(super) fn invalidate(path: &Path, why: Invalid) -> io::Result<()> {
+    // The header only explains. The removal decides, because no delayed write can undo it.
+    record(path, why);
     match remove_file(path).and_then(|()| fs::sync_parent(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,

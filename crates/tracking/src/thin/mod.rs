@@ -18,8 +18,9 @@ use bellwether_broker::fs;
 use serde::{Deserialize, Serialize};
 
 pub use self::copies::ThinCopies;
-pub use self::copy::{ThinCopy, Usage, inspect, is_zero};
+pub use self::copy::{ThinCopy, Usage, inspect};
 use crate::files::remove_file;
+use crate::record::Version;
 
 /// Why a disk can no longer be reverted to a thin copy. Maps store the position of a variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -62,6 +63,11 @@ pub trait LockedDisk {
     /// False if another runner may have taken over.
     fn is_owned(&self) -> bool {
         true
+    }
+
+    /// The modification time in seconds and nanoseconds, as every host sees it.
+    fn modified(&self) -> io::Result<(i64, u32)> {
+        Ok(Version::of(self.file())?.map_or((0, 0), |it| it.modified))
     }
 
     /// Makes the disk's data and its modification time durable.

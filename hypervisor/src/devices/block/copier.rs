@@ -69,7 +69,7 @@ impl<'a> Copier<'a> {
             self.timer.wait(STEP_PAUSE);
             (self.mirror.stage() == Stage::Copying)
                 .then_some(())
-                .ok_or_else(|| io::Error::other("the move has ended"))
+                .ok_or_else(|| io::Error::other("the disk move has ended"))
         })
     }
 

@@ -358,6 +358,10 @@ impl Disk {
         &self.tracker
     }
 
+    pub(super) fn may_be_cephfs(&self) -> bool {
+        self.may_be_cephfs
+    }
+
     pub fn thin(&self) -> &ThinCopies {
         &self.thin
     }

@@ -21,6 +21,8 @@ pub(super) struct Lanes {
     pub is_cached: AtomicBool,
     /// Workers share this lock while they use direct I/O. After a fallback to the page cache, they take turns.
     pub mode: RwLock<()>,
+    /// Held during a resize, which counts as a request in flight.
+    pub resizing: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -46,8 +48,8 @@ impl Lanes {
         let lanes = (0..count)
             .map(|_| Ok((EventFd::new(0)?, Mutex::default())))
             .collect::<io::Result<_>>()?;
-        let (syncs, vectored_bytes, is_broken, is_cached, mode) = Default::default();
-        Ok(Self { lanes, syncs, vectored_bytes, is_broken, is_cached, mode })
+        let (syncs, vectored_bytes, is_broken, is_cached, mode, resizing) = Default::default();
+        Ok(Self { lanes, syncs, vectored_bytes, is_broken, is_cached, mode, resizing })
     }
 
     pub fn count(&self) -> usize {
@@ -74,7 +76,7 @@ impl Lanes {
     }
 
     pub fn is_drained(&self) -> bool {
-        self.lanes.iter().all(|lane| lane.1.try_lock().is_ok())
+        self.resizing.try_lock().is_ok() && self.lanes.iter().all(|lane| lane.1.try_lock().is_ok())
     }
 
     /// Deals the driver's queues to the lanes. A queue keeps its number.

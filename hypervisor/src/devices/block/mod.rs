@@ -34,7 +34,7 @@ mod threads;
 mod vectored;
 mod worker;
 
-pub use bellwether_tracking::thin::is_zero;
+pub use bellwether_broker::fs::is_zero;
 pub use copier::Copier;
 pub use direct::{Access, Refusal};
 pub use disk::{Caching, Disk, DiskError, SECTOR_BYTES, SyncError};
@@ -288,6 +288,7 @@ impl Block {
 
     /// Makes the disk larger, and tells a virtio driver.
     pub fn resize(&self, bytes: u64) -> Result<(), DiskError> {
+        let _in_flight = self.shared.lanes.resizing.lock();
         let announced = self.disk().thin().preserve(&self.locked(), &[]);
         announced.map_err(|source| DiskError::Open {
             path: self.disk().path().into(),

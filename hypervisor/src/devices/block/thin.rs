@@ -2,11 +2,18 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 
 use bellwether_tracking::thin::LockedDisk;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::time::Timespec;
 
 use super::{Block, Disk, Shared};
 use crate::gate::{Gate, Hold};
+use crate::kvm::kick::borrow_event;
+
+/// The pause in a guest's requests after which other writers are noticed. Each such pause costs two `stat` calls.
+const QUIET_AFTER: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
 /// A disk whose lock this VMM has taken.
 pub struct Locked<'a> {
@@ -32,12 +39,29 @@ impl LockedDisk for Locked<'_> {
         self.gate.is_none_or(|it| it.owns_disks() || it.may_submit(self.despite))
     }
 
+    fn modified(&self) -> io::Result<(i64, u32)> {
+        if !self.disk.may_be_cephfs() {
+            return self.file().modified();
+        }
+        // Ceph keeps its clients' attributes current, so the MDS need not be asked.
+        self.file().metadata().map(|it| (it.mtime(), it.mtime_nsec() as u32))
+    }
+
     fn sync(&self) -> io::Result<()> {
         Ok(self.disk.sync_all()?)
     }
 }
 
 impl Shared {
+    /// Returns when the idle lane's doorbell rings, or once the disk is watched for other writers.
+    pub(super) fn watch_when_quiet(&self, lane: usize) {
+        let mut doorbell =
+            [PollFd::from_borrowed_fd(borrow_event(self.lanes.doorbell(lane)), PollFlags::IN)];
+        while self.disk.thin().awaits_quiet() && poll(&mut doorbell, Some(&QUIET_AFTER)) == Ok(0) {
+            self.disk.thin().note_quiet(&self.locked(None), || self.lanes.is_drained());
+        }
+    }
+
     pub(super) fn locked(&self, despite: Option<Hold>) -> Locked<'_> {
         Locked { disk: &self.disk, gate: Some(self.faults.gate()), despite }
     }

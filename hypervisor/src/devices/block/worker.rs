@@ -61,6 +61,7 @@ pub(super) fn run(shared: &Shared, lane: usize, way: IoBackend) {
     // Check `is_over` on every iteration. Dropping the device rings the doorbell one last time, but the worker may
     // consume that notification while it serves requests.
     while !shared.is_over.load(Ordering::SeqCst) {
+        shared.watch_when_quiet(lane);
         match shared.lanes.doorbell(lane).read() {
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,

@@ -22,7 +22,7 @@ use super::{INTERVAL, Managed};
 use crate::ceph::BLOCKLIST_S;
 use crate::ceph::command::{FsDump, Session};
 
-/// The last of the ports that a firewall must leave open for Ceph. Nothing needs to listen on it.
+/// One of the ports that a firewall must leave open for Ceph. Nothing needs to listen on it.
 const PROBE_PORT: u16 = 7300;
 const ROUND: Duration = Duration::from_millis(250);
 /// After this many rounds without an answer, a host's daemons are reported as lost.

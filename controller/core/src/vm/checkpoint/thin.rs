@@ -111,6 +111,9 @@ impl State {
 
     /// Why a checkpoint cannot be restored any more.
     pub fn why_invalid<'a>(&self, vm: &'a Vm, checkpoint: &str) -> Option<&'a String> {
+        if vm.profile.invalid_copies.is_empty() {
+            return None;
+        }
         let mut copies = self.thin_copies(vm).into_iter().filter(|it| it.checkpoint == checkpoint);
         copies.find_map(|it| vm.profile.invalid_copies.get(&it.path))
     }
