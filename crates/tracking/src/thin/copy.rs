@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::num::NonZero;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use std::time::{Instant, SystemTime};
 
 use bellwether_broker::fs::{self, DataMap, Open, SpaceReserve, is_zero};
 use bellwether_claim::identity::{DiskVersion, Naming};
-use rustix::fs::FallocateFlags;
+use rustix::fs::{Advice, FallocateFlags, fadvise};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::map::{Blocks, Entry, Header, path_hash};
@@ -188,13 +189,20 @@ impl ThinCopy {
             let data = buffer.read(disk.file(), &run)?;
             // Data that was read before any successor ran is right, however late it is written.
             confirm(disk)?;
-            for (entry @ (block, _), data) in hashed(&run, data) {
-                if let Some(data) = data {
-                    self.room.take(&self.data, BLOCK_BYTES)?;
-                    self.data.write_all_at(data, block * BLOCK_BYTES)?;
-                }
-                entries.push(entry);
+            let found = Vec::from_iter(hashed(&run, data));
+            for part in self.runs(found.iter().filter(|it| it.1 != 0).map(|it| it.0)) {
+                let within = (part.start - run.start) as usize..(part.end - run.start) as usize;
+                self.room.take(&self.data, part.end - part.start)?;
+                // Starts the write-back, which then overlaps the next read.
+                let _only_a_hint = fadvise(
+                    &self.data,
+                    part.start,
+                    NonZero::new(part.end - part.start),
+                    Advice::DontNeed,
+                );
+                self.data.write_all_at(&data[within], part.start)?;
             }
+            entries.extend(found);
             bytes += data.len() as u64;
             if bytes >= STEP_BYTES {
                 break;
@@ -242,7 +250,7 @@ impl ThinCopy {
     pub fn verify(&self, advance: Advance) -> io::Result<()> {
         let (mut found, mut buffer) = (Blocks::none(&self.header), Buffer::default());
         for run in self.preserved() {
-            let entries = hashed(&run, buffer.read(&self.data, &run)?).map(|it| it.0);
+            let entries = hashed(&run, buffer.read(&self.data, &run)?);
             found.add(&Vec::from_iter(entries), None)?;
             advance(run.end - run.start)?;
         }
@@ -271,12 +279,12 @@ impl ThinCopy {
     }
 }
 
-/// The entry of each block of a run, and its data unless that is all zeros.
-fn hashed<'a>(run: &Range<u64>, data: &'a [u8]) -> impl Iterator<Item = (Entry, Option<&'a [u8]>)> {
+/// The entry of each block of a run. The hash is 0 for a block of zeros.
+fn hashed(run: &Range<u64>, data: &[u8]) -> impl Iterator<Item = Entry> {
     let mut blocks = data.chunks(BLOCK_BYTES as usize);
     (run.start / BLOCK_BYTES..run.end.div_ceil(BLOCK_BYTES)).map(move |block| {
         let data = blocks.next().filter(|it| !is_zero(it));
-        ((block, data.map_or(0, |it| xxh3_64_with_seed(it, block).max(1))), data)
+        (block, data.map_or(0, |it| xxh3_64_with_seed(it, block).max(1)))
     })
 }
 
