@@ -98,7 +98,7 @@ async fn thin_checkpoints_survive_whatever_happens_to_their_vm() -> Result<()> {
     let [east, west] = &pair.sites;
     east.bell("dr switchover web --to west").await?;
     change(west).await?;
-    east.refused("vm rename web other", "cannot rename").await?;
+    east.refused("vm set web --name other", "cannot rename").await?;
     east.bell("dr failback web").await?;
     reverts(east, "home", &third).await?;
     for name in ["warm", "cold", "secret", "home"] {
