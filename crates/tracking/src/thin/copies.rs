@@ -103,7 +103,12 @@ impl ThinCopies {
             && inner.awaits_quiet()
             && is_drained()
         {
-            inner.guest = disk.modified().map_or(Guest::Unknown, Guest::Quiet);
+            // If this host's clock is behind the previous writer's, CephFS may yet restore the later time.
+            let now = disk
+                .modified()
+                .ok()
+                .filter(|now| inner.copies.iter().all(|it| it.settled_at() <= *now));
+            inner.guest = now.map_or(Guest::Unknown, Guest::Quiet);
         }
     }
 

@@ -147,6 +147,11 @@ impl ThinCopy {
         (range.start / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)).filter(|it| !self.blocks.has(*it))
     }
 
+    /// The disk's modification time when it was last idle.
+    pub(super) fn settled_at(&self) -> (i64, u32) {
+        self.header.version.modified
+    }
+
     fn is_announced(&self) -> bool {
         self.announced.is_some_and(|at| at.elapsed() < SAVE_PERIOD)
     }
@@ -193,6 +198,7 @@ impl ThinCopy {
             for part in self.runs(found.iter().filter(|it| it.1 != 0).map(|it| it.0)) {
                 let within = (part.start - run.start) as usize..(part.end - run.start) as usize;
                 self.room.take(&self.data, part.end - part.start)?;
+                self.data.write_all_at(&data[within], part.start)?;
                 // Starts the write-back, which then overlaps the next read.
                 let _only_a_hint = fadvise(
                     &self.data,
@@ -200,7 +206,6 @@ impl ThinCopy {
                     NonZero::new(part.end - part.start),
                     Advice::DontNeed,
                 );
-                self.data.write_all_at(&data[within], part.start)?;
             }
             entries.extend(found);
             bytes += data.len() as u64;
