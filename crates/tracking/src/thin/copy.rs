@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::num::NonZero;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use std::time::{Instant, SystemTime};
 
 use bellwether_broker::fs::{self, DataMap, Open, SpaceReserve, is_zero};
 use bellwether_claim::identity::{DiskVersion, Naming};
-use rustix::fs::{Advice, FallocateFlags, fadvise};
+use rustix::fs::FallocateFlags;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::map::{Blocks, Entry, Header, path_hash};
@@ -199,13 +198,6 @@ impl ThinCopy {
                 let within = (part.start - run.start) as usize..(part.end - run.start) as usize;
                 self.room.take(&self.data, part.end - part.start)?;
                 self.data.write_all_at(&data[within], part.start)?;
-                // Starts the write-back, which then overlaps the next read.
-                let _only_a_hint = fadvise(
-                    &self.data,
-                    part.start,
-                    NonZero::new(part.end - part.start),
-                    Advice::DontNeed,
-                );
             }
             entries.extend(found);
             bytes += data.len() as u64;
