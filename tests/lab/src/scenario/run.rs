@@ -134,7 +134,9 @@ impl<'a> Runner<'a> {
             if step.is_fault() && self.first_fault.is_none() {
                 self.fault_begins(started);
             }
-            let done = self.step(step);
+            let done = self
+                .step(step)
+                .inspect_err(|error| self.lab.note(&format!("the step has failed: {error:#}")));
             let now = self.lab.timeline.now();
             timings.push(Timing {
                 step: line.text.clone(),
