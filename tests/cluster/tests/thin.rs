@@ -135,7 +135,7 @@ async fn an_invalid_checkpoint_is_reported_and_writes_nothing() -> Result<()> {
     site.refused("vm checkpoint restore web cold --stop --yes", "is invalid").await?;
     change(&site).await?;
 
-    // The guest goes on writing its journal.
+    // The guest continues to write its journal.
     site.bell("vm checkpoint create web --name busy --thin").await?;
     wait_for("the other writer to be noticed", SOON, async || {
         File::options().write(true).open(&disk)?.write_all_at(&[7; 512], JOURNAL_BYTES as u64)?;

@@ -74,6 +74,7 @@ impl ThinCopies {
     /// Takes the copies over from the previous writer. Returns whether there are any.
     pub fn load(&self, disk: &dyn LockedDisk) -> io::Result<bool> {
         let mut inner = self.lock();
+        // This also checks for an outside write, which must not invalidate a copy that is added later.
         inner.each(disk, |_, _| Ok(())).map(|()| !inner.copies.is_empty())
     }
 
