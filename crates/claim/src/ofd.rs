@@ -34,7 +34,10 @@ pub(crate) enum Mode {
 /// On ceph-fuse, `O_DIRECT` stays set and needs no alignment: the page cache of ceph-fuse can miss the writes of other
 /// hosts indefinitely, even after a new open or under a lock.
 pub fn open(path: &Path, how: Open) -> io::Result<File> {
-    open_undelegated(|extra| fs::open(path, how.flags(extra)))
+    // An open whose `O_DIRECT` is refused has already created the file.
+    open_undelegated(|extra| {
+        fs::open(path, if extra == 0 { how.or_existing() } else { how.flags(extra) })
+    })
 }
 
 fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> {

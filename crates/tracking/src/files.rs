@@ -2,11 +2,12 @@
 //! postcard-encoded record and a checksum.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open, refresh_name};
+use bellwether_claim::open_undelegated;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
@@ -49,7 +50,7 @@ impl Files {
 
     /// Overwrites the `.marks` file in place, which takes one flush. A torn write fails its checksum.
     pub fn write_marks(&self, marks: &Marks) -> io::Result<()> {
-        let file = fs::open(&self.marks, Open::write().create(0o666))?;
+        let file = open_undelegated(&self.marks, Open::write().create(0o666))?;
         file.write_all_at(&frame(marks)?, 0)?;
         file.sync_data()
     }
@@ -57,10 +58,13 @@ impl Files {
     /// Replaces the `.bits` file atomically.
     pub fn write_bits(&self, bits: &Bits) -> io::Result<()> {
         let staged = self.bits.with_extension(format!("bits.{}", bits.serial.0));
-        fs::replace(&self.bits, &staged, Open::write().create(0o666).truncate(), |file| {
+        let written = create_file(&staged).and_then(|file| {
             file.write_all_at(&frame(bits)?, 0)?;
             file.sync_data()
-        })?;
+        });
+        written
+            .and_then(|()| fs::rename(&staged, &self.bits))
+            .inspect_err(|_| drop(remove_file(&staged)))?;
         fs::sync_parent(&self.bits)
     }
 
@@ -77,12 +81,19 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
+pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open_undelegated(path, Open::read())?.read_to_end(&mut bytes).map(|_| bytes)
+}
+
 pub fn create_file(path: &Path) -> io::Result<File> {
-    fs::open(path, Open::write().create(0o666).truncate())
+    open_undelegated(path, Open::write().create(0o666).truncate())
 }
 
 /// Replaces a file with a new one, which the delayed writes of an earlier runner cannot reach. See
 /// [`crate::restoring::take_over`].
+///
+/// The old file must be closed. An NFS client moves an open one aside first, and a crash would then leave neither.
 pub fn replace_own(
     path: &Path,
     staged: &Path,
@@ -90,13 +101,13 @@ pub fn replace_own(
     confirm: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<File> {
     remove_file(staged)?;
-    let file = fs::open(staged, Open::read_write().create_new(0o666))?;
+    let file = open_undelegated(staged, Open::read_write().create_new(0o666))?;
     file.write_all_at(content, 0)?;
     file.sync_all()?;
     confirm()?;
     fs::rename(staged, path)?;
     fs::sync_parent(path)?;
-    if fs::open(path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
+    if open_undelegated(path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
         let text = format!("another runner replaced {}; start the VM again", path.display());
         return Err(io::Error::other(text));
     }
@@ -110,7 +121,7 @@ fn frame(record: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Doubt> {
-    let bytes = fs::read(path).map_err(|error| match error.kind() {
+    let bytes = read_file(path).map_err(|error| match error.kind() {
         ErrorKind::NotFound => Doubt::NotTracked,
         _ => Doubt::Unreadable,
     })?;

@@ -268,3 +268,29 @@ fn a_checkpoint_survives_power_loss_and_gives_way_on_a_full_storage() {
         Writer::next(&mounted.0).reverts_to(0, &then);
     }
 }
+
+/// An NFS client moves an open file aside before it replaces it, so a crash would lose the map.
+#[test]
+fn no_map_is_open_while_it_is_replaced() {
+    struct Watched<'a>(&'a File, PathBuf, Cell<bool>);
+    impl LockedDisk for Watched<'_> {
+        fn file(&self) -> &File {
+            self.0
+        }
+
+        /// A takeover asks this just before its rename.
+        fn is_owned(&self) -> bool {
+            let mut open = fs::read_dir("/proc/self/fd").unwrap().flatten();
+            assert!(!open.any(|it| fs::read_link(it.path()).is_ok_and(|it| it == self.1)));
+            self.2.set(true);
+            true
+        }
+    }
+    let root = tempfile::tempdir().unwrap();
+    Writer::first(root.path()).take(0);
+    let next = Writer::next(root.path());
+    let _source = ThinCopy::open(&next.copy(0), &next.path, &next.file).unwrap();
+    let map = next.copy(0).with_added_extension("map").canonicalize().unwrap();
+    let disk = Watched(&next.file, map, Cell::default());
+    assert!(next.copies.load(&disk).unwrap() && disk.2.get());
+}

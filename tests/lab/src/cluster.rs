@@ -352,17 +352,18 @@ pub fn delete_vms(lab: &mut Lab) -> Result<()> {
         let name = vm["spec"]["name"].as_str().context("a VM without a name")?;
         stop_vm(lab, name)?;
         let has_managed = vm["managed_disks"].as_object().is_some_and(|disks| !disks.is_empty());
-        delete_vm(lab, name, has_managed)?;
+        let has_checkpoints = vm["checkpoints"].as_array().is_some_and(|all| !all.is_empty());
+        delete_vm(lab, name, has_managed || has_checkpoints)?;
     }
     Ok(())
 }
 
-/// Removes a stopped VM and its disks. `--delete-disks` is passed only if the VM has managed disks, because the earlier
-/// release's `bell` does not support them.
-fn delete_vm(lab: &mut Lab, name: &str, has_managed_disks: bool) -> Result<()> {
+/// Removes a stopped VM and its disks. `--delete-disks` is passed only if the VM has managed disks or checkpoints,
+/// because the `bell` of release 0.1 does not have it.
+fn delete_vm(lab: &mut Lab, name: &str, has_files: bool) -> Result<()> {
     let from = any_well(lab)?;
     let mut words = vec!["vm", "delete", name, "--yes"];
-    words.extend(has_managed_disks.then_some("--delete-disks"));
+    words.extend(has_files.then_some("--delete-disks"));
     bell(lab, &from, &words)?;
     lab.exec_ok(&from, &["rm", "-f", &format!("{STORAGE_PATH}/{name}.raw")], COMMAND).map(drop)
 }

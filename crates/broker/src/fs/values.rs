@@ -42,6 +42,11 @@ impl Open {
         Self { create_new: true, mode, ..self }
     }
 
+    /// Turns [`Self::create_new`] into [`Self::create`].
+    pub fn or_existing(self) -> Self {
+        Self { create: self.create || self.create_new, create_new: false, ..self }
+    }
+
     pub fn truncate(self) -> Self {
         Self { truncate: true, ..self }
     }

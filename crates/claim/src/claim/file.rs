@@ -119,8 +119,6 @@ pub(super) fn still_named(path: &Path, file: &File) -> io::Result<bool> {
 /// the file first, the other process's file is kept.
 fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
     let scratch = path.with_extension(format!("new-{}", Uuid::new_v4()));
-    // Do not use `create_new`. If the file system refuses O_DIRECT, `ofd::open` retries without that flag. The refused
-    // open has already created the file, so the retry would fail.
     let opened = ofd::open(&scratch, Open::write().create(0o666));
     let written = opened.and_then(|mut file| {
         file.write_all(&record::unclaimed_file(ours))?;

@@ -10,6 +10,7 @@ use std::time::{Instant, SystemTime};
 
 use bellwether_broker::fs::{self, DataMap, Open, SpaceReserve, is_zero};
 use bellwether_claim::identity::{DiskVersion, Naming};
+use bellwether_claim::open_undelegated;
 use rustix::fs::FallocateFlags;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -31,7 +32,10 @@ const PAGE: usize = 4096;
 pub struct ThinCopy {
     pub(super) path: PathBuf,
     pub(super) data: File,
-    map: File,
+    /// Only the writer keeps the map open; see [`replace_own`].
+    map: Option<File>,
+    /// The map's modification time when it was read.
+    stored_s: i64,
     header: Header,
     blocks: Blocks,
     room: SpaceReserve,
@@ -40,10 +44,14 @@ pub struct ThinCopy {
 }
 
 fn open(path: &Path, how: Open) -> io::Result<File> {
-    match fs::open(path, how) {
+    match open_undelegated(path, how) {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(Invalid::Missing.into()),
         opened => opened,
     }
+}
+
+fn own(map: &Option<File>) -> io::Result<&File> {
+    map.as_ref().ok_or_else(|| io::Error::other("the thin copy was not taken over"))
 }
 
 fn now_s() -> i64 {
@@ -66,7 +74,7 @@ impl ThinCopy {
         };
         fs::create_dir_all(fs::parent(path), 0o700)?;
         fs::sync_parent(fs::parent(path))?;
-        let data = fs::open(path, Open::read_write().create_new(0o600))?;
+        let data = open_undelegated(path, Open::read_write().create_new(0o600))?;
         let blocks = Blocks::none(&header);
         let map = fs::set_len(&data, header.bytes)
             .and_then(|()| data.sync_all())
@@ -74,8 +82,8 @@ impl ThinCopy {
                 replace_own(&map_path(path), &staged_path(path), &blocks.after(&header)?, || Ok(()))
             })
             .inspect_err(|_| drop(super::remove(path)))?;
-        let room = SpaceReserve::of(&data);
-        Ok(Self { path: path.into(), data, map, header, blocks, room, announced: None })
+        let (room, map, stored_s) = (SpaceReserve::of(&data), Some(map), now_s());
+        Ok(Self { path: path.into(), data, map, stored_s, header, blocks, room, announced: None })
     }
 
     fn read(path: &Path, how: Open) -> io::Result<Self> {
@@ -84,11 +92,21 @@ impl ThinCopy {
         let header = Header::read(&map)?;
         header.invalid.map_or(Ok(()), Err)?;
         let (data, blocks) = (open(path, how)?, Blocks::read(&map, &header)?);
+        let stored_s = map.metadata()?.mtime();
         if data.metadata()?.len() != header.bytes {
             return Err(Invalid::Damaged.into());
         }
         let room = SpaceReserve::of(&data);
-        Ok(Self { path: path.into(), data, map, header, blocks, room, announced: None })
+        Ok(Self {
+            path: path.into(),
+            data,
+            map: None,
+            stored_s,
+            header,
+            blocks,
+            room,
+            announced: None,
+        })
     }
 
     /// Opens a copy, and checks that the disk still has the blocks that it lacks.
@@ -102,7 +120,7 @@ impl ThinCopy {
             return Ok(());
         }
         let now = now.filter(|_| self.header.disk == path_hash(disk));
-        self.header.check(now, self.map.metadata()?.mtime())?;
+        self.header.check(now, self.stored_s)?;
         let cut_off = now.and_then(|it| self.lacking(&(it.bytes..u64::MAX)).next());
         cut_off.map_or(Ok(()), |_| Err(Invalid::Modified.into()))
     }
@@ -121,10 +139,11 @@ impl ThinCopy {
         let mut this = Self::open(path, disk_path, disk.file())?;
         if this.is_full() {
             // The previous writer may have died before it flushed the last entries.
-            return this.map.sync_data().map(|()| None);
+            return open(&map_path(path), Open::read())?.sync_data().map(|()| None);
         }
         let content = this.blocks.after(&this.header)?;
-        this.map = replace_own(&map_path(path), &staged_path(path), &content, || confirm(disk))?;
+        this.map =
+            Some(replace_own(&map_path(path), &staged_path(path), &content, || confirm(disk))?);
         Ok(Some(this))
     }
 
@@ -163,7 +182,7 @@ impl ThinCopy {
         confirm(disk)?;
         // After a failure the file may have either header. Renewing the announcement is right for both.
         self.announced = None;
-        header.write(&self.map).map(|()| self.header = header)
+        header.write(own(&self.map)?).map(|()| self.header = header)
     }
 
     /// Fails if the disk was written while it should have been idle.
@@ -209,14 +228,14 @@ impl ThinCopy {
             self.data.sync_data()?;
         }
         if !entries.is_empty() {
-            self.blocks.add(&entries, Some(&self.map))?;
+            self.blocks.add(&entries, Some(own(&self.map)?))?;
         }
         Ok(ranges.iter().all(|it| self.lacking(it).next().is_none()))
     }
 
     /// Fails if the checkpoint was deleted, or if another process has replaced its files.
     pub(super) fn check_named(&self) -> io::Result<()> {
-        for (path, file) in [(&self.path, &self.data), (&map_path(&self.path), &self.map)] {
+        for (path, file) in [(&self.path, &self.data), (&map_path(&self.path), own(&self.map)?)] {
             if Naming::of(path, file)? != Naming::SameFile {
                 return Err(Invalid::Missing.into());
             }
@@ -237,8 +256,8 @@ impl ThinCopy {
     /// Frees all blocks. The disk must durably equal the checkpoint.
     pub(super) fn clear(&mut self) -> io::Result<()> {
         self.blocks = Blocks::none(&self.header);
-        self.map.write_all_at(&self.blocks.after(&self.header)?, 0)?;
-        self.map.sync_data()?;
+        own(&self.map)?.write_all_at(&self.blocks.after(&self.header)?, 0)?;
+        own(&self.map)?.sync_data()?;
         let _only_frees_space = punch(&self.data, &(0..self.bytes()));
         Ok(())
     }

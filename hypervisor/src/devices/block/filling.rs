@@ -57,6 +57,8 @@ impl Filling {
     pub fn reload(&self, path: &Path, confirm: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if self.is_active() {
             let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+            // On NFS, replacing an open file is not atomic.
+            *own = None;
             *own = restoring::take_over(path, confirm)?;
             let state = Self::open(path)?.state().take();
             *self.state() = state;
