@@ -26,7 +26,7 @@ use std::time::Duration;
 use bellwether_agent_core::{
     AgentCommand, Connectivity, Isolation, Observation, Pulse, Stamp, Stamped,
 };
-use bellwether_claim::{Open, open_undelegated};
+use bellwether_broker::fs::{self, Open};
 use bellwether_proto::v1;
 use bellwether_types::{BootId, Epoch, NodeId, VmId, VmState};
 use serde::{Deserialize, Serialize};
@@ -380,7 +380,7 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
     bytes.push(b'\n');
     // Avoid an NFS delegation. If this node died holding one, other nodes would block when they read this file, and
     // their own heartbeat writes would block too.
-    let open = |how: Open| open_undelegated(path, how.flags(libc_nofollow()));
+    let open = |how: Open| fs::open(path, how.flags(libc_nofollow()));
     // Try without O_CREAT first. O_CREAT locks the directory, so it would wait behind a blocked read of another node's
     // heartbeat.
     let file = match open(Open::write()) {
@@ -394,7 +394,7 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
 /// Reads a heartbeat. Returns `None` if the read overlapped a write.
 fn read(path: &Path) -> io::Result<Option<Heartbeat>> {
     // Reopen it each time, because NFS revalidates a file when it is opened.
-    let file = open_undelegated(path, Open::read().flags(libc_nofollow()))?;
+    let file = fs::open(path, Open::read().flags(libc_nofollow()))?;
     let mut bytes = Vec::with_capacity(HEARTBEAT_BYTES);
     file.take(HEARTBEAT_BYTES as u64).read_to_end(&mut bytes)?;
     let heartbeat: Heartbeat = serde_json::from_slice(bytes.trim_ascii_end())?;

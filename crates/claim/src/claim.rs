@@ -10,7 +10,7 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use bellwether_broker::fs::Open;
+use bellwether_broker::fs::{self, Open};
 use bellwether_broker::{is_runner, jailer_serves, refused};
 use bellwether_types::{Epoch, FencingMethod, Handover, PausePromise, VmId};
 use serde::de::DeserializeOwned;
@@ -281,7 +281,7 @@ impl Claim {
 /// Opens a claim file for reading, and declines an NFS delegation. If this host died while holding a delegation, other
 /// hosts could not change the file's owner until this host's NFS lease expired.
 pub(crate) fn open_for_reading(path: &Path) -> Result<File, ClaimError> {
-    ofd::open(path, Open::read()).map_err(io_error("opening", path))
+    fs::open(path, Open::read()).map_err(io_error("opening", path))
 }
 
 fn ask_jailer<T: DeserializeOwned>(path: &Path, request: &Request) -> Result<T, ClaimError> {

@@ -85,7 +85,7 @@ pub fn read(directory: &Path, kind: ConsoleKind) -> io::Result<Vec<(u64, Vec<u8>
         let mut output = Vec::new();
         for path in files(directory, epoch, kind).iter().rev() {
             let read = |file: File| file.take(READ_BYTES_MAX as u64).read_to_end(&mut output);
-            or_absent(crate::ofd::open(path, Open::read()).and_then(read))?;
+            or_absent(fs::open(path, Open::read()).and_then(read))?;
         }
         output.drain(..output.len().saturating_sub(left));
         left -= output.len();

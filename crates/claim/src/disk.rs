@@ -9,15 +9,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Instant;
 
-use bellwether_broker::fs::Open;
+use bellwether_broker::fs::{self, Open};
 use bellwether_broker::is_runner;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::held::HeldLock;
 use crate::ownership::OWNER_CHANGED;
 use crate::reservation::{self, HeldLun, LunError, ReservationKey};
+use crate::retry;
 use crate::service::{Request, ask, ask_for_file, lock, wire};
-use crate::{ofd, retry};
 
 /// The IDs of the disk locks that the jailer holds for this process and that have reserved a LUN.
 static JAILERS_LUNS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
@@ -75,7 +75,7 @@ impl DiskLock {
         if is_runner() {
             ask_for_file(&Request::OpenDisk { path: path.into(), read_only, flags })
         } else {
-            ofd::open(path, how_to_open(read_only).flags(flags))
+            fs::open(path, how_to_open(read_only).flags(flags))
         }
     }
 

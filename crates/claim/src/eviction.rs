@@ -4,28 +4,15 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
-use crate::mount::{find_mount, mount_of};
+use bellwether_broker::fs::mount::{CEPH_FUSE, has_type};
 
 /// Ceph's default `session_timeout`. Once a client has been silent for this long, the metadata server may evict it if
 /// another client wants its locks.
 pub const CEPH_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
-const CEPH_FUSE: &str = "fuse.ceph-fuse";
 
 /// Whether a file is on CephFS. Only reads `/proc`.
 pub(crate) fn is_on_cephfs(file: &File) -> io::Result<bool> {
     has_type(file, is_cephfs)
-}
-
-/// Whether a file is on a ceph-fuse mount. This only reads `/proc`. A jailed process has no `/proc`, so it always gets
-/// false.
-pub fn is_on_ceph_fuse(file: &File) -> bool {
-    !bellwether_broker::is_jailed() && has_type(file, |it| it == CEPH_FUSE).unwrap_or(false)
-}
-
-fn has_type(file: &File, matches: fn(&str) -> bool) -> io::Result<bool> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-    let mount = find_mount(&table, mount_of(file)?);
-    Ok(mount.is_some_and(|(fs_type, _)| matches(fs_type)))
 }
 
 /// Whether this type from the mount table is one of Ceph's two clients.

@@ -67,13 +67,11 @@ mod server_lease;
 mod service;
 pub mod storage_probe;
 
-pub use bellwether_broker::fs::Open;
 pub use bellwether_broker::fs::may_be_cephfs;
 pub use claim::{Claim, ClaimError, ClaimView, Purpose, Terms, claim_path};
 pub use disk::{DiskLock, DiskLockError, ReservedLun};
-pub use eviction::{CEPH_SESSION_TIMEOUT, is_cephfs, is_on_ceph_fuse};
+pub use eviction::{CEPH_SESSION_TIMEOUT, is_cephfs};
 pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify};
-pub use ofd::open as open_undelegated;
 pub use record::ClaimRecord;
 pub use reservation::{ReservationKey, knows_reservations};
 pub use server_lease::server_lease;

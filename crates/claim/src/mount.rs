@@ -11,8 +11,9 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+
+use bellwether_broker::fs::mount::{CEPH_FUSE, find_mount, mount_of};
 
 /// The locking guarantees of a storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -90,26 +91,9 @@ pub fn check_mount(path: &Path) -> Result<StorageClass, MountError> {
     Ok(class)
 }
 
-/// The id in `/proc/self/mountinfo` of the mount that an open file is on.
-pub(crate) fn mount_of(file: &File) -> io::Result<u64> {
-    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
-    mount_id(&info).ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mount id"))
-}
-
-/// The mount point of a mount, still with the kernel's octal escapes.
-pub(crate) fn mount_point(mountinfo: &str, mount: u64) -> Option<&str> {
-    line_of(mountinfo, mount)?.split(' ').nth(4)
-}
-
 fn recovers_lost_locks() -> bool {
     let parameter = std::fs::read_to_string("/sys/module/nfs/parameters/recover_lost_locks");
     parameter.is_ok_and(|text| text.trim() == "Y" || text.trim() == "1")
-}
-
-/// The mount of an open file, from its `/proc/self/fdinfo`.
-fn mount_id(fdinfo: &str) -> Option<u64> {
-    let line = fdinfo.lines().find_map(|line| line.strip_prefix("mnt_id:"))?;
-    line.trim().parse().ok()
 }
 
 /// Classifies the mount with the ID `mount`. `mountinfo` is the text of `/proc/self/mountinfo` (proc_pid_mountinfo(5)),
@@ -126,32 +110,13 @@ pub fn classify(mountinfo: &str, mount: u64, magic: u64) -> Result<StorageClass,
     match fs_type {
         "ceph" => return check_ceph(&options).map(|()| StorageClass::CephFs),
         // The settings of ceph-fuse are in ceph.conf, and cannot be checked in the mount table.
-        "fuse.ceph-fuse" => return Ok(StorageClass::CephFs),
+        CEPH_FUSE => return Ok(StorageClass::CephFs),
         _ => {}
     }
     if LOCAL.contains(&fs_type) {
         return Ok(StorageClass::Local);
     }
     Ok(StorageClass::Unproven { fs_type: fs_type.to_owned() })
-}
-
-/// The type and all options of a mount: those of the mount and those of the file system.
-///
-/// `36 35 98:0 /root /mnt rw,noatime shared:1 - ext4 /dev/sda rw,errors=continue`
-pub(crate) fn find_mount(mountinfo: &str, mount: u64) -> Option<(&str, Vec<&str>)> {
-    let line = line_of(mountinfo, mount)?;
-    let (left, right) = line.split_once(" - ")?;
-    let mut right = right.split(' ');
-    let fs_type = right.next()?;
-    let of_fs = right.nth(1)?;
-    let of_mount = left.split(' ').nth(5)?;
-    Some((fs_type, of_mount.split(',').chain(of_fs.split(',')).collect()))
-}
-
-fn line_of(mountinfo: &str, mount: u64) -> Option<&str> {
-    mountinfo
-        .lines()
-        .find(|line| line.split(' ').next().and_then(|id| id.parse().ok()) == Some(mount))
 }
 
 fn check_nfs(fs_type: &str, options: &[&str]) -> Result<(), MountProblem> {
@@ -198,6 +163,8 @@ fn check_ceph(options: &[&str]) -> Result<(), MountProblem> {
 
 #[cfg(test)]
 mod tests {
+    use bellwether_broker::fs::mount::mount_point;
+
     use super::*;
 
     const EXT4_MAGIC: u64 = 0xef53;
@@ -283,6 +250,5 @@ mod tests {
             check_mount(Path::new("/does/not/exist")),
             Err(MountError::Io { operation: "opening", .. })
         ));
-        assert_eq!(mount_id("pos:\t0\nflags:\t0100000\nmnt_id:\t29\n"), Some(29));
     }
 }

@@ -4,12 +4,8 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::path::Path;
 
-use bellwether_broker::fs::{self, Open};
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-
-use crate::eviction::is_on_ceph_fuse;
+use bellwether_broker::fs::mount::is_on_ceph_fuse;
 
 const LOCK_LOST: &str = "ceph-fuse refuses to lock a file that was locked when Ceph evicted this \
     host; remount the storage, or use the kernel's client";
@@ -23,34 +19,6 @@ pub(crate) enum Mode {
     Read,
     /// Exclusive, on the byte at this offset. It therefore also conflicts with every whole-file lock.
     Byte(u32),
-}
-
-/// Opens a file that several hosts use, and declines an NFS delegation.
-///
-/// A client with a delegation keeps the file's locks to itself, and another host's `open` blocks until the
-/// delegation is returned or expires. A takeover from a dead host would hang instead of finding the file locked.
-/// Linux declines delegations for an open with `O_DIRECT` (`NFS4_SHARE_WANT_NO_DELEG`); the flag is cleared afterwards.
-///
-/// On ceph-fuse, `O_DIRECT` stays set and needs no alignment: the page cache of ceph-fuse can miss the writes of other
-/// hosts indefinitely, even after a new open or under a lock.
-pub fn open(path: &Path, how: Open) -> io::Result<File> {
-    // An open whose `O_DIRECT` is refused has already created the file.
-    open_undelegated(|extra| {
-        fs::open(path, if extra == 0 { how.or_existing() } else { how.flags(extra) })
-    })
-}
-
-fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> {
-    match open(libc::O_DIRECT) {
-        Ok(file) if is_on_ceph_fuse(&file) => Ok(file),
-        Ok(file) => {
-            fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::DIRECT)?;
-            Ok(file)
-        }
-        // EINVAL means that the file system has no direct I/O. So it is not NFS, and has no delegation to decline.
-        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => open(0),
-        Err(error) => Err(error),
-    }
 }
 
 /// Tries to lock the file. Returns false if another open file holds a conflicting lock.
@@ -115,30 +83,6 @@ fn fcntl(
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {
             return Err(error);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::RefCell;
-    use std::os::unix::fs::OpenOptionsExt;
-
-    use super::*;
-
-    #[test]
-    fn o_direct_is_set_for_the_open_and_cleared_afterwards() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        // The null device refuses O_DIRECT.
-        for path in [file.path(), Path::new("/dev/null")] {
-            let asked = RefCell::new(vec![]);
-            let opened = open_undelegated(|flags| {
-                asked.borrow_mut().push(flags);
-                File::options().write(true).custom_flags(flags | libc::O_DSYNC).open(path)
-            });
-            let flags = fcntl_getfl(opened.unwrap()).unwrap().bits().cast_signed();
-            assert_eq!(asked.borrow()[0], libc::O_DIRECT);
-            assert_eq!(flags & (libc::O_DIRECT | libc::O_DSYNC), libc::O_DSYNC, "{path:?}");
         }
     }
 }

@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
+use bellwether_broker::fs::mount::mount_point;
 use bellwether_broker::is_runner;
 
-use crate::mount::mount_point;
 use crate::service::{Request, ask};
 
 /// The shortest lease that Linux's NFS server allows. Assumed when the client does not report one.

@@ -4,7 +4,6 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open};
-use bellwether_claim::open_undelegated;
 use bellwether_types::encryption::{is_encrypted, key_path};
 use bellwether_types::hex;
 
@@ -20,7 +19,7 @@ pub fn read(disk: &Path) -> io::Result<Vec<u8>> {
     let read = || {
         let mut content = Vec::new();
         if fs::fresh_stat(&path)?.is_file() {
-            open_undelegated(&path, Open::read())?.take(BYTES_MAX).read_to_end(&mut content)?;
+            fs::open(&path, Open::read())?.take(BYTES_MAX).read_to_end(&mut content)?;
         }
         io::Result::Ok(content)
     };
@@ -31,7 +30,7 @@ pub fn read(disk: &Path) -> io::Result<Vec<u8>> {
 /// Stores a key durably. An existing key file is kept, because data may already depend on it.
 pub fn create(disk: &Path, content: &[u8]) -> io::Result<()> {
     let (path, staged) = (key_path(disk), staged_path(disk)?);
-    let mut file = open_undelegated(&staged, Open::write().create_new(MODE))?;
+    let mut file = fs::open(&staged, Open::write().create_new(MODE))?;
     let written = file.write_all(content).and_then(|()| file.sync_all());
     drop(file);
     let linked = written.and_then(|()| fs::hard_link(&staged, &path));
@@ -44,8 +43,7 @@ pub fn create(disk: &Path, content: &[u8]) -> io::Result<()> {
 pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     // A disk that was lost with its key file may have been created again, with a new key under the old ID.
     let replaced = key_path(to).with_extension("");
-    let header =
-        |path| open_undelegated(path, Open::read()).map(|file| header::first_sector(&file));
+    let header = |path| fs::open(path, Open::read()).map(|file| header::first_sector(&file));
     if matches!((header(from), header(&replaced)), (Ok(a), Ok(b)) if header::have_other_keys(&a, &b))
     {
         let text = format!(

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use bellwether_broker::fs::DataMap;
 use bellwether_broker::fs::{self, Open};
-use bellwether_claim::{DiskLock, open_undelegated};
+use bellwether_claim::DiskLock;
 use bellwether_luks::Codec;
 use bellwether_proto::v1;
 use bellwether_types::encryption::header_bytes;
@@ -99,7 +99,7 @@ impl Disk {
             (false, true) => Open::read(),
             (false, false) => Open::read_write(),
         };
-        let file = open_undelegated(path, how).context("open", path)?;
+        let file = fs::open(path, how).context("open", path)?;
         if is_new {
             sync_parent(path)?;
         }

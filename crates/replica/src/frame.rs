@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::path::Path;
 
 use bellwether_broker::fs::{self, Open};
-use bellwether_claim::open_undelegated;
 use bellwether_volume::{Context, sync_parent};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
@@ -134,7 +133,7 @@ impl Writer {
     pub fn create(path: &Path) -> Result<Self> {
         let part = path.with_added_extension("part");
         let how = Open::write().create(0o600).truncate();
-        let file = open_undelegated(&part, how).context("create", &part)?;
+        let file = fs::open(&part, how).context("create", &part)?;
         Ok(Self { part: Disk::new(file, &part)?, bytes: 0 })
     }
 

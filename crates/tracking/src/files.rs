@@ -2,12 +2,11 @@
 //! postcard-encoded record and a checksum.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open, refresh_name};
-use bellwether_claim::open_undelegated;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
@@ -50,7 +49,7 @@ impl Files {
 
     /// Overwrites the `.marks` file in place, which takes one flush. A torn write fails its checksum.
     pub fn write_marks(&self, marks: &Marks) -> io::Result<()> {
-        let file = open_undelegated(&self.marks, Open::write().create(0o666))?;
+        let file = fs::open(&self.marks, Open::write().create(0o666))?;
         file.write_all_at(&frame(marks)?, 0)?;
         file.sync_data()
     }
@@ -58,13 +57,10 @@ impl Files {
     /// Replaces the `.bits` file atomically.
     pub fn write_bits(&self, bits: &Bits) -> io::Result<()> {
         let staged = self.bits.with_extension(format!("bits.{}", bits.serial.0));
-        let written = create_file(&staged).and_then(|file| {
+        fs::replace(&self.bits, &staged, Open::write().create(0o666).truncate(), |file| {
             file.write_all_at(&frame(bits)?, 0)?;
             file.sync_data()
-        });
-        written
-            .and_then(|()| fs::rename(&staged, &self.bits))
-            .inspect_err(|_| drop(remove_file(&staged)))?;
+        })?;
         fs::sync_parent(&self.bits)
     }
 
@@ -81,13 +77,8 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    open_undelegated(path, Open::read())?.read_to_end(&mut bytes).map(|_| bytes)
-}
-
 pub fn create_file(path: &Path) -> io::Result<File> {
-    open_undelegated(path, Open::write().create(0o666).truncate())
+    fs::open(path, Open::write().create(0o666).truncate())
 }
 
 /// Replaces a file with a new one, which the delayed writes of an earlier runner cannot reach. See
@@ -101,13 +92,13 @@ pub fn replace_own(
     confirm: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<File> {
     remove_file(staged)?;
-    let file = open_undelegated(staged, Open::read_write().create_new(0o666))?;
+    let file = fs::open(staged, Open::read_write().create_new(0o666))?;
     file.write_all_at(content, 0)?;
     file.sync_all()?;
     confirm()?;
     fs::rename(staged, path)?;
     fs::sync_parent(path)?;
-    if open_undelegated(path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
+    if fs::open(path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
         let text = format!("another runner replaced {}; start the VM again", path.display());
         return Err(io::Error::other(text));
     }
@@ -121,7 +112,7 @@ fn frame(record: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Doubt> {
-    let bytes = read_file(path).map_err(|error| match error.kind() {
+    let bytes = fs::read(path).map_err(|error| match error.kind() {
         ErrorKind::NotFound => Doubt::NotTracked,
         _ => Doubt::Unreadable,
     })?;

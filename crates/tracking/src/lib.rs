@@ -10,8 +10,7 @@
 //! Together the two files cover every write at every moment, so a crash only makes the marked regions count as changed.
 //! Any sign that something else wrote the disk is a [`Doubt`], and the caller then compares the whole disk by hash.
 //!
-//! Every function here blocks. Every file is opened with [`bellwether_claim::open_undelegated`], because a guest's writes
-//! wait for these files after a failover.
+//! Every function here blocks.
 #![forbid(unsafe_code)]
 
 mod at_rest;

@@ -11,10 +11,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open, refresh_name};
-use bellwether_claim::open_undelegated;
 
 use crate::Bitmap;
-use crate::files::{create_file, read_file, remove_file, replace_own};
+use crate::files::{create_file, remove_file, replace_own};
 
 /// The unit in which a disk is filled.
 pub const BLOCK_BYTES: u64 = 256 << 10;
@@ -72,7 +71,7 @@ pub fn take_over(
         return Ok(None);
     }
     let (path, staged) = (map_path(disk), staged_path(disk));
-    let map = read_file(&path)?;
+    let map = fs::read(&path)?;
     replace_own(&path, &staged, &map, confirm).map(Some)
 }
 
@@ -110,7 +109,7 @@ impl Map {
             let text = format!("{} is damaged; restore the VM again", path.display());
             io::Error::new(ErrorKind::InvalidData, text)
         };
-        Self::parse(&read_file(&path)?).map(Some).ok_or_else(damaged)
+        Self::parse(&fs::read(&path)?).map(Some).ok_or_else(damaged)
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
@@ -129,8 +128,9 @@ impl Map {
 pub fn record_filled(disk: &Path, own: Option<&File>, offsets: &[u64]) -> io::Result<()> {
     let recorded = match own {
         Some(file) => clear_bits(file, offsets),
-        None => open_undelegated(&map_path(disk), Open::read_write())
-            .and_then(|it| clear_bits(&it, offsets)),
+        None => {
+            fs::open(map_path(disk), Open::read_write()).and_then(|it| clear_bits(&it, offsets))
+        }
     };
     let is_gone = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)

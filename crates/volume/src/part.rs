@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bellwether_broker::fs::{self, Open};
+use bellwether_claim::DiskLock;
 use bellwether_claim::identity::Naming;
-use bellwether_claim::{DiskLock, open_undelegated};
 use bellwether_luks::Codec;
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::size::SECTOR_BYTES;
@@ -125,7 +125,7 @@ fn remove_own_sidecar(destination: &Path) -> Result<Option<()>> {
 }
 
 pub(crate) fn open(path: &Path, how: Open) -> io::Result<File> {
-    open_undelegated(path, how.flags(OFlags::NOFOLLOW.bits().cast_signed()))
+    fs::open(path, how.flags(OFlags::NOFOLLOW.bits().cast_signed()))
 }
 
 fn open_part(path: &Path) -> Result<File> {

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open};
-use bellwether_claim::{DiskLock, open_undelegated};
+use bellwether_claim::DiskLock;
 use bellwether_tracking::forget_at_rest;
 use bellwether_tracking::thin::{self, Advance, Invalid, ThinCopies, ThinCopy};
 
@@ -36,11 +36,11 @@ impl ThinDisk {
     /// Checks that a copy can replace a disk whose file is lost. With `creates`, it also creates an empty file to revert.
     pub fn recover(path: &Path, copy: &Path, creates: bool) -> Result<()> {
         // Only a full copy opens with another file than its disk's.
-        let verified = open_undelegated(copy, Open::read())
+        let verified = fs::open(copy, Open::read())
             .and_then(|it| ThinCopy::open(copy, path, &it)?.verify(&|_| Ok(())));
         verified.context("verify the checkpoint of", path)?;
         if creates {
-            open_undelegated(path, Open::read_write().create_new(0o600))
+            fs::open(path, Open::read_write().create_new(0o600))
                 .and_then(|_| fs::sync_parent(path))
                 .context("create", path)?;
         }

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::DiskVersion;
-use bellwether_claim::open_undelegated;
 use bellwether_luks::Codec;
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Doubt;
@@ -123,12 +122,12 @@ impl DiskCopy {
     fn open_thin(place: &ThinPlace, disk: &Disk) -> io::Result<Self> {
         let path = thin::find(&place.path(disk))?;
         let thin = Some(ThinCopy::open(&path, disk.path(), disk.file())?);
-        Ok(Self { thin, file: open_undelegated(&path, Open::read())?, codec: Codec::of(&path)? })
+        Ok(Self { thin, file: fs::open(&path, Open::read())?, codec: Codec::of(&path)? })
     }
 
     fn open(directory: &Path, disk: &Disk) -> io::Result<Self> {
         let open = |path: &Path| {
-            let file = open_undelegated(path, Open::read()).map_err(about(path))?;
+            let file = fs::open(path, Open::read()).map_err(about(path))?;
             io::Result::Ok(Self {
                 codec: Codec::open(path, &file).map_err(about(path))?,
                 file,

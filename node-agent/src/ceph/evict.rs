@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_core::quiet::{EvictionWatch, Silence};
-use bellwether_claim::{Open, claim_path, open_undelegated};
+use bellwether_broker::fs::{self, Open};
+use bellwether_claim::claim_path;
 use bellwether_proto::v1;
 
 use futures::FutureExt;
@@ -39,9 +40,9 @@ const STALLED: &str = "Ceph is too slow for this node to tell whether the other 
 
 pub(super) fn read(path: &Path) -> Found<Vec<u8>> {
     let mut bytes = Vec::new();
-    // `open_undelegated` bypasses the page cache of ceph-fuse. That cache can miss another host's writes to the file,
+    // `fs::open` bypasses the page cache of ceph-fuse. That cache can miss another host's writes to the file,
     // which would make a live node look silent.
-    let file = open_undelegated(path, Open::read());
+    let file = fs::open(path, Open::read());
     match file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(format!("cannot read `{}`: {error}", path.display()))

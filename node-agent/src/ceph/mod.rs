@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bellwether_claim::{StorageClass, check_mount, is_on_ceph_fuse};
+use bellwether_broker::fs::mount::is_on_ceph_fuse;
+use bellwether_claim::{StorageClass, check_mount};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_ceph_server::HostCeph;
 use bellwether_types::ceph::BLOCKLIST_S;

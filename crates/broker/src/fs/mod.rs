@@ -4,6 +4,8 @@
 //! if the grants allow it. A jailed process never gets a directory's descriptor, which would lead out of the jail.
 
 mod data_map;
+pub mod mount;
+mod open;
 mod operation;
 mod replace;
 mod reserve;
@@ -43,6 +45,7 @@ pub fn may_be_cephfs(file: impl AsFd) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| CEPH_MAGICS.contains(&(found.f_type as u64)))
 }
 
+/// Opens a file without an NFS delegation, and without the page cache of ceph-fuse.
 pub fn open(path: impl AsRef<Path>, how: Open) -> io::Result<File> {
     descriptor(on_path(path, OnPath::Open(how))?).map(File::from)
 }

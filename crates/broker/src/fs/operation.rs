@@ -80,7 +80,7 @@ impl OnPath {
         let opened = |fd| Ok((Outcome::Done, vec![fd]));
         let found = |outcome| Ok((outcome, Vec::new()));
         match self {
-            Self::Open(how) => return opened(how.options().open(path)?.into()),
+            Self::Open(how) => return opened(super::open::open(path, *how)?.into()),
             Self::Temporary => return opened(temporary(path)?.into()),
             Self::Connect => return opened(UnixStream::connect(path)?.into()),
             Self::ReadDir => {

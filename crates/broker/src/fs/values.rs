@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct Open {
     read: bool,
     write: bool,
-    append: bool,
+    pub(super) append: bool,
     truncate: bool,
     create: bool,
     create_new: bool,
@@ -43,8 +43,13 @@ impl Open {
     }
 
     /// Turns [`Self::create_new`] into [`Self::create`].
-    pub fn or_existing(self) -> Self {
+    pub(super) fn or_existing(self) -> Self {
         Self { create: self.create || self.create_new, create_new: false, ..self }
+    }
+
+    /// Adds `O_DIRECT`, and drops `O_APPEND`, because NFS refuses the two together.
+    pub(super) fn direct(self) -> Self {
+        Self { write: self.write || self.append, append: false, ..self }.flags(libc::O_DIRECT)
     }
 
     pub fn truncate(self) -> Self {

@@ -93,7 +93,7 @@ fn open(path: &Path, access: Access) -> io::Result<Locked> {
             ));
         }
     }
-    Ok((ofd::open(path, Open::read_write())?, None))
+    Ok((bellwether_broker::fs::open(path, Open::read_write())?, None))
 }
 
 pub(super) fn shut_out(path: &Path) -> ClaimError {
@@ -119,7 +119,7 @@ pub(super) fn still_named(path: &Path, file: &File) -> io::Result<bool> {
 /// the file first, the other process's file is kept.
 fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
     let scratch = path.with_extension(format!("new-{}", Uuid::new_v4()));
-    let opened = ofd::open(&scratch, Open::write().create(0o666));
+    let opened = bellwether_broker::fs::open(&scratch, Open::write().create(0o666));
     let written = opened.and_then(|mut file| {
         file.write_all(&record::unclaimed_file(ours))?;
         file.sync_all()

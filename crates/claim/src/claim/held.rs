@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::mount::mount_of;
 use bellwether_lease::promise::promise;
 use bellwether_types::{Epoch, FencingMethod, Handover, PausePromise};
 use rustix::time::{ClockId, clock_gettime};
@@ -15,7 +16,7 @@ use super::error::{ClaimError, io_error};
 use super::file::{self, Access, Locked, read_current, still_named, sync_directory};
 use super::{Purpose, Terms};
 use crate::eviction::{is_evicted, is_on_cephfs};
-use crate::mount::{NFS_MAGIC, mount_of};
+use crate::mount::NFS_MAGIC;
 use crate::ownership;
 use crate::record::{ClaimRecord, Denied, SLOT_OFFSETS, Slot};
 

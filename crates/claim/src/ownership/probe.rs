@@ -66,7 +66,7 @@ impl Probe {
         let _they_are_small = remove_stale(storage, PREFIX, SystemTime::now());
         let name = Name(path_of(storage, probe));
         let how = Open::write().create(0o600).flags(libc::O_NOFOLLOW);
-        drop(ofd::open(&name.0, how).map_err(failed("creating the probe file"))?);
+        drop(bellwether_broker::fs::open(&name.0, how).map_err(failed("creating the probe file"))?);
         Ok(Self { file: write_as_new_owner(&name.0, &BY_HOLDER)?, name })
     }
 
@@ -89,7 +89,7 @@ impl Probe {
 /// Runs on the second host: takes over the probe file in the same way as a new runner takes over a disk.
 pub fn take_over(storage: &Path, probe: Uuid) -> Result<(), ProbeError> {
     let path = path_of(storage, probe);
-    let file = ofd::open(&path, Open::read().flags(libc::O_NOFOLLOW));
+    let file = bellwether_broker::fs::open(&path, Open::read().flags(libc::O_NOFOLLOW));
     let is_locked = file.and_then(|file| is_locked_by_owner(&file));
     if !is_locked.map_err(failed("testing the lock of the probe file"))? {
         return Err(ProbeError::Locks);

@@ -10,7 +10,6 @@ use std::time::{Instant, SystemTime};
 
 use bellwether_broker::fs::{self, DataMap, Open, SpaceReserve, is_zero};
 use bellwether_claim::identity::{DiskVersion, Naming};
-use bellwether_claim::open_undelegated;
 use rustix::fs::FallocateFlags;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -44,7 +43,7 @@ pub struct ThinCopy {
 }
 
 fn open(path: &Path, how: Open) -> io::Result<File> {
-    match open_undelegated(path, how) {
+    match fs::open(path, how) {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(Invalid::Missing.into()),
         opened => opened,
     }
@@ -74,7 +73,7 @@ impl ThinCopy {
         };
         fs::create_dir_all(fs::parent(path), 0o700)?;
         fs::sync_parent(fs::parent(path))?;
-        let data = open_undelegated(path, Open::read_write().create_new(0o600))?;
+        let data = fs::open(path, Open::read_write().create_new(0o600))?;
         let blocks = Blocks::none(&header);
         let map = fs::set_len(&data, header.bytes)
             .and_then(|()| data.sync_all())
