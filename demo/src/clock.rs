@@ -46,8 +46,9 @@ impl WallClock {
     /// The environment variables that the node's processes need.
     pub fn environment(&self) -> [(String, String); 2] {
         let path = |path: &Path| path.display().to_string();
+        let inherited = std::env::var("LD_PRELOAD").unwrap_or_default();
         [
-            ("LD_PRELOAD".to_owned(), path(&self.library)),
+            ("LD_PRELOAD".to_owned(), format!("{} {inherited}", path(&self.library))),
             ("FAKE_CLOCK_FILE".to_owned(), path(&self.file)),
         ]
     }

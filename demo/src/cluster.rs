@@ -342,7 +342,7 @@ impl Cluster {
     pub fn kill_vmm(&self, number: usize, vm_id: &str) -> usize {
         let vmms: Vec<_> = processes_of(self.nodes[number - 1].dir())
             .into_iter()
-            .filter(|found| found.program == "bellwether-vmm")
+            .filter(process::Found::is_vmm)
             .filter(|found| found.arguments.iter().any(|argument| argument.contains(vm_id)))
             .collect();
         vmms.iter().for_each(process::kill);

@@ -118,6 +118,11 @@ pub struct Found {
 }
 
 impl Found {
+    /// Whether it is a VM's VMM. An agent also runs that program to check its host, for example after it starts.
+    pub fn is_vmm(&self) -> bool {
+        self.program == "bellwether-vmm" && self.arguments.get(1).is_some_and(|it| it == "serve")
+    }
+
     /// Whether one of the process's arguments contains this directory's path.
     pub fn names(&self, dir: &Path) -> bool {
         self.arguments.iter().any(|argument| argument.contains(&*dir.to_string_lossy()))
@@ -238,4 +243,18 @@ fn mounts_below(root: &Path) -> Vec<PathBuf> {
     let Ok(mounts) = std::fs::read_to_string("/proc/self/mounts") else { return Vec::new() };
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from);
     points.filter(|point| point.starts_with(root)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Found;
+
+    #[test]
+    fn a_check_of_the_host_is_no_vmm() {
+        for (command, is_vmm) in [("serve", true), ("check-secure-boot", false)] {
+            let program = String::from("bellwether-vmm");
+            let arguments = vec![program.clone(), command.into()];
+            assert_eq!(Found { pid: 1, program, arguments }.is_vmm(), is_vmm);
+        }
+    }
 }

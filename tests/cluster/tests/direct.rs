@@ -56,7 +56,7 @@ async fn there_and_back(cluster: &Cluster, watch: &Watch) -> Result<()> {
     ensure!(fs::metadata(&state)?.modified()? == SystemTime::UNIX_EPOCH, "a file was written");
     if is_root() {
         let processes = processes_of(cluster.nodes()[to - 1].dir());
-        let vmm = processes.iter().find(|it| it.program == "bellwether-vmm").context("no VMM")?;
+        let vmm = processes.iter().find(|it| it.is_vmm()).context("no VMM")?;
         ensure!(bellwether_cluster_tests::process::jailer_of(vmm).is_some(), "it is not jailed");
     }
     Ok(())

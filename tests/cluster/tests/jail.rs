@@ -45,7 +45,7 @@ pub(crate) fn is_root() -> bool {
 
 async fn vmm(cluster: &Cluster) -> Result<Found> {
     let mut found = processes_of(cluster.nodes()[cluster.home_of(VM).await? - 1].dir());
-    found.retain(|it| it.program == "bellwether-vmm");
+    found.retain(Found::is_vmm);
     ensure!(found.len() == 1, "not one VMM: {found:?}");
     Ok(found.remove(0))
 }

@@ -240,7 +240,7 @@ impl Demo {
         );
         let stale = processes_of(self.cluster.nodes()[dead - 1].dir())
             .iter()
-            .any(|process| process.program == "bellwether-vmm");
+            .any(|process| process.is_vmm());
         report.check("no stale VMM is left on the node", !stale)?;
         let running = self.cluster.running_instances(self.watch.vm_id()).await.len();
         report.check(
