@@ -130,6 +130,7 @@ async fn setup_makes_a_cluster_and_can_be_run_again() -> Result<()> {
     ensure!(site.online_nodes().await? == ["n1"]);
     let pids = site.pids(1)?;
     ensure!(pids.len() == 2, "{pids:?}");
+    ensure!(site.json("cluster status").await?["settings"]["thin_checkpoints"] == true);
 
     let again = site.setup().await?;
     ensure!(again["changed"] == false && again["cluster_id"] == made["cluster_id"], "{again}");

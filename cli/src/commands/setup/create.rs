@@ -32,6 +32,8 @@ use crate::exit::{Failure, Subject};
 const ROLES: [MemberRole; 2] = [Controller, Agent];
 /// The lowest cluster version that supports networks, users and the recovery key.
 const VERSION_NEEDED: u32 = 2;
+/// The cluster version that thin checkpoints need.
+const THIN_VERSION: u32 = 3;
 /// The lifetime of the agent's join token. It is short, because the token is used at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 
@@ -166,7 +168,7 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     }
     let is_supported = status.cluster_version >= VERSION_NEEDED;
     if is_supported && !plan.is_finished {
-        set_policy(&cluster).await?;
+        set_policy(&cluster, status.cluster_version).await?;
     }
     let network = if is_supported && !plan.args.no_network {
         ensure_network(run, plan, &node, open).await?
@@ -190,11 +192,11 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
 
 /// Enables the settings that every new cluster should have. They are off by default only so that existing clusters keep
 /// their behaviour.
-async fn set_policy(cluster: &Cluster) -> Result<(), Failure> {
+async fn set_policy(cluster: &Cluster, version: u32) -> Result<(), Failure> {
     let request = v1::SetClusterRequest {
         return_after_drain: Some(true),
         enforce_rules: Some(true),
-        thin_checkpoints: Some(true),
+        thin_checkpoints: (version >= THIN_VERSION).then_some(true),
         host_shutdown: Some("migrate-or-save".into()),
         ..Default::default()
     };
