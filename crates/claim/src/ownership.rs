@@ -78,7 +78,7 @@ pub fn observe_claim(claim: &Path) -> Result<Option<ObservedClaim>, ClaimError> 
 /// has stalled, because the server still answers reads from its cache.
 pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
     let how = Open::write().create(0o600).flags(libc::O_NOFOLLOW);
-    let file = bellwether_broker::fs::open(&storage.join(".bellwether-watch"), how)?;
+    let file = bellwether_broker::fs::open(storage.join(".bellwether-watch"), how)?;
     file.write_all_at(Uuid::new_v4().as_bytes(), 0)?;
     file.sync_data()
 }
@@ -160,7 +160,7 @@ fn path_of(file: &File) -> PathBuf {
 /// Opens the same file again, under the uid `owner` if that is given. That uid needs no access to the file's
 /// directories, because the NFS client identifies the file by its file handle (`CLAIM_FH`).
 pub(crate) fn open_as(owner: Option<u32>, file: &File, how: Open) -> io::Result<File> {
-    let open = || bellwether_broker::fs::open(&path_of(file), how);
+    let open = || bellwether_broker::fs::open(path_of(file), how);
     match owner {
         Some(owner) => with_fsuid(owner, open),
         None => open(),
