@@ -9,6 +9,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_claim::*;
@@ -16,6 +17,12 @@ use bellwether_types::{BootId, Epoch, Handover, NodeId, VmId};
 use uuid::Uuid;
 
 const LONG: Duration = Duration::from_secs(30);
+
+/// Keeps the threads of `cargo test` apart. Until its `exec`, one test's child holds the locks of all the others.
+fn alone() -> MutexGuard<'static, ()> {
+    static TURN: Mutex<()> = Mutex::new(());
+    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 fn record(epoch: u64, node: u64) -> ClaimRecord {
     ClaimRecord {
@@ -96,6 +103,7 @@ fn claims() -> (tempfile::TempDir, std::path::PathBuf) {
 
 #[test]
 fn second_process_is_refused_with_the_holders_record() {
+    let _alone = alone();
     let (_storage, path) = claims();
     let winner = Contender::start("claim", 5, 1, &path);
     assert!(winner.got_it(), "{}", winner.outcome);
@@ -111,6 +119,7 @@ fn second_process_is_refused_with_the_holders_record() {
 
 #[test]
 fn exactly_one_of_many_concurrent_processes_gets_the_claim() {
+    let _alone = alone();
     let (_storage, path) = claims();
     let contenders: Vec<_> = std::thread::scope(|scope| {
         let start = |node| {
@@ -128,6 +137,7 @@ fn exactly_one_of_many_concurrent_processes_gets_the_claim() {
 
 #[test]
 fn killing_the_holder_releases_the_claim() {
+    let _alone = alone();
     let (_storage, path) = claims();
     let holder = Contender::start("claim", 5, 1, &path);
     assert!(holder.got_it());
@@ -147,6 +157,7 @@ fn killing_the_holder_releases_the_claim() {
 
 #[test]
 fn waiting_ends_at_the_deadline() {
+    let _alone = alone();
     let (_storage, path) = claims();
     let _held = Claim::acquire(&path, record(5, 1)).unwrap();
     let started = Instant::now();
@@ -158,6 +169,7 @@ fn waiting_ends_at_the_deadline() {
 
 #[test]
 fn acquiring_a_claim_with_a_stale_epoch_is_refused() {
+    let _alone = alone();
     let (_storage, path) = claims();
     drop(Claim::acquire(&path, record(8, 2)).unwrap());
     let error = Claim::acquire(&path, record(7, 1)).unwrap_err();
@@ -176,6 +188,7 @@ fn acquiring_a_claim_with_a_stale_epoch_is_refused() {
 
 #[test]
 fn raising_the_epoch_keeps_the_lock_and_a_lower_epoch_is_refused() {
+    let _alone = alone();
     let (_storage, path) = claims();
     let mut claim = Claim::acquire(&path, record(5, 1)).unwrap();
     claim.raise(Epoch(7), 42).unwrap();
@@ -188,6 +201,7 @@ fn raising_the_epoch_keeps_the_lock_and_a_lower_epoch_is_refused() {
 
 #[test]
 fn a_torn_slot_never_loses_the_older_epoch() {
+    let _alone = alone();
     let (_storage, path) = claims();
     let mut claim = Claim::acquire(&path, record(5, 1)).unwrap();
     claim.raise(Epoch(6), 2).unwrap();
@@ -209,6 +223,7 @@ fn a_torn_slot_never_loses_the_older_epoch() {
 
 #[test]
 fn a_claim_file_of_another_vm_is_refused() {
+    let _alone = alone();
     let (_storage, path) = claims();
     drop(Claim::acquire(&path, record(5, 1)).unwrap());
     let other = ClaimRecord { vm_id: VmId::from_uuid(Uuid::nil()), ..record(9, 1) };
@@ -217,6 +232,7 @@ fn a_claim_file_of_another_vm_is_refused() {
 
 #[test]
 fn a_removed_claim_is_gone_and_errors_name_the_file() {
+    let _alone = alone();
     let (_storage, path) = claims();
     Claim::acquire(&path, record(5, 1)).unwrap().remove().unwrap();
     let error = Claim::peek(&path).unwrap_err().to_string();
@@ -227,6 +243,7 @@ fn a_removed_claim_is_gone_and_errors_name_the_file() {
 
 #[test]
 fn a_writable_disk_has_one_user_and_a_read_only_disk_many_readers() {
+    let _alone = alone();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("disk.raw");
     File::create(&path).unwrap().set_len(1 << 20).unwrap();
@@ -263,6 +280,7 @@ fn a_writable_disk_has_one_user_and_a_read_only_disk_many_readers() {
 /// A runner detects that it has been replaced, although its lock never failed.
 #[test]
 fn renewal_reports_a_lost_claim_if_a_later_runner_recreated_the_file() {
+    let _alone = alone();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("vm.claim");
     let mut ours = Claim::acquire(&path, record(3, 1)).unwrap();
@@ -282,6 +300,7 @@ fn renewal_reports_a_lost_claim_if_a_later_runner_recreated_the_file() {
 
 #[test]
 fn renewal_reports_a_lost_claim_if_its_record_was_overwritten() {
+    let _alone = alone();
     let directory = tempfile::tempdir().unwrap();
     let (path, scratch) = (directory.path().join("vm.claim"), directory.path().join("scratch"));
     let mut ours = Claim::acquire(&path, record(3, 1)).unwrap();
@@ -298,6 +317,7 @@ fn renewal_reports_a_lost_claim_if_its_record_was_overwritten() {
 
 #[test]
 fn the_next_start_finds_the_epoch_of_a_renewed_claim() {
+    let _alone = alone();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("vm.claim");
     let mut claim = Claim::acquire(&path, record(3, 1)).unwrap();
@@ -312,6 +332,7 @@ fn the_next_start_finds_the_epoch_of_a_renewed_claim() {
 
 #[test]
 fn acquiring_a_claim_to_run_clears_the_handover_in_one_write_unless_refused() {
+    let _alone = alone();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("vm.claim");
     let handover = Handover { epoch: Epoch(3), generation: 7, bytes: 99, hash: [8; 32] };
@@ -329,6 +350,7 @@ fn acquiring_a_claim_to_run_clears_the_handover_in_one_write_unless_refused() {
 /// A recorded handover stays in the claim through every change of holder, until a holder starts a guest.
 #[test]
 fn handover_is_preserved_until_it_is_consumed() {
+    let _alone = alone();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("vm.claim");
     let handover = Handover { epoch: Epoch(3), generation: 7, bytes: 99, hash: [8; 32] };
@@ -352,6 +374,7 @@ fn handover_is_preserved_until_it_is_consumed() {
 
 #[test]
 fn a_standby_stays_in_the_claim_until_it_is_cleared_or_a_guest_runs() {
+    let _alone = alone();
     let dir = tempfile::tempdir().unwrap();
     let (path, token) = (dir.path().join("vm.claim"), std::num::NonZeroU64::new(77));
     let named = || Claim::inspect(&path).unwrap().0.standby;
