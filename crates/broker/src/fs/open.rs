@@ -33,6 +33,8 @@ fn open_with(
     let file = match open(how.direct()) {
         // The file system has no direct I/O, so it is not NFS. The refused open has already created the file.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return open(how.or_existing()),
+        // An append-only file (`chattr +a`) needs `O_APPEND`.
+        Err(error) if how.append && error.raw_os_error() == Some(libc::EPERM) => return open(how),
         opened => opened?,
     };
     let mut flags = fcntl_getfl(&file)?;
@@ -72,8 +74,24 @@ mod tests {
         assert_eq!(flags(&path, Open::read(), true), (vec![direct], none));
         assert_eq!(flags(&path, Open::write().append(), true), (vec![direct], append));
         assert_eq!(flags(&path, Open::read().flags(libc::O_DIRECT), true), (vec![direct], direct));
-        let synchronous = open(&path, Open::write().flags(libc::O_DSYNC)).unwrap();
-        assert_ne!(fcntl_getfl(synchronous).unwrap().bits().cast_signed() & libc::O_DSYNC, 0);
+        // The null device refuses O_DIRECT.
+        for path in [&path, Path::new("/dev/null")] {
+            let file = open(path, Open::write().flags(libc::O_DSYNC)).unwrap();
+            let flags = fcntl_getfl(file).unwrap().bits().cast_signed();
+            assert_eq!(flags & (libc::O_DIRECT | libc::O_DSYNC), libc::O_DSYNC, "{path:?}");
+        }
+    }
+
+    #[test]
+    fn an_append_only_log_is_opened() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let opened = open_with(log.path(), Open::write().append(), |how| {
+            if !how.append {
+                return Err(rustix::io::Errno::PERM.into());
+            }
+            how.options().open(log.path())
+        });
+        assert!(fcntl_getfl(opened.unwrap()).unwrap().contains(OFlags::APPEND));
     }
 
     #[test]
