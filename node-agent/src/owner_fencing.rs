@@ -169,7 +169,7 @@ impl Probed {
 }
 
 fn mount_table() -> String {
-    std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default()
+    bellwether_broker::fs::mount::mount_table().unwrap_or_default()
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

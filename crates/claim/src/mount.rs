@@ -13,7 +13,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::mount::{CEPH_FUSE, find_mount, mount_of};
+use bellwether_broker::fs::mount::{CEPH_FUSE, find_mount, mount_of, mount_table};
 
 /// The locking guarantees of a storage.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,8 +82,7 @@ pub fn check_mount(path: &Path) -> Result<StorageClass, MountError> {
     let statfs =
         rustix::fs::fstatfs(&directory).map_err(|errno| io_error("statfs")(errno.into()))?;
     let id = mount_of(&directory).map_err(io_error("looking up the mount"))?;
-    let table = std::fs::read_to_string("/proc/self/mountinfo")
-        .map_err(io_error("reading the mount table"))?;
+    let table = mount_table().map_err(io_error("reading the mount table"))?;
     let class = classify(&table, id, statfs.f_type as u64).map_err(refused)?;
     if class == StorageClass::NfsV4 && recovers_lost_locks() {
         return Err(refused(MountProblem::RecoversLostLocks));

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use bellwether_broker::fs::mount::mount_point;
+use bellwether_broker::fs::mount::{mount_point, mount_statistics, mount_table};
 use bellwether_broker::is_runner;
 
 use crate::service::{Request, ask};
@@ -25,10 +25,8 @@ pub fn server_lease(mount: u64) -> Duration {
     if is_runner() {
         return ask(&Request::ServerLease { mount }, None).unwrap_or(LEASE_MIN);
     }
-    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let (mountinfo, statistics) = (read("/proc/self/mountinfo"), read("/proc/self/mountstats"));
-    mount_point(&mountinfo, mount)
-        .and_then(|point| lease_time(&statistics, point))
+    mount_point(&mount_table().unwrap_or_default(), mount)
+        .and_then(|point| lease_time(&mount_statistics().ok()?, point))
         .unwrap_or(LEASE_MIN)
 }
 

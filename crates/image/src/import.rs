@@ -10,9 +10,10 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::ops::ControlFlow;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{Open, open};
 use bellwether_types::DiskFormat;
 use rustix::fs::{SeekFrom as Place, seek, statvfs};
 use rustix::io::Errno;
@@ -92,7 +93,7 @@ impl Source {
                 "it is still being filled from a backup or an image; let its VM run until that is done",
             ));
         }
-        File::open(path)
+        open(path, Open::read())
     }
 
     /// Treats a file as a raw disk, whatever its first bytes are.
@@ -266,7 +267,7 @@ impl Partial {
         name.push(".importing");
         let path = PathBuf::from(name);
         // Only root and the creator may read a guest's disk.
-        match File::options().write(true).create_new(true).mode(0o600).open(&path) {
+        match open(&path, Open::write().create_new(0o600)) {
             Ok(file) => Ok(Self { file, path }),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 Err(ImportError::UnderWay { path })

@@ -15,6 +15,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{Open, open};
+
 pub use self::journal::Attempt;
 use self::journal::{Journal, list, not_empty};
 pub(crate) use self::plan::version_of;
@@ -258,7 +260,8 @@ impl NewTree<'_> {
         part.interrupt_if_cancelled(copied)?;
         part.commit(|| Ok(()))?;
         fs::rename(staged.path(), &path).context("rename", staged.path())?;
-        keep_attributes(&File::open(&path).context("open", &path)?, &source.metadata, &path)?;
+        let copied = open(&path, Open::read()).context("open", &path)?;
+        keep_attributes(&copied, &source.metadata, &path)?;
         self.journal.record(name, &version)
     }
 

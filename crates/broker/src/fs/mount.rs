@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::path::Path;
 
 pub const CEPH_FUSE: &str = "fuse.ceph-fuse";
 
@@ -12,10 +13,20 @@ pub fn is_on_ceph_fuse(file: &File) -> bool {
 }
 
 pub fn has_type(file: &File, matches: fn(&str) -> bool) -> io::Result<bool> {
-    // Mount points need not be UTF-8.
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let table = String::from_utf8_lossy(&table);
-    Ok(find_mount(&table, mount_of(file)?).is_some_and(|(fs_type, _)| matches(fs_type)))
+    Ok(find_mount(&mount_table()?, mount_of(file)?).is_some_and(|(fs_type, _)| matches(fs_type)))
+}
+
+pub fn mount_table() -> io::Result<String> {
+    read_table("/proc/self/mountinfo")
+}
+
+pub fn mount_statistics() -> io::Result<String> {
+    read_table("/proc/self/mountstats")
+}
+
+/// One mount point that is not UTF-8 must not hide the other mounts.
+fn read_table(path: impl AsRef<Path>) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
 }
 
 /// The id in `/proc/self/mountinfo` of the mount that an open file is on.
@@ -56,7 +67,15 @@ fn line_of(mountinfo: &str, mount: u64) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use super::mount_id;
+    use super::*;
+
+    #[test]
+    fn a_mount_point_need_not_be_utf8() {
+        let table = tempfile::NamedTempFile::new().unwrap();
+        let lines = b"7 1 8:1 / /caf\xe9 rw - vfat a rw\n8 1 0:9 / /srv rw - nfs4 b:/ hard\n";
+        std::fs::write(&table, lines).unwrap();
+        assert_eq!(find_mount(&read_table(table).unwrap(), 8), Some(("nfs4", vec!["rw", "hard"])));
+    }
 
     #[test]
     fn the_mount_id_is_read_from_fdinfo() {

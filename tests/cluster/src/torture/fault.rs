@@ -143,7 +143,9 @@ async fn processes(victim: Victim, cluster: &Cluster, at: &Move) -> Result<Vec<F
         Leader => (cluster.leader().await?, "bellwether-controller"),
     };
     let mut found = processes_of(cluster.nodes()[number - 1].dir());
-    found.retain(|found| found.program == program);
+    found.retain(|found| {
+        found.program == program && (program != "bellwether-vmm" || found.is_vmm())
+    });
     Ok(found)
 }
 
