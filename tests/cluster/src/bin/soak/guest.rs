@@ -14,9 +14,10 @@ use crate::model::Vm;
 /// its disk.
 pub const CMDLINE: &str = "agent=1~tick_ms=20~tick_quiet_ms=60000~mem_mib=1~dirty_mib_s=1~\
                            verify_mib_s=1~journal_ms=0~journal_sectors=8";
-/// The guest command that rewrites 1% of the disk, rounded up to extents of 256 KiB. On a disk smaller than 25 MiB,
-/// that is a single write.
+/// The guest command that rewrites 1% of the disk, rounded up to extents of 256 KiB.
 const WRITE_ONCE: &str = "change 1";
+/// That command writes one extent for each part of the disk with this size.
+const DISK_BYTES_PER_WRITE: u64 = 25 << 20;
 
 impl Soak {
     /// The options that boot the test guest.
@@ -63,7 +64,8 @@ impl Soak {
     pub async fn write(&mut self, vm: &Vm) -> Result<()> {
         self.check_guests(|it| it.key == vm.key).await?;
         self.log(vm.site, &format!("echo {WRITE_ONCE} | bell vm console {}", vm.name));
-        let writes = self.model.vm(vm.key).writes.unwrap_or_default() + 1;
+        let extents = vm.disks[0].contents.bytes.div_ceil(DISK_BYTES_PER_WRITE);
+        let writes = self.model.vm(vm.key).writes.unwrap_or_default() + extents;
         self.type_line(vm, WRITE_ONCE).await?;
         self.wait_for_writes(vm, writes).await?;
         let changed = self.model.vm(vm.key);

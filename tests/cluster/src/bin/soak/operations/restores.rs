@@ -97,8 +97,7 @@ async fn restore_deleted(soak: &mut Soak) -> Result<()> {
     let vm = Vm { nics: then.nics.clone(), ..then.copy(&backup.last_name) };
     let effect = |model: &mut Model, mut vm: Vm| {
         for (new, old) in vm.disks.iter_mut().zip(&then.disks) {
-            let kept = model.sites[then.site].detached.iter_mut().find(|it| it.path == old.path);
-            new.name = kept.and_then(|it| it.name.take());
+            new.name = take_name(&mut model.sites[then.site].detached, old);
         }
         model.add(vm);
         let key = model.vms.last().map(|vm| vm.key);
@@ -109,6 +108,15 @@ async fn restore_deleted(soak: &mut Soak) -> Result<()> {
         }
     };
     restore(soak, (&backup, ""), vm, effect).await
+}
+
+/// Takes the name of the disk that was backed up, or of the one that has replaced it in an earlier restore.
+fn take_name(detached: &mut [Disk], backed_up: &Disk) -> Option<String> {
+    let own = detached.iter_mut().find(|it| it.path == backed_up.path)?;
+    if !own.name.as_ref()?.starts_with(&format!("{}-replaced", backed_up.name.as_ref()?)) {
+        return own.name.take();
+    }
+    detached.iter_mut().find(|it| it.name == backed_up.name)?.name.take()
 }
 
 async fn replace_own_disks(soak: &mut Soak) -> Result<()> {
