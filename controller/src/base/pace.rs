@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bellwether_core::State;
 use bellwether_raft::StateView;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -41,6 +42,14 @@ pub fn between_confirmations(state: &State, lease_ms: u64) -> Duration {
 fn pause(items: usize) -> Duration {
     let pause = PAUSE_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX));
     if pause < PAUSE_MIN { Duration::ZERO } else { pause.min(PAUSE_MAX) }
+}
+
+/// Runs `work`, and also returns the CPU time that it used. A loop that sleeps for a multiple of its cost must not count
+/// waits for a lock or a CPU: a stall of seconds would stop it for minutes.
+pub fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let before = used();
+    (work(), used().saturating_sub(before))
 }
 
 /// Sleeps until `time`. Returns at once if that has passed, whereas a timer would wait for its next tick.
@@ -82,6 +91,13 @@ mod tests {
     use bellwether_controller_steps::TICK;
 
     use super::*;
+
+    #[test]
+    fn waiting_is_not_counted_as_cpu_time() {
+        let stall = Duration::from_millis(200);
+        let ((), used) = with_cpu_time(|| std::thread::sleep(stall));
+        assert!(!used.is_zero() && used < stall, "{used:?}");
+    }
 
     #[test]
     fn the_pause_is_zero_for_a_small_cluster_and_under_a_tick_for_a_large_one() {

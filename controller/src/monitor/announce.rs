@@ -13,10 +13,11 @@ use tokio::time::{Instant, sleep};
 use super::protection::Protections;
 use super::{blocking, scan};
 use crate::base::controller::Controller;
+use crate::base::pace::with_cpu_time;
 use crate::vms::readiness;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The sleep after each scan of the VMs lasts at least the scan's duration multiplied by this factor.
+/// The sleep after each scan of the VMs lasts at least the scan's CPU time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 50;
 /// How long a VM's protection must remain `NotReady` before an event reports that. The delay is
 /// longer than the interruption that a migration or a controller restart causes.
@@ -41,11 +42,11 @@ pub async fn watch_protections(controller: &Arc<Controller>) {
             continue;
         }
         for protection in Protection::ALL {
-            let (scanner, begun) = (Arc::clone(controller), Instant::now());
+            let scanner = Arc::clone(controller);
             let before = failing.remove(&protection).unwrap_or_default();
-            let scanned = blocking(move || compare(&scanner, protection, &before)).await;
-            let Ok((still, change)) = scanned else { continue };
-            rest += begun.elapsed() * SLEEP_FACTOR;
+            let scan = move || with_cpu_time(|| compare(&scanner, protection, &before));
+            let Ok(((still, change), cost)) = blocking(scan).await else { continue };
+            rest += cost * SLEEP_FACTOR;
             failing.insert(protection, still);
             if let Some(change) = change {
                 readiness::commit(controller, change).await;

@@ -15,14 +15,14 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::controller::Controller;
-use crate::base::pace::Changes;
+use crate::base::pace::{Changes, with_cpu_time};
 use crate::base::{agents, lock};
 use crate::network::nodes;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between checks while nothing changes. Such a check runs only the tests that have become due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The sleep after planning lasts the planning time multiplied by this factor.
+/// The sleep after planning lasts its CPU time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 50;
 const SLEEP_PER_PROBE: Duration = Duration::from_millis(10);
 /// The shortest sleep. Shorter delays are added up until they reach it, because timers are not that precise.
@@ -142,9 +142,8 @@ async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
     let (mut rest, changes) =
         (Duration::ZERO, lock(&controller.part::<Readiness>().survey).changes());
     for _ in 0..PLANS_MAX {
-        let begun = Instant::now();
-        let visit = plan(controller, node, since);
-        rest += begun.elapsed() * SLEEP_FACTOR + SLEEP_PER_PROBE * visit.probes.len() as u32;
+        let (visit, cost) = with_cpu_time(|| plan(controller, node, since));
+        rest += cost * SLEEP_FACTOR + SLEEP_PER_PROBE * visit.probes.len() as u32;
         let probes = stream::iter(visit.probes.clone()).map(|it| probe(controller, it));
         let results = probes.buffer_unordered(PROBES_AT_ONCE).collect().await;
         let change = {

@@ -26,11 +26,12 @@ use super::local::{Arrival, local_vm};
 use super::reception::Version;
 use super::{points, reported};
 use crate::base::controller::Controller;
+use crate::base::pace::with_cpu_time;
 use crate::dr::incoming::Incoming;
 use crate::vms::readiness::test_start;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The sleep after planning lasts the planning time multiplied by this factor.
+/// The sleep after planning lasts its CPU time multiplied by this factor.
 const SLEEP_FACTOR: u32 = 10;
 const JOBS_AT_ONCE: usize = 4;
 /// How long one pass over the replicas may spend on reading recovery points. Its start tests get the same time again.
@@ -94,10 +95,9 @@ pub async fn rehearse(controller: Arc<Controller>) {
             (Arc::clone(&controller), Round::default(), Duration::ZERO);
         if !rehearsal.points.is_empty() {
             let planned = tokio::task::spawn_blocking(move || {
-                let begun = Instant::now();
-                (rehearsal.plan(&planning), rehearsal, begun.elapsed())
+                (with_cpu_time(|| rehearsal.plan(&planning)), rehearsal)
             });
-            (round, rehearsal, work) = planned.await.unwrap_or_default();
+            ((round, work), rehearsal) = planned.await.unwrap_or_default();
         }
         let versioned = |(id, result): (ReplicationId, Readiness)| {
             let version = rehearsal.points.get(&id)?.version;
