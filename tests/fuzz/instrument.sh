@@ -3,7 +3,7 @@
 # that the targets exercise. All other dependencies are shared with the ordinary build.
 case "$CARGO_CRATE_NAME" in
 bellwether_backup | bellwether_fuzz | bellwether_guest_agent | bellwether_image | bellwether_memory | \
-    bellwether_statefile | bellwether_types | bellwether_vmm)
+    bellwether_screen | bellwether_statefile | bellwether_tracking | bellwether_types | bellwether_vmm)
     exec "$@" -C opt-level=1 -C passes=sancov-module \
         -C llvm-args=-sanitizer-coverage-level=3 \
         -C llvm-args=-sanitizer-coverage-inline-8bit-counters \
