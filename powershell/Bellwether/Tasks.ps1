@@ -95,7 +95,9 @@ function Complete-Request($Reply, [switch] $NoWait) {
 }
 
 function Invoke-VMRequest($VM, [string] $Suffix, $Body, [string] $Method = 'POST', [switch] $NoWait) {
-    Complete-Request (Invoke-Api $Method ((Format-Path '/vms/{0}' $VM.Id) + $Suffix) $Body) -NoWait:$NoWait
+    $reply = Invoke-Api $Method ((Format-Path '/vms/{0}' $VM.Id) + $Suffix) $Body
+    foreach ($note in $reply.notes) { Write-Warning $note }
+    Complete-Request $reply -NoWait:$NoWait
 }
 
 function Get-BwTask {

@@ -85,7 +85,10 @@ async fn report(
     text: &str,
 ) -> Result<(), Failure> {
     let vm = Some(get(cluster, &before.id).await.unwrap_or(before));
-    finish_with(session, cluster, v1::VmReply { vm, task: 0 }, |_, _| escape(text)).await
+    finish_with(session, cluster, v1::VmReply { vm, task: 0, notes: Vec::new() }, |_, _| {
+        escape(text)
+    })
+    .await
 }
 
 async fn delete(

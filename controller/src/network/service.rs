@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use bellwether_core::dr::Role;
 use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_network};
 use bellwether_core::storage::catalog::CatalogChange;
 use bellwether_core::vm::profile::{ProfileChange, Quarantine};
@@ -14,7 +13,7 @@ use bellwether_types::capability::NETWORKS;
 use bellwether_types::network::{Cidr, RULES_MAX, is_overlay_bridge};
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{NicOptions, NicSpec};
-use bellwether_types::{Mac, NodeId, VmId};
+use bellwether_types::{Mac, NodeId};
 use tonic::Status;
 
 use super::nodes::{NetworkCache, attachments, configure_all, managers};
@@ -247,38 +246,20 @@ impl AdminApi {
     ) -> Result<v1::Done, Status> {
         let vm = self.find_vm(name)?;
         let name = &vm.spec.name;
-        if let Some(why) = self.why_away(vm.id) {
+        if let Some(why) = self.controller.state().why_away(vm.id) {
             let text = format!("cannot filter the traffic of VM {name}: {why}");
             return Err(Status::failed_precondition(text));
         }
         self.change_profile(&vm, change).await?;
         // Check again whether the VM is moving between sites, because a switchover may have begun just before the
         // commit.
-        let left = self.why_away(vm.id);
+        let left = self.controller.state().why_away(vm.id);
         configure_all(&self.controller).await;
         if let Some(why) = left {
             let text = format!("the change was recorded here, but may not follow VM {name}: {why}");
             return Err(Status::unknown(text));
         }
         self.enforced(|it| restricts && it.id == vm.id)
-    }
-
-    /// Returns an explanation if the VM is owned by another site or is moving between sites. In both cases, firewall
-    /// rules set at this site would have no effect.
-    fn why_away(&self, vm: VmId) -> Option<String> {
-        let state = self.controller.state();
-        let replication = state.replication_of(vm)?;
-        match (&replication.role, state.is_owned(vm)) {
-            (Role::Switching { .. } | Role::Surrendered { .. }, _)
-            | (Role::Arriving { .. }, false) => Some(
-                "it is moving between sites; repeat this at the site that has it afterwards".into(),
-            ),
-            (_, true) => None,
-            (_, false) => Some(format!(
-                "site {} owns it; run this command there",
-                state.site_name(replication.peer)
-            )),
-        }
     }
 
     /// Fails if the committed firewall rules might not be in force yet on a node that runs an affected VM, or is about

@@ -34,7 +34,21 @@ impl AdminApi {
     pub fn vm_reply(&self, vm: &Vm, task: u64) -> Result<v1::VmReply, Status> {
         let state = self.controller.state();
         let now = state.vms.get(&vm.id).filter(|now| self.scope.sees(&now.profile.pool));
-        Ok(v1::VmReply { vm: Some(self.describe(&state, now.unwrap_or(vm))), task })
+        let vm = Some(self.describe(&state, now.unwrap_or(vm)));
+        Ok(v1::VmReply { vm, task, ..Default::default() })
+    }
+
+    /// The reply to a change of settings. At the site that does not own the VM, the change only gets a warning, because
+    /// scripts for release 0.2 have to make it at both sites.
+    pub fn settings_reply(&self, vm: &Vm, task: u64) -> Result<v1::VmReply, Status> {
+        let note = self.controller.state().why_away(vm.id).map(|why| {
+            format!(
+                "only the possible and preferred owners of VM {} are kept here, and its other settings will be \
+                 replaced: {why}",
+                vm.spec.name
+            )
+        });
+        Ok(v1::VmReply { notes: Vec::from_iter(note), ..self.vm_reply(vm, task)? })
     }
 
     pub async fn create_vm(

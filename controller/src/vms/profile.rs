@@ -67,7 +67,7 @@ impl AdminApi {
         if is_urgent {
             guests::sync_now(&self.controller, vm.id).await;
         }
-        self.vm_reply(&vm, 0)
+        self.settings_reply(&vm, 0)
     }
 
     /// A VM as the API shows it to the caller.

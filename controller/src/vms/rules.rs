@@ -90,7 +90,7 @@ impl AdminApi {
         if runs && self.controller.state().vms.get(&id).map(size) != Some(size(&vm)) {
             super::guests::sync_now(&self.controller, id).await;
         }
-        self.vm_reply(&vm, task)
+        self.settings_reply(&vm, task)
     }
 
     fn hardware_changes(

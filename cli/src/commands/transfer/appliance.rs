@@ -84,7 +84,7 @@ pub async fn conclude(
 ) -> Result<(), Failure> {
     done.notes.iter().filter(|it| !printed.contains(it)).for_each(|it| session.output.warning(it));
     let vm = Some(vm::get(cluster, &done.vm_id).await?);
-    vm::finish(session, cluster, v1::VmReply { vm, task: done.start_task }).await
+    vm::finish(session, cluster, v1::VmReply { vm, task: done.start_task, notes: Vec::new() }).await
 }
 
 fn check_name(name: &str) -> Result<(), Failure> {

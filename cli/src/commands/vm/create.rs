@@ -138,7 +138,11 @@ async fn conclude(
             session.signals.check()?;
             Verb::Start(None).send(cluster, name, &done.vm_id).await?
         } else {
-            v1::VmReply { vm: Some(get(cluster, &done.vm_id).await?), task: done.start_task }
+            v1::VmReply {
+                vm: Some(get(cluster, &done.vm_id).await?),
+                task: done.start_task,
+                notes: Vec::new(),
+            }
         };
         warn_of_quarantine(session, &reply);
         let text = |vm: &v1::Vm, task: Option<&v1::Task>| {

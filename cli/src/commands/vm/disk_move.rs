@@ -32,7 +32,11 @@ pub async fn run(
     let call = async |mut client: Machines| client.move_disk(request.clone()).await;
     let stream = cluster.change(&what, &subject, call).await?;
     let done = work::follow(session, cluster, &what, &subject, stream).await?;
-    let reply = v1::VmReply { vm: Some(get(cluster, &done.vm_id).await?), task: done.move_task };
+    let reply = v1::VmReply {
+        vm: Some(get(cluster, &done.vm_id).await?),
+        task: done.move_task,
+        notes: Vec::new(),
+    };
     finish_with(session, cluster, reply, |vm, task| summary(vm, task, &done.move_notes)).await
 }
 

@@ -105,7 +105,11 @@ impl Verb {
             return self.send(cluster, name, &vm.id).await;
         };
         let result = Watcher::new(cluster, reboot.id, Rpc::AwaitTask).last().await?;
-        Ok(v1::VmReply { vm: Some(vm.clone()), task: result.work.map_or(0, |it| it.start_task) })
+        Ok(v1::VmReply {
+            vm: Some(vm.clone()),
+            task: result.work.map_or(0, |it| it.start_task),
+            notes: Vec::new(),
+        })
     }
 }
 

@@ -29,7 +29,7 @@ pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Fai
     let vm = get_to(cluster, "protect", &args.vm).await?;
     let current = vm.standby.is_some().then_some(vm.fault_tolerance);
     let policy = args.when_outrun.or(current).unwrap_or_else(|| "slow-down".into());
-    let mut vm = set(cluster, &args.vm, policy).await?;
+    let mut vm = set(session, cluster, &args.vm, policy).await?;
     if !session.global.no_wait {
         let (name, mut progress) = (name_of(&vm).to_owned(), Progress::new(session.output));
         let settled = tokio::select! {
@@ -76,19 +76,26 @@ pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Fai
 }
 
 pub async fn unprotect(session: &Session<'_>, vm: &str) -> Result<(), Failure> {
-    let vm = set(&session.cluster()?, vm, "off".into()).await?;
+    let vm = set(session, &session.cluster()?, vm, "off".into()).await?;
     session
         .output
         .result(&vm.to_json(), || format!("the fault tolerance of VM {} is off", name_of(&vm)))
 }
 
-async fn set(cluster: &Cluster, vm: &str, setting: String) -> Result<v1::Vm, Failure> {
+async fn set(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    vm: &str,
+    setting: String,
+) -> Result<v1::Vm, Failure> {
     let request = v1::EditVmRequest {
         vm: vm.to_owned(),
         fault_tolerance: Some(setting),
         ..Default::default()
     };
-    Ok(edit_vm(cluster, request).await?.vm.unwrap_or_default())
+    let reply = edit_vm(cluster, request).await?;
+    reply.notes.iter().for_each(|note| session.output.warning(&escape(note)));
+    Ok(reply.vm.unwrap_or_default())
 }
 
 /// Returns the VM once its standby is no longer starting.

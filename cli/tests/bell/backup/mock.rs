@@ -105,7 +105,11 @@ async fn route(
             ListRepositoriesReply { repositories: state.repositories.iter().map(named).collect() }
         }),
         "GetVm" => answer!(unary, VmRequest, |state, it| {
-            VmReply { vm: state.vms.iter().find(|vm| vm.id == it.vm).cloned(), task: 0 }
+            VmReply {
+                vm: state.vms.iter().find(|vm| vm.id == it.vm).cloned(),
+                task: 0,
+                notes: Vec::new(),
+            }
         }),
         "ListVms" => {
             answer!(unary, ListVmsRequest, |state, _| ListVmsReply { vms: state.vms.clone() })

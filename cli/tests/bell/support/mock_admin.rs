@@ -100,7 +100,7 @@ impl MockAdmin {
             return Err(Status::not_found("there is no VM gone"));
         }
         let (state, node) = if name == "idle" { ("stopped", "") } else { ("running", "n1") };
-        Ok(Response::new(VmReply { vm: Some(vm(name, state, node)), task }))
+        Ok(Response::new(VmReply { vm: Some(vm(name, state, node)), task, notes: Vec::new() }))
     }
 }
 
@@ -180,7 +180,11 @@ impl Admin for MockAdmin {
         let spec = spec.unwrap();
         self.enter(format!("create {} {:?} start={start}", spec.name, spec.possible_owners))
             .await?;
-        Ok(Response::new(VmReply { vm: Some(vm(&spec.name, "stopped", "")), task: 0 }))
+        Ok(Response::new(VmReply {
+            vm: Some(vm(&spec.name, "stopped", "")),
+            task: 0,
+            notes: Vec::new(),
+        }))
     }
     async fn set_vm(&self, request: Request<SetVmRequest>) -> Answer<VmReply> {
         let SetVmRequest { vm: name, changes, hardware, .. } = request.into_inner();
@@ -199,7 +203,11 @@ impl Admin for MockAdmin {
             let (memory, nics) = (hardware.memory_mib.unwrap_or_default(), hardware.remove_nics);
             self.enter(format!("hardware {name} {memory} {disks:?} {nics:?}")).await?;
             let task = if name == "busy" { 12 } else { 0 };
-            return Ok(Response::new(VmReply { vm: Some(vm(&name, "running", "n1")), task }));
+            return Ok(Response::new(VmReply {
+                vm: Some(vm(&name, "running", "n1")),
+                task,
+                notes: Vec::new(),
+            }));
         }
         let prefer = changes.preferred_owners.map(|names| names.nodes).unwrap_or_default();
         self.enter(format!("set {name} {prefer:?} {}", changes.failback)).await?;
@@ -209,7 +217,7 @@ impl Admin for MockAdmin {
             ..Default::default()
         };
         let vm = Vm { rules: Some(rules), ..vm(&name, "running", "n1") };
-        Ok(Response::new(VmReply { vm: Some(vm), task: 0 }))
+        Ok(Response::new(VmReply { vm: Some(vm), task: 0, notes: Vec::new() }))
     }
     async fn set_link(&self, request: Request<SetLinkRequest>) -> Answer<VmReply> {
         let SetLinkRequest { vm, mac, up } = request.into_inner();

@@ -98,7 +98,7 @@ impl Machines for MockMachines {
             ..vm(&edit.vm, "running", "n1")
         };
         let call = format!("edit {} {:?} {:?}", edit.vm, edit.remove_tags, edit.remove_values);
-        self.answer(call, VmReply { vm: Some(edited), task: 0 })
+        self.answer(call, VmReply { vm: Some(edited), task: 0, notes: Vec::new() })
     }
     type MoveDiskStream = Work;
     async fn move_disk(&self, request: Request<MoveDiskRequest>) -> Answer<Work> {

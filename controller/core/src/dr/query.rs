@@ -143,6 +143,22 @@ impl State {
         self.replication_of(vm).is_none_or(|replication| replication.may_run(vm))
     }
 
+    /// Explains that a VM is owned by another site, or is moving between sites. A change of its settings here would be lost.
+    pub fn why_away(&self, vm: VmId) -> Option<String> {
+        let replication = self.replication_of(vm)?;
+        match (&replication.role, replication.may_run(vm)) {
+            (Role::Switching { .. } | Role::Surrendered { .. }, _)
+            | (Role::Arriving { .. }, false) => Some(
+                "it is moving between sites; repeat this at the site that has it afterwards".into(),
+            ),
+            (_, true) => None,
+            (_, false) => Some(format!(
+                "site {} owns it; run this command there",
+                self.site_name(replication.peer)
+            )),
+        }
+    }
+
     /// The VMs that must run before this one starts. VMs that have moved to the other site are left out.
     pub fn start_dependencies(&self, vm: &Vm) -> impl Iterator<Item = VmId> {
         let is_away = |id: VmId| {

@@ -28,7 +28,8 @@ async fn every_operation_is_reached_at_its_route() {
 
 #[tokio::test]
 async fn path_query_and_body_are_merged_into_the_request_and_a_task_returns_202() {
-    let it = fixture(|_| replies([v1::VmReply { vm: Some(vm("web")), task: 9 }]));
+    let it =
+        fixture(|_| replies([v1::VmReply { vm: Some(vm("web")), task: 9, notes: Vec::new() }]));
     let answer = it.send_json("POST /api/v1/vms/a%2Fb/start", r#"{"vm": "x", "node": "n1"}"#).await;
     assert_eq!((answer.status, answer.header("location")), (202, "/api/v1/tasks/9"));
     assert_eq!(

@@ -178,8 +178,10 @@ async fn change(api: &AdminApi, plan: Plan) -> Result<Vec<String>, Status> {
     }
     // Fault tolerance rules out some other settings, so it is turned off first and on last.
     let fault_tolerance = edit.fault_tolerance.take_if(|it| it != "off");
+    // Each change of settings returns the same notes.
+    let mut notes = Vec::new();
     if edit != Default::default() {
-        editing.edit_vm(v1::EditVmRequest { vm: id.clone(), ..edit }).await?;
+        notes = editing.edit_vm(v1::EditVmRequest { vm: id.clone(), ..edit }).await?.notes;
     }
     for growth in plan.growths {
         sizing.resize_volume(growth).await?;
@@ -198,9 +200,10 @@ async fn change(api: &AdminApi, plan: Plan) -> Result<Vec<String>, Status> {
         let (name, changes, hardware) =
             (plan.name.unwrap_or_default(), Some(plan.rules), Some(hardware));
         let request = v1::SetVmRequest { vm: id.clone(), name, changes, hardware };
-        finish(api, editing.set_vm(request, api.by.clone()).await?.task).await?;
+        let reply = editing.set_vm(request, api.by.clone()).await?;
+        finish(api, reply.task).await?;
+        notes = reply.notes;
     }
-    let mut notes = Vec::new();
     for request in plan.moves {
         let request = v1::MoveDiskRequest { vm: id.clone(), keep_running: true, ..request };
         let moved = result_of(moving.move_disk(request).await?).await?;
@@ -208,9 +211,9 @@ async fn change(api: &AdminApi, plan: Plan) -> Result<Vec<String>, Status> {
         notes.extend(moved.move_notes);
     }
     if fault_tolerance.is_some() {
-        editing
-            .edit_vm(v1::EditVmRequest { vm: id, fault_tolerance, ..Default::default() })
-            .await?;
+        let request = v1::EditVmRequest { vm: id, fault_tolerance, ..Default::default() };
+        notes.extend(editing.edit_vm(request).await?.notes);
+        notes.dedup();
     }
     Ok(notes)
 }

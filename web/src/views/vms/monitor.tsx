@@ -3,7 +3,7 @@ import { sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { can } from '../../state/session';
 import { Badge, Button, Checkbox, FormDialog, NumberField, openDialog, TextField, useForm } from '../../ui';
-import { changed, unchanged, type Seen } from './requests';
+import { changed, showNotes, unchanged, type Seen } from './requests';
 
 const TONES = { starting: 'neutral', ok: 'ok', failed: 'error' } as const;
 
@@ -40,7 +40,7 @@ function EditMonitor({ seen }: { seen: Seen }) {
   };
   const { values, bind } = useForm(old);
   const body = { monitor: { ...changed(old, values), command: values.command } };
-  const save = () => api.PATCH('/vms/{vm}/profile', { ...unchanged(seen), body });
+  const save = () => showNotes(api.PATCH('/vms/{vm}/profile', { ...unchanged(seen), body }));
   return (
     <FormDialog title={`Monitor an application in ${nameOf(seen.vm)}`} action="Save" onSubmit={save}>
       <TextField

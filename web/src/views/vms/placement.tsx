@@ -21,7 +21,7 @@ import {
   Time,
   useForm,
 } from '../../ui';
-import { about, changed, unchanged, type Seen } from './requests';
+import { about, changed, showNotes, unchanged, type Seen } from './requests';
 
 const RESTARTS = [
   ['restart', 'Restart it'],
@@ -172,7 +172,8 @@ function EditRules({ seen, nodes }: { seen: Seen; nodes: Node[] | undefined }) {
   const old = rulesOf(seen.vm);
   const { values, bind } = useForm(old);
   const options = can('vm.migrate') && nodes?.map(({ id, name }) => [`${id}`, name] as const);
-  const save = () => api.PATCH('/vms/{vm}', { ...unchanged(seen), body: { changes: ruleChanges(old, values) } });
+  const save = () =>
+    showNotes(api.PATCH('/vms/{vm}', { ...unchanged(seen), body: { changes: ruleChanges(old, values) } }));
   return (
     <FormDialog wide title={`Rules of ${nameOf(seen.vm)}`} action="Save" onSubmit={save}>
       <div class="fields">

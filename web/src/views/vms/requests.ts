@@ -3,6 +3,7 @@ import { ApiError, toApiError } from '../../api/error';
 import type { Schema, Vm } from '../../api/types';
 import { plural } from '../../format';
 import { nameOf } from '../../parts/names';
+import { toastWarnings } from '../../state/toasts';
 
 /** A VM as the user saw it. An edit with these headers fails if the VM has changed since. */
 export interface Seen {
@@ -55,6 +56,11 @@ export function changed<Values extends object>(old: Values, next: Values): Parti
   const differs = ([key, value]: [string, unknown]) =>
     JSON.stringify(value) !== JSON.stringify(old[key as keyof Values]);
   return Object.fromEntries(Object.entries(next).filter(differs)) as Partial<Values>;
+}
+
+/** Shows the warnings about a change of settings. */
+export async function showNotes(call: Promise<{ data?: { notes: string[] } }>): Promise<void> {
+  toastWarnings((await ok(call)).notes);
 }
 
 /** Waits for the task that a reply names, if it names one. */

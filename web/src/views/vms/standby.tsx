@@ -5,7 +5,7 @@ import { nameOf } from '../../parts/names';
 import { useQuery } from '../../state/query';
 import { can } from '../../state/session';
 import { Badge, Button, Facts, FormDialog, openDialog, SelectField, useForm } from '../../ui';
-import { about, unchanged, type Seen } from './requests';
+import { about, showNotes, unchanged, type Seen } from './requests';
 
 const TONES = { ready: 'ok', starting: 'warn', failed: 'error', blocked: 'error', waiting: 'neutral' } as const;
 
@@ -52,7 +52,7 @@ function EditFaultTolerance({ seen }: { seen: Seen }) {
   const { values, bind } = useForm({ fault_tolerance: vm.fault_tolerance || ('off' as const) });
   const load = () => ok(api.GET('/vms/{vm}/standby-plan', about(vm)));
   const plan = useQuery(can('vm.migrate', '') && !!vm.node && load, [vm.id], { live: false }).data;
-  const save = () => api.PATCH('/vms/{vm}/profile', { ...unchanged(seen), body: values });
+  const save = () => showNotes(api.PATCH('/vms/{vm}/profile', { ...unchanged(seen), body: values }));
   return (
     <FormDialog title={`Fault tolerance of ${nameOf(vm)}`} action="Save" onSubmit={save}>
       <SelectField

@@ -24,7 +24,7 @@ import {
 import { tagLinks } from './list';
 import { Application } from './monitor';
 import { useExplanation } from './placement';
-import { about, changed, unchanged, type Seen } from './requests';
+import { about, changed, showNotes, unchanged, type Seen } from './requests';
 import { VM_NAME } from './resources';
 import { Standby } from './standby';
 
@@ -145,10 +145,8 @@ export function EditProfile({ seen }: { seen: Seen }) {
     let target: ReturnType<typeof about> = unchanged(seen);
     if (Object.keys(profile).length > 0) {
       const { description, cpu_weight, cpu_limit_percent } = profile;
-      await api.PATCH('/vms/{vm}/profile', {
-        ...target,
-        body: { description, set_tags, remove_tags, cpu_weight, cpu_limit_percent },
-      });
+      const body = { description, set_tags, remove_tags, cpu_weight, cpu_limit_percent };
+      await showNotes(api.PATCH('/vms/{vm}/profile', { ...target, body }));
       target = about(vm);
     }
     if (pool !== undefined) {

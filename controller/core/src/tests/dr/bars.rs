@@ -141,6 +141,8 @@ fn a_vm_that_has_switched_to_the_other_site_can_neither_start_nor_change() {
     assert!(a.state.check_unchanged(CopiedAt { vm, epoch: kept.epoch }).is_err());
     let patch = VmPatch { priority: Some(9), ..VmPatch::default() };
     assert_eq!(a.apply(Change::SetVm { vm, patch }), Outcome::Done);
+    assert!(a.state.why_away(vm).unwrap().contains("site b owns it"));
+    assert_eq!(b.state.why_away(vm), None);
 }
 
 #[test]
