@@ -93,6 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[allow(clippy::disallowed_methods, reason = "the sleep is the stall that is measured")]
     fn waiting_is_not_counted_as_cpu_time() {
         let stall = Duration::from_millis(200);
         let ((), used) = with_cpu_time(|| std::thread::sleep(stall));
