@@ -45,7 +45,9 @@ impl PixelFormat {
         };
         let channels = if has_color_map { MAPPED } else { [0, 1, 2].map(given) };
         let fits = |it: &Channel| it.shift < bits && (u64::from(it.max) << it.shift) >> bits == 0;
-        if !matches!(bits, 8 | 16 | 32) || !channels.iter().all(fits) {
+        // The RFC requires a maximum of 2^N - 1. Only then does white set every bit that a pixel can use.
+        let is_valid = |it: &Channel| fits(it) && (it.max + 1).is_power_of_two();
+        if !matches!(bits, 8 | 16 | 32) || !channels.iter().all(is_valid) {
             return Err(RfbError::PixelFormat);
         }
         let bytes = usize::from(bits / 8);
@@ -129,6 +131,11 @@ mod tests {
     fn colors_are_scaled_to_fewer_bits() {
         assert_eq!(written([16, 16, 1], [31, 63, 31], [11, 5, 0]).unwrap()[0], [0xfc, 0x01]);
         assert_eq!(written([8, 6, 0], [3, 3, 3], [4, 2, 0]).unwrap()[0], [0b11_10_00]);
+    }
+
+    #[test]
+    fn a_maximum_must_have_all_its_bits_set() {
+        assert_eq!(written([32, 24, 0], [255, 255, 128], [16, 8, 1]), Err(RfbError::PixelFormat));
     }
 
     #[test]
