@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use bellwether_memory::GuestRam;
 use bellwether_vmm::devices::block::{Caching, DiskFaults};
 use bellwether_vmm::devices::pci::PciDevice;
-use bellwether_vmm::devices::virtio::{FEATURE_VERSION_1, VirtioDevice, VirtioPci};
+use bellwether_vmm::devices::virtio::{
+    FEATURE_EVENT_INDEX, FEATURE_VERSION_1, VirtioDevice, VirtioPci,
+};
 use bellwether_vmm::gate::{Gate, Hold};
 use bellwether_vmm::kvm::Vm;
 use bellwether_vmm::kvm::kick::borrow_event;
@@ -131,14 +133,14 @@ impl<'a> Driver<'a> {
         }
         driver.set(STATUS, 11, 1);
         for (queue, size_max) in (0..).zip(unit.device.queue_sizes()) {
-            driver.add_queue(queue, size.min(*size_max));
+            driver.add_queue(queue, size.min(*size_max), features);
         }
         driver.set(STATUS, 15, 1);
         assert_eq!(driver.status(), 15, "the device does not start after a reset");
         driver
     }
 
-    fn add_queue(&mut self, queue: u64, size: u16) {
+    fn add_queue(&mut self, queue: u64, size: u16, features: u64) {
         let table = RINGS + queue * RING_BYTES;
         self.set(0x16, queue, 2);
         self.set(0x18, size.into(), 2);
@@ -146,7 +148,9 @@ impl<'a> Driver<'a> {
             self.set(register, table + offset, 8);
         }
         self.set(0x1c, 1, 2);
-        self.writable.push(table + USED..table + USED + 4 + 8 * u64::from(size));
+        // With the event index, the used ring ends with `avail_event`.
+        let event_bytes = if features & FEATURE_EVENT_INDEX == 0 { 0 } else { 2 };
+        self.writable.push(table + USED..table + USED + 4 + 8 * u64::from(size) + event_bytes);
         let waiting = BTreeMap::new();
         self.rings.push(Ring { table, size, next_descriptor: 0, available: 0, seen: 0, waiting });
     }
