@@ -120,7 +120,7 @@ async fn conclude(
     cluster: &Cluster,
     reply: v1::VmReply,
 ) -> Result<(), Failure> {
-    reply.notes.iter().for_each(|note| session.output.warning(&escape(note)));
+    reply.notes.iter().for_each(|note| session.output.warning(note));
     let tasks = task_ids(&reply);
     let mut vm = reply.vm.unwrap_or_default();
     if let Some(why) = why_not_live(&vm).filter(|_| tasks.is_empty()) {

@@ -94,7 +94,7 @@ async fn set(
         ..Default::default()
     };
     let reply = edit_vm(cluster, request).await?;
-    reply.notes.iter().for_each(|note| session.output.warning(&escape(note)));
+    reply.notes.iter().for_each(|note| session.output.warning(note));
     Ok(reply.vm.unwrap_or_default())
 }
 
