@@ -189,10 +189,12 @@ impl VmChange {
             let request = v1::AssignPoolRequest { vm: id.clone(), pool };
             call!(on, crate::client::Pools, assign_pool, request);
         }
+        let warn =
+            |reply: &v1::VmReply| reply.notes.iter().for_each(|it| session.output.warning(it));
         // Turn fault tolerance on last, and off first, because it rules out some other settings.
         let fault_tolerance = edit.fault_tolerance.take_if(|it| it != "off");
         if edit != v1::EditVmRequest::default() {
-            call!(on, Machines, edit_vm, v1::EditVmRequest { vm: id.clone(), ..edit });
+            warn(&call!(on, Machines, edit_vm, v1::EditVmRequest { vm: id.clone(), ..edit }));
         }
         let mut created = Vec::new();
         let changed: Result<u64, Failure> = async {
@@ -202,7 +204,9 @@ impl VmChange {
             }
             let (vm, changes, hardware) = (id.clone(), Some(changes), Some(hardware));
             let request = v1::SetVmRequest { vm, changes, hardware, name: String::new() };
-            Ok(call!(on, Client, set_vm, request).task)
+            let reply = call!(on, Client, set_vm, request);
+            warn(&reply);
+            Ok(reply.task)
         }
         .await;
         // Delete the new disks after a failure, unless the outcome is unknown: then they may still get attached.
@@ -214,12 +218,8 @@ impl VmChange {
             }
         }
         if changed.is_ok() && fault_tolerance.is_some() {
-            call!(
-                on,
-                Machines,
-                edit_vm,
-                v1::EditVmRequest { vm: id, fault_tolerance, ..<_>::default() }
-            );
+            let request = v1::EditVmRequest { vm: id, fault_tolerance, ..<_>::default() };
+            warn(&call!(on, Machines, edit_vm, request));
         }
         changed
     }
