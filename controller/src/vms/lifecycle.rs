@@ -43,8 +43,8 @@ impl AdminApi {
     pub fn settings_reply(&self, vm: &Vm, task: u64) -> Result<v1::VmReply, Status> {
         let note = self.controller.state().why_away(vm.id).map(|why| {
             format!(
-                "only the possible and preferred owners of VM {} are kept here, and its other settings will be \
-                 replaced: {why}",
+                "the settings of VM {} here will be replaced, except those that each site keeps, such as its \
+                 possible owners: {why}",
                 vm.spec.name
             )
         });
