@@ -200,6 +200,10 @@ impl Process {
         Ok(())
     }
 
+    pub fn pid(&self) -> u32 {
+        self.qemu.pid()
+    }
+
     pub fn log(&self) -> String {
         format!("QEMU's log: `{}`", self.qemu.log())
     }

@@ -1,5 +1,6 @@
 //! The guest under QEMU's COLO, with periodic checkpoints over loopback TCP, and without TLS, a disk or a NIC.
 
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,6 +8,8 @@ use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::Guest;
 use bellwether_cluster_tests::measure::median;
 use bellwether_test_support::qemu::Qmp;
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde_json::json;
 
 use super::PAUSE_RATES_MIB_S;
@@ -42,6 +45,8 @@ async fn measure(
     primary.qmp.execute("migrate-set-parameters", parameters)?;
     primary.qmp.execute("migrate", json!({ "uri": secondary.listen()? }))?;
     next_event_ms(&mut primary.qmp, "RESUME", 0.0)?;
+    set_nodelay(primary.pid()).context("set TCP_NODELAY in the primary")?;
+    set_nodelay(secondary.pid()).context("set TCP_NODELAY in the secondary")?;
     let mut medians = Vec::new();
     for mib_s in PAUSE_RATES_MIB_S {
         primary.serial.set_rate("dirty_mib_s", mib_s).await?;
@@ -53,6 +58,32 @@ async fn measure(
         medians.push(median((0..CHECKPOINTS).map(pause).collect::<Result<_>>()?));
     }
     Ok(medians)
+}
+
+/// Sets `TCP_NODELAY` on the connections of a QEMU process, through copies of their descriptors.
+///
+/// QEMU 7.2 has no option for it, and sets it only on multifd channels. Without it, the small messages of a checkpoint
+/// wait for delayed ACKs, which adds about 80 ms to each pause.
+fn set_nodelay(pid: u32) -> Result<()> {
+    let process = Pid::from_raw(pid.cast_signed()).context("QEMU has no process ID")?;
+    let pidfd = pidfd_open(process, PidfdFlags::empty())?;
+    let mut has_connection = false;
+    for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let number: i32 = entry?.file_name().to_string_lossy().parse()?;
+        let stream = match pidfd_getfd(&pidfd, number, PidfdGetfdFlags::empty()) {
+            Ok(copy) => TcpStream::from(copy),
+            // QEMU has closed it meanwhile.
+            Err(Errno::BADF) => continue,
+            Err(error) => return Err(error.into()),
+        };
+        // Files, Unix sockets and listeners have no peer with an IP address.
+        if stream.peer_addr().is_ok() {
+            stream.set_nodelay(true)?;
+            has_connection = true;
+        }
+    }
+    ensure!(has_connection, "QEMU has no TCP connection");
+    Ok(())
 }
 
 /// QEMU's wall clock at its next event of this name after `since_ms`.
