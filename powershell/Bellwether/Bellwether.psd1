@@ -1,6 +1,6 @@
 @{
     RootModule           = 'Bellwether.psm1'
-    ModuleVersion        = '0.3.0'
+    ModuleVersion        = '0.4.0'
     GUID                 = 'aec913dc-e582-411a-8afb-cbe373502858'
     Author               = 'The Bellwether authors'
     Description          = 'Manages a Bellwether cluster through its REST API.'

@@ -1,7 +1,7 @@
 //! The capability names that agents and VMMs report, and the cluster version.
 
 /// The highest cluster version that the controllers of this release support.
-pub const CLUSTER_VERSION: u32 = 3;
+pub const CLUSTER_VERSION: u32 = 4;
 
 /// The prefix of capabilities that name something a VMM writes into state files. A VMM without such a capability
 /// cannot read those files.

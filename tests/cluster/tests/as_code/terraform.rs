@@ -108,7 +108,9 @@ async fn install(desk: &mut Desk) -> Result<()> {
     let (cluster, program) = (&desk.east().cluster, "terraform-provider-bellwether");
     let place = desk
         .home
-        .join(".terraform.d/plugins/bellwether.local/bellwether/bellwether/0.3.0/linux_amd64");
+        .join(".terraform.d/plugins/bellwether.local/bellwether/bellwether")
+        .join(env!("CARGO_PKG_VERSION"))
+        .join("linux_amd64");
     fs::create_dir_all(&place)?;
     fs::copy(cluster.binaries().bell.with_file_name(program), place.join(program))?;
     fs::write(desk.home.join(".ssh/id_ed25519.pub"), KEY)?;
