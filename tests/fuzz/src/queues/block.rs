@@ -38,6 +38,7 @@ impl Disks {
 
 impl Subject for Disks {
     type Device = Block;
+    const DOORBELLS: &[usize] = &[0, 1];
     const PROMPT: &[usize] = &[0, 1];
 
     fn units(&self) -> &[Unit<Block>] {
