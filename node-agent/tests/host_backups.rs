@@ -1,8 +1,5 @@
 //! Tests the HostBackups service and its data mover processes. The backup jobs themselves are tested in
 //! `bellwether-mover`.
-#![allow(clippy::unwrap_used, reason = "these are tests; the lint only knows test functions")]
-
-mod common;
 
 use std::fs;
 use std::time::Duration;
@@ -13,12 +10,13 @@ use bellwether_proto::v1::host_backups_client::HostBackupsClient;
 use bellwether_proto::v1::mover_job::Kind as Job;
 use bellwether_proto::v1::mover_output::Kind as Output;
 use bellwether_proto::v1::{self, mover_input};
-use common::{Lab, new_vm, signal, stand_in};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
+
+use crate::common::{Lab, new_vm, signal, stand_in};
 
 const SOON: Duration = Duration::from_secs(30);
 

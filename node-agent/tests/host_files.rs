@@ -1,5 +1,4 @@
 //! Tests the HostFiles service over gRPC. The file operations themselves are tested in depth in `bellwether-volume`.
-#![allow(clippy::unwrap_used, reason = "these are tests; the lint only knows test functions")]
 
 use std::fmt::Debug;
 use std::fs;

@@ -1,7 +1,4 @@
 //! Tests every command against a real agent process and a stand-in VMM.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,9 +10,10 @@ use bellwether_lease::LeasePage;
 use bellwether_pki::Role;
 use bellwether_proto::v1;
 use bellwether_types::{BootId, Epoch, NodeId};
-use common::{Lab, boot_id, new_vm, order, order_of, spec};
 use futures::{StreamExt, stream};
 use tonic::Code;
+
+use crate::common::{self, Lab, boot_id, new_vm, order, order_of, spec};
 
 #[tokio::test]
 async fn a_vm_goes_through_its_whole_lifecycle() {

@@ -1,15 +1,14 @@
 //! Tests the agent with the real VMM and the test guest, under KVM. The tests fail if the VMM, the guest or KVM is
 //! missing. BELLWETHER_VMM and BELLWETHER_TEST_GUEST give the paths; the default is where `cargo` builds them.
 
-mod common;
-
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent::runtime_dir::IncarnationRecord;
 use bellwether_proto::v1;
-use common::{Lab, kill, new_vm, order};
 use tonic::Status;
+
+use crate::common::{Lab, kill, new_vm, order};
 
 struct Real {
     lab: Lab,

@@ -1,13 +1,12 @@
 //! Safety tests: no guest runs unless the agent has recorded its incarnation on disk, no command from a deposed leader
 //! is executed, and the agent reports a VM's state only if it knows that state.
 
-mod common;
-
 use bellwether_proto::v1;
 use bellwether_test_support::wait::wait_until;
-use common::{Lab, new_vm, order, order_of, signal};
 use rustix::process::Signal;
 use tonic::{Code, Status};
+
+use crate::common::{Lab, new_vm, order, order_of, signal};
 
 /// A guard that keeps an incarnation's record file unwritable until the guard is dropped.
 struct Unwritable(std::path::PathBuf);

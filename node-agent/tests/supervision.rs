@@ -1,9 +1,8 @@
 //! VMMs outlive their agent, their exits are detected, and the agent's guarantees hold across a restart.
 
-mod common;
-
-use common::{Lab, kill, new_vm, stand_in};
 use tonic::Code;
+
+use crate::common::{Lab, kill, new_vm, stand_in};
 
 #[tokio::test]
 async fn a_vmm_outlives_its_agent_and_is_adopted() {

@@ -1,5 +1,4 @@
 //! Disaster recovery in snapshots and in the log.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeMap;
 

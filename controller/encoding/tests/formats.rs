@@ -1,5 +1,4 @@
 //! Tests the postcard formats that predate the first release, with a snapshot and commands in format 1.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use bellwether_core::backup::{Repository, Secrets};
 use bellwether_core::command::{Change, Registration};

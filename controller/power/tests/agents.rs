@@ -1,8 +1,6 @@
 //! Tests with real fence agents: a script that misbehaves on request, and `fence_dummy` if the fence-agents package
 //! is installed.
 
-#![allow(clippy::unwrap_used, reason = "all of it is a test")]
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};

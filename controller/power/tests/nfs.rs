@@ -1,8 +1,6 @@
 //! Tests `bellwether-nfs-revoke`, which a fence agent calls on an NFS server, with stubs for `exportfs` and
 //! `getent`.
 
-#![allow(clippy::unwrap_used, reason = "all of it is a test")]
-
 use std::path::Path;
 use std::process::Command;
 

@@ -2,7 +2,6 @@
 //!
 //! A contender is this test binary, started again with `BW_CONTENDER` set. It runs only the test `contender`, which
 //! takes the requested lock, prints the outcome, and holds the lock until it is killed.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read};
@@ -68,7 +67,7 @@ struct Contender {
 impl Contender {
     fn start(kind: &str, epoch: u64, node: u64, path: &Path) -> Self {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "contender", "--ignored", "--nocapture"])
+            .args(["--exact", "contenders::contender", "--ignored", "--nocapture"])
             .env("BW_CONTENDER", format!("{kind} {epoch} {node} {}", path.display()))
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

@@ -1,6 +1,5 @@
 //! With pNFS, writes go to a data server. So a claim can be written while the metadata server, which keeps its lock, is
 //! unreachable.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use bellwether_claim::{Claim, ClaimRecord};
 use bellwether_types::{BootId, Epoch, NodeId, VmId};

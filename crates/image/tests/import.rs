@@ -1,7 +1,4 @@
 //! An import creates a complete raw disk, or none.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::fs::File;
 use std::ops::ControlFlow;
@@ -10,8 +7,9 @@ use std::path::{Path, PathBuf};
 
 use bellwether_image::{Import, ImportError, Imported, Source};
 use bellwether_types::DiskFormat;
-use common::{MIB, bomb, convert, disk, qemu_img};
 use tempfile::TempDir;
+
+use crate::common::{MIB, bomb, convert, disk, qemu_img};
 
 struct Fixture {
     directory: TempDir,

@@ -1,16 +1,14 @@
 //! Images from `qemu-img` are read as QEMU reads them, and damaged images are handled safely.
-#![allow(clippy::unwrap_used)]
-
-mod common;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bellwether_image::{Qcow2, Stretch};
-use common::{MIB, bomb, convert, disk, open, qemu_img};
 use proptest::prelude::*;
 use tempfile::tempdir;
+
+use crate::common::{MIB, bomb, convert, disk, open, qemu_img};
 
 #[test]
 fn an_image_is_read_as_qemu_reads_it() {

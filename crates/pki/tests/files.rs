@@ -1,7 +1,4 @@
 //! Tests that invalid identity files are refused, with an error that names the file and the remedy.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod common;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -10,7 +7,8 @@ use std::time::SystemTime;
 use bellwether_pki::{
     Ca, CaError, FilesError, IdentityFiles, KeyAndCsr, Role, Validity, VerifiedCsr,
 };
-use common::*;
+
+use crate::common::*;
 
 fn controller(ca: &Ca) -> IdentityFiles {
     let key = KeyAndCsr::generate("node1").unwrap();

@@ -1,7 +1,4 @@
 //! Tests with forged and malformed certificates and tokens.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod common;
 
 use std::sync::Arc;
 
@@ -10,12 +7,13 @@ use bellwether_pki::{
     ServerIdentity, TokenError, VerifiedCsr, client_config, peer_identity, server_config,
 };
 use bellwether_types::ClusterId;
-use common::*;
 use proptest::prelude::*;
 use rcgen::{CertificateParams, CustomExtension, Issuer, KeyPair, SanType};
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use uuid::Uuid;
+
+use crate::common::*;
 
 /// A certificate with these URIs that is signed by our CA's key, as a bug in the issuer could produce.
 fn signed(ca: &Ca, uris: &[String]) -> (CertificateDer<'static>, KeyPair) {

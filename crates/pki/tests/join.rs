@@ -1,7 +1,4 @@
 //! Tests the join port, where the client has only a token and is unknown to the cluster.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod common;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,10 +9,11 @@ use bellwether_pki::{
     ServeLimits, ServerIdentity, TlsIncoming, Validity, VerifiedCsr, client_config,
     join_client_config, join_server_config, server_config,
 };
-use common::*;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
+
+use crate::common::*;
 
 const ANY: ServerIdentity = ServerIdentity::AnyController;
 

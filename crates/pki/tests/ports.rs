@@ -1,7 +1,4 @@
 //! Tests which roles each port accepts, over real connections.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod common;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,13 +9,14 @@ use bellwether_pki::{
     Role, ServeLimits, ServerIdentity, StayLimits, TlsError, TlsIncoming, certificate_end,
     client_config, join_client_config, join_server_config, server_config,
 };
-use common::*;
 use rustls::{ClientConfig, HandshakeKind, RootCertStore};
 use rustls_pki_types::ServerName;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+
+use crate::common::*;
 
 const ANY: ServerIdentity = ServerIdentity::AnyController;
 

@@ -1,7 +1,4 @@
 //! Tests which clients can connect during and after a controller's change to a new CA.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod common;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +9,11 @@ use bellwether_pki::{
     TlsIncoming, TrustedCas, Validity, client_config, is_renewal_due, join_client_config,
     join_server_config, observing_client_config, serial_of, server_config,
 };
-use common::*;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
+
+use crate::common::*;
 
 const ANY: ServerIdentity = ServerIdentity::AnyController;
 

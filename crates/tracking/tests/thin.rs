@@ -1,5 +1,4 @@
 //! Thin copies against a model, and under crashes, power loss, a full storage and outside writes.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::cell::Cell;
 use std::fs::{self, File};

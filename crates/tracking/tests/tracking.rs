@@ -1,5 +1,4 @@
 //! Checks the tracker against a full comparison of the disk, and tests each reason for distrusting the tracking.
-#![allow(clippy::unwrap_used)]
 
 use std::fs::{self, File};
 use std::ops::Range;

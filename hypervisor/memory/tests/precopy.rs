@@ -1,7 +1,4 @@
 //! Pre-copy of memory that keeps changing: the restored memory equals the memory at the moment of the pause.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod no_guest;
 
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,5 +1,4 @@
 //! Saves memory to a state file and restores it: eagerly, on demand, and with failures.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;

@@ -1,14 +1,12 @@
 //! Encrypted files contain no readable guest data, and restore like other files.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod common;
 
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bellwether_statefile::*;
-use common::*;
+
+use crate::common::*;
 
 const SECRET: &[u8] = b"correct horse battery staple";
 

@@ -1,14 +1,12 @@
 //! Files with compressed memory are smaller, and otherwise behave like other files.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod common;
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bellwether_statefile::*;
-use common::*;
+
+use crate::common::*;
 
 fn key() -> StateKey {
     StateKey::new([7; 32])

@@ -1,16 +1,14 @@
 //! State files with pre-copy rounds after round 0: the newest version of each page is restored, and corruption is
 //! detected.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
 
 use bellwether_statefile::*;
-use common::*;
 use proptest::prelude::*;
+
+use crate::common::*;
 
 /// Maps each page number of a round to the seed of its contents. Seed 0 gives a page of zeros.
 type Round = BTreeMap<u64, u8>;

@@ -1,7 +1,4 @@
 //! Tests of the public API of state files: round trips, corruption, identity checks, and the golden file.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod common;
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -9,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use bellwether_statefile::*;
 use bellwether_types::{Epoch, VmId};
-use common::*;
 use proptest::prelude::*;
 use uuid::Uuid;
+
+use crate::common::*;
 
 fn write(directory: &Path, memories: &[Vec<u8>], sections: &[(&str, u32, &[u8])]) -> SealedFile {
     let regions = regions_of(memories);

@@ -344,7 +344,7 @@ impl Console {
         let found = async {
             loop {
                 let line = self.next_line().await;
-                assert!(!line.starts_with("FATAL"), "guest error: {line}");
+                assert!(!line.starts_with("FATAL"), "broken promise: the guest reports {line}");
                 if is_it(&line) {
                     return line;
                 }

@@ -1,15 +1,11 @@
 //! Tests the fencer's executable as an operator runs it, without a watchdog.
 
-#![allow(clippy::unwrap_used, reason = "all of it is a test")]
-
-mod common;
-
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 
-use common::{MS, Node, now_ns};
+use crate::common::{MS, Node, now_ns};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_bellwether-fencer");
 

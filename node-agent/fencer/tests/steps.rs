@@ -1,13 +1,10 @@
 //! Tests the fencer step by step, with real processes, real lease pages and a pipe in place of the watchdog.
 
-#![allow(clippy::unwrap_used, reason = "all of it is a test")]
-
-mod common;
-
 use bellwether_fencer::drill::Drill;
 use bellwether_fencer::facts::Facts;
 use bellwether_fencer::fencer::{Fencer, FencerError, RealTimeStatus};
-use common::{MS, Node, Wire, now_ns};
+
+use crate::common::{MS, Node, Wire, now_ns};
 
 /// A node with a watchdog, and its fencer.
 fn armed(node: &Node) -> (Fencer, Wire) {

@@ -1,6 +1,4 @@
 //! One real agent process, with the test acting as its controller.
-#![allow(dead_code, reason = "each test file uses its part")]
-#![allow(clippy::unwrap_used, reason = "these are tests; the lint only knows test functions")]
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,5 +1,4 @@
 //! Test images. They are created with `qemu-img`, or byte by byte if `qemu-img` cannot create them.
-#![allow(dead_code)]
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

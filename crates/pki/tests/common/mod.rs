@@ -1,6 +1,4 @@
 //! A cluster's CA, its members, and servers on loopback.
-#![allow(dead_code, reason = "each test binary uses a part")]
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,5 +1,4 @@
 //! Helpers that the state file tests share.
-#![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

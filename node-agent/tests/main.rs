@@ -1,0 +1,10 @@
+//! The integration tests, in one program so that they are linked only once.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod common;
+mod host_backups;
+mod host_files;
+mod orders;
+mod real_vmm;
+mod safety;
+mod supervision;
