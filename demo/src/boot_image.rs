@@ -11,7 +11,7 @@ const IMAGE_BYTES: usize = 4 << 20;
 const GUEST_BYTES_MAX: usize = 0x7_0000;
 const LOAD_ADDRESS: usize = 0x10_0000;
 /// The guest's command line. The guest's disk journal is off, because writing it would overwrite the boot loader.
-const CMDLINE: &str =
+pub const CMDLINE: &str =
     "tick_ms=100 tick_quiet_ms=5000 journal_ms=0 dirty_mib_s=1 verify_mib_s=0 agent=1";
 
 /// Offsets in sector 0, which lies at 0x7c00.

@@ -24,13 +24,12 @@ pub fn build_library(root: &Path) -> Result<PathBuf> {
 /// The wall clock of one node.
 #[derive(Clone, Debug)]
 pub struct WallClock {
-    library: PathBuf,
     file: PathBuf,
 }
 
 impl WallClock {
-    pub fn create(library: &Path, node_dir: &Path) -> Result<Self> {
-        let clock = Self { library: library.to_owned(), file: node_dir.join("clock") };
+    pub fn create(node_dir: &Path) -> Result<Self> {
+        let clock = Self { file: node_dir.join("clock") };
         File::create(&clock.file).context("create the clock's file")?;
         clock.set(0)?;
         Ok(clock)
@@ -43,14 +42,9 @@ impl WallClock {
         file.write_all_at(&seconds.to_le_bytes(), 0).context("write the clock's file")
     }
 
-    /// The environment variables that the node's processes need.
-    pub fn environment(&self) -> [(String, String); 2] {
-        let path = |path: &Path| path.display().to_string();
-        let inherited = std::env::var("LD_PRELOAD").unwrap_or_default();
-        [
-            ("LD_PRELOAD".to_owned(), format!("{} {inherited}", path(&self.library))),
-            ("FAKE_CLOCK_FILE".to_owned(), path(&self.file)),
-        ]
+    /// The environment variable that tells the library which clock to use.
+    pub fn variable(&self) -> (String, String) {
+        ("FAKE_CLOCK_FILE".to_owned(), self.file.display().to_string())
     }
 }
 
@@ -62,14 +56,15 @@ mod tests {
     fn clock_jumps_for_processes_that_preload_the_library() {
         let dir = std::env::temp_dir().join(format!("bw-clock-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&dir).unwrap();
-        let clock = WallClock::create(&build_library(&dir).unwrap(), &dir).unwrap();
+        let preload = ("LD_PRELOAD".to_owned(), build_library(&dir).unwrap().display().to_string());
+        let clock = WallClock::create(&dir).unwrap();
         clock.set(3_600).unwrap();
         let seconds = |environment: &[(String, String)]| -> i64 {
             let mut date = Command::new("date");
             date.arg("+%s").envs(environment.iter().cloned());
             String::from_utf8_lossy(&date.output().unwrap().stdout).trim().parse().unwrap()
         };
-        let ahead = seconds(&clock.environment()) - seconds(&[]);
+        let ahead = seconds(&[preload, clock.variable()]) - seconds(&[]);
         std::fs::remove_dir_all(&dir).unwrap();
         assert!((3_590..=3_610).contains(&ahead), "{ahead} s ahead");
     }

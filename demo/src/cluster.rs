@@ -14,6 +14,7 @@ use crate::binaries::Binaries;
 use crate::clock;
 use crate::failpoints::Failpoints;
 use crate::guest::Guest;
+use crate::kvm::{self, Kvm};
 use crate::net::Subnet;
 use crate::node::{Node, Setting};
 use crate::options::Options;
@@ -35,6 +36,7 @@ pub struct Cluster {
     subnet: Subnet,
     nodes: Vec<Node>,
     agents: bool,
+    is_emulated: bool,
     storage: Storage,
     bell: Bell,
     admin: Admin,
@@ -74,7 +76,14 @@ impl Cluster {
         let storage = Storage::create(&options.storage, &root)?;
         let failpoints =
             if options.failpoints { Some(Failpoints::create(root.join("fp"))?) } else { None };
+        let kvm = Kvm::probe();
+        let is_emulated = options.force_emulation || !kvm.is_real();
+        let mut kvm_library = None;
+        if is_emulated && !matches!(kvm, Kvm::Preloaded) {
+            kvm_library = Some(kvm::unpack_emulation(&root)?);
+        }
         let setting = Setting {
+            kvm_library,
             binaries: binaries.clone(),
             root: root.clone(),
             environment: environment(failpoints.as_ref()),
@@ -110,6 +119,7 @@ impl Cluster {
             subnet,
             nodes,
             agents: options.agents,
+            is_emulated,
             storage,
             bell,
             admin,
@@ -118,6 +128,11 @@ impl Cluster {
             reaper,
             finished: false,
         })
+    }
+
+    /// Whether the VMs run on the emulated KVM, which boots only the test guest, and that only as a kernel.
+    pub fn is_emulated(&self) -> bool {
+        self.is_emulated
     }
 
     /// Creates the cluster with its first controller.

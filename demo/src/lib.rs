@@ -21,12 +21,13 @@
 pub mod admin;
 pub mod bell;
 pub mod binaries;
-mod boot_image;
+pub mod boot_image;
 pub mod clock;
 pub mod cluster;
 pub mod failpoints;
 pub mod guest;
 pub mod journal;
+pub mod kvm;
 pub mod lines;
 pub mod net;
 pub mod node;

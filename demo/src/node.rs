@@ -32,6 +32,8 @@ pub struct Setting {
     pub agent_wrapper: Vec<String>,
     /// The preloaded library with which tests shift a node's wall clock.
     pub clock_library: Option<PathBuf>,
+    /// The emulated KVM, if it must be preloaded.
+    pub kvm_library: Option<PathBuf>,
 }
 
 /// A host of the cluster, simulated as far as that is possible on a shared kernel.
@@ -53,8 +55,8 @@ impl Node {
         // Keep the path short: the VMMs' sockets are below it, and their paths are limited to 107 bytes.
         let dir = setting.root.join(format!("n{number}"));
         std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
-        let library = setting.clock_library.as_deref();
-        let clock = library.map(|library| WallClock::create(library, &dir)).transpose()?;
+        let clock =
+            if setting.clock_library.is_some() { Some(WallClock::create(&dir)?) } else { None };
         let (controller, agent) = (None, None);
         let node = Self { number, name, address, dir, setting, controller, agent, clock };
         node.new_boot_id()?;
@@ -127,8 +129,13 @@ impl Node {
         let own = (NODE_ENV.to_owned(), self.dir.display().to_string());
         let root = (ROOT_ENV.to_owned(), self.setting.root.display().to_string());
         let common = self.setting.environment.iter().cloned();
-        let clock = self.clock.iter().flat_map(WallClock::environment);
-        common.chain([root, own]).chain(clock).collect()
+        let clock = self.clock.iter().map(WallClock::variable);
+        let mut libraries = std::env::var("LD_PRELOAD").unwrap_or_default();
+        for library in self.setting.clock_library.iter().chain(&self.setting.kvm_library) {
+            libraries = format!("{} {libraries}", library.display());
+        }
+        let preload = ("LD_PRELOAD".to_owned(), libraries);
+        common.chain([root, own, preload]).chain(clock).collect()
     }
 
     /// Joins a controller or an agent to the cluster with a token.

@@ -43,6 +43,8 @@ pub struct Options {
     pub agent_wrapper: Vec<String>,
     /// A directory with the programs of an earlier release. If it is set, the cluster starts with those programs.
     pub release: Option<PathBuf>,
+    /// Whether to emulate KVM although this machine has one.
+    pub force_emulation: bool,
 }
 
 impl Options {
@@ -69,6 +71,7 @@ impl Default for Options {
             direct_replication: false,
             agent_wrapper: Vec::new(),
             release: None,
+            force_emulation: false,
         }
     }
 }

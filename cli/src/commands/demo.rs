@@ -25,7 +25,7 @@ pub fn run(session: &Session<'_>, args: &DemoArgs) -> Result<(), Failure> {
     let demo = find_demo(&directories)?;
     let mut command = Command::new(&demo);
     command.args(session.output.is_json().then_some("--json")).args(args.keep.then_some("--keep"));
-    command.args(args.dr.then_some("--dr"));
+    command.args(args.dr.then_some("--dr")).args(args.emulate.then_some("--emulate"));
     if let Some(root) = &args.stop {
         command.arg("--stop").arg(root);
     }

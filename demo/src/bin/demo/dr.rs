@@ -22,8 +22,8 @@ const WEST: usize = 1;
 
 /// Runs all steps, and returns the two sites. `keep` means that the sites keep running afterwards. A last step then
 /// connects them directly, because the simulated link ends with this process.
-pub async fn all(report: &mut Report, keep: bool) -> Result<[Cluster; 2]> {
-    let mut demo = Demo::create(report).await?;
+pub async fn all(report: &mut Report, options: Options, keep: bool) -> Result<[Cluster; 2]> {
+    let mut demo = Demo::create(report, options).await?;
     demo.replicate(report).await?;
     demo.test(report).await?;
     report.step("Switch the running VM over to west, and back");
@@ -53,11 +53,13 @@ struct Demo {
 }
 
 impl Demo {
-    async fn create(report: &mut Report) -> Result<Self> {
+    async fn create(report: &mut Report, options: Options) -> Result<Self> {
         report.step(
             "Start the clusters east and west, and pair them over 100 Mbit/s with 50 ms round trip",
         );
-        let start = |name| Cluster::start(Options { name, ..Options::patient(1) });
+        let Options { nodes, timing, .. } = Options::patient(1);
+        let site = Options { nodes, timing, ..options };
+        let start = |name| Cluster::start(Options { name, ..site.clone() });
         let (east, west) = tokio::try_join!(start("east"), start("west"))?;
         let wan = sites::pair([&east, &west], Shape::DISTANT).await?;
         report.check("each has its own controller, certificate authority and storage", true)?;

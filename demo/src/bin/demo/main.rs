@@ -5,7 +5,6 @@
 
 mod backup;
 mod dr;
-mod kvm;
 mod report;
 mod steps;
 
@@ -13,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Result;
+use bellwether_demo::kvm::{self, Kvm};
 use bellwether_demo::{Cluster, Options, reaper};
 use clap::Parser;
 
@@ -30,8 +30,8 @@ const DR_COMMANDS: &[&str] = &["vm list", "replication status", "dr switchover w
 /// lets a standby take it over, backs it up, deletes it and restores it from the backup.
 /// The exit status is 0 only if every check passes. `bell demo` runs this program.
 ///
-/// It needs access to /dev/kvm, but not root; without root the VM is not jailed. The programs bell,
-/// bellwether-controller, bellwether-agent and bellwether-vmm must be beside this one or in PATH.
+/// It needs no root; without root the VM is not jailed. Without access to /dev/kvm it emulates the VM's CPU, and says
+/// so. The programs bell, bellwether-controller, bellwether-agent and bellwether-vmm must be beside this one or in PATH.
 #[derive(Parser)]
 #[command(name = "bellwether-demo", version, max_term_width = 100)]
 struct Cli {
@@ -44,6 +44,9 @@ struct Cli {
     /// Show disaster recovery instead: replication to a second cluster, a test, switchovers, a failover and a failback
     #[arg(long, conflicts_with = "stop")]
     dr: bool,
+    /// Emulate the VM's CPU even if this machine has KVM; only the built-in guest runs on it
+    #[arg(long, conflicts_with = "stop")]
+    emulate: bool,
     /// Stop the cluster that --keep left in this directory, and remove its files
     #[arg(long, value_name = "DIR", conflicts_with = "keep")]
     stop: Option<PathBuf>,
@@ -95,11 +98,20 @@ async fn run(cli: &Cli) -> ExitCode {
 
 /// Runs the demo. With --keep, returns the instructions for using the cluster that is left running.
 async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
-    kvm::check(Path::new("/dev/kvm"))?;
+    let kvm = Kvm::probe();
+    report.is_emulated = cli.emulate || !kvm.is_real();
+    if report.is_emulated {
+        eprintln!("The VM's CPU is emulated. The cluster, the VMM and its devices are real.");
+    }
+    if let Kvm::Unusable(error) = &kvm {
+        eprintln!("Cannot open /dev/kvm: {error}. {}", kvm::remedy(error));
+    }
+    let options =
+        Options { manage_networks: false, force_emulation: cli.emulate, ..Options::default() };
     let (clusters, commands) = if cli.dr {
-        (Vec::from(dr::all(report, cli.keep).await?), DR_COMMANDS)
+        (Vec::from(dr::all(report, options, cli.keep).await?), DR_COMMANDS)
     } else {
-        (vec![one_cluster(report).await?], COMMANDS)
+        (vec![one_cluster(report, options).await?], COMMANDS)
     };
     if cli.keep {
         let mut text = String::new();
@@ -114,21 +126,29 @@ async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
     Ok(None)
 }
 
-async fn one_cluster(report: &mut Report) -> Result<Cluster> {
+async fn one_cluster(report: &mut Report, options: Options) -> Result<Cluster> {
     report.step("Start three nodes, each with a controller and an agent, connected by mutual TLS");
-    let cluster = Cluster::start(Options { manage_networks: false, ..Options::default() }).await?;
+    let cluster = Cluster::start(options).await?;
     report.say(&format!("cluster directory: {}", cluster.root().display()));
     steps::all(cluster, report).await
 }
 
-/// Adds a user and an image to a cluster that is left running, and returns the instructions for using it.
+/// Adds a user, and on KVM an image, to a cluster that is left running, and returns the instructions for using it.
 async fn prepare_for_use(cluster: &Cluster, commands: &[&str]) -> Result<String> {
     let password = cluster.user("admin", "admin").await?;
-    cluster.boot_image("test-guest").await?;
     let (console, ca) = (cluster.nodes()[0].web_url(), cluster.ca_file());
     let words = cluster.bell().words();
     let (name, bell, root) = (cluster.name(), &cluster.binaries().bell, cluster.root());
-    let lines = Vec::from_iter(commands.iter().map(|it| format!("  {words} {it}\n"))).concat();
+    let mut lines = Vec::from_iter(commands.iter().map(|it| format!("  {words} {it}\n"))).concat();
+    if cluster.is_emulated() {
+        lines += &format!(
+            "\nThe emulated CPU boots no images, and no kernel but the test guest. To add a VM:\n\n  \
+             {words} vm create web-2 --memory 64M --kernel {} --start\n",
+            cluster.binaries().guest.display()
+        );
+    } else {
+        cluster.boot_image("test-guest").await?;
+    }
     Ok(format!(
         "\nThe cluster {name} is still running. Open its web console:\n\n  \
          address   {console}\n  user      admin\n  password  {password}\n\n\

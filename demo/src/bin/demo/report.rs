@@ -12,6 +12,7 @@ pub struct Report {
     checks: usize,
     rows: Vec<(String, String)>,
     failure: Option<String>,
+    pub is_emulated: bool,
     pub migration_downtime_ms: Option<f64>,
     pub failover_s: Option<f64>,
     pub fence_proof: Option<String>,
@@ -30,6 +31,7 @@ impl Report {
             checks: 0,
             rows: Vec::new(),
             failure: None,
+            is_emulated: false,
             migration_downtime_ms: None,
             failover_s: None,
             fence_proof: None,
@@ -86,6 +88,9 @@ impl Report {
         }
         let time = self.started.elapsed().as_secs_f64();
         eprintln!("{:-<72}", "");
+        if self.is_emulated {
+            eprintln!("The VM's CPU was emulated, so these times say nothing about KVM.");
+        }
         if cfg!(debug_assertions) {
             eprintln!(
                 "These are the times of a debug build. `cargo xtask demo --release` is faster."
@@ -102,6 +107,7 @@ impl Report {
     pub fn to_json(&self) -> Value {
         json!({
             "ok": self.is_ok(),
+            "emulated": self.is_emulated,
             "migration_outage_ms": self.migration_downtime_ms,
             "failover_s": self.failover_s,
             "fence_proof": self.fence_proof,
