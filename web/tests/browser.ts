@@ -2,7 +2,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import axe from 'axe-core';
 import { chromium, type Browser, type Locator, type Page } from 'playwright-core';
-import { consoleUrl, setting, TIMEOUT_MS } from './cluster.js';
+import { consoleUrl, EMULATED_BOOT, setting, TIMEOUT_MS } from './cluster.js';
 
 export const DESKTOP = { width: 1440, height: 900 };
 export const PHONE = { width: 375, height: 800 };
@@ -130,6 +130,26 @@ export async function inaccessible(page: Page): Promise<string[]> {
 /** node:test awaits the tests itself. */
 export function step(name: string, run: () => Promise<void>): void {
   void test(name, run);
+}
+
+export function stepOnRealKvm(name: string, run: () => Promise<void>): void {
+  void test(name, { skip: EMULATED_BOOT ? 'needs a real KVM' : false }, run);
+}
+
+/** Submits the dialog that creates a VM. It has no field for a kernel, so the emulated KVM's is added on the way. */
+export async function submitNewVm(page: Page): Promise<void> {
+  if (EMULATED_BOOT) {
+    await page.route(
+      '**/api/v1/provision',
+      (route) => {
+        const request = route.request().postDataJSON() as { vm: { spec: object } };
+        Object.assign(request.vm.spec, EMULATED_BOOT);
+        return route.continue({ postData: request });
+      },
+      { times: 1 },
+    );
+  }
+  await submit(page, 'Create');
 }
 
 export const status = (page: Page, text: string) => page.locator('.page-title').getByText(text, { exact: true });

@@ -6,6 +6,7 @@
 // BELLWETHER_ECHO      an image that draws typed characters as pixels; see tests/cluster/tests/screen.rs
 // BELLWETHER_BELL      the program `bell`, whose configuration is in the environment too
 // BELLWETHER_CONTROL   a Unix socket that takes the commands of `control`, and answers each with `ok`
+// BELLWETHER_KERNEL    only on the emulated KVM: the test guest, with its parameters in BELLWETHER_CMDLINE
 
 import assert from 'node:assert/strict';
 import { execFile, spawn } from 'node:child_process';
@@ -24,6 +25,11 @@ export function setting(name: string): string {
   assert(value, `BELLWETHER_${name} is not set; tests/cluster.ts describes it`);
   return value;
 }
+
+/** The emulated KVM boots no firmware, so there a VM gets the guest of its image as a kernel. */
+export const EMULATED_BOOT = process.env['BELLWETHER_KERNEL']
+  ? { kernel: setting('KERNEL'), cmdline: setting('CMDLINE') }
+  : undefined;
 
 export function consoleUrl(node: number): string {
   const url = setting('URLS').split(',')[node - 1];

@@ -21,11 +21,13 @@ import {
   settled,
   status,
   step,
+  stepOnRealKvm,
   submit,
   submitLogin,
+  submitNewVm,
   visit,
 } from './browser.js';
-import { bell, consoleUrl, control, eventually, NODES, setting, withProvider } from './cluster.js';
+import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
 
 const VM = 'browser-1';
 const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>';
@@ -123,7 +125,7 @@ step('a VM is created from an image, and markup in its description stays text', 
   await field(admin, 'Network').selectOption('');
   await field(admin, 'Description').fill(MARKUP);
   assert.deepEqual(await inaccessible(admin), []);
-  await submit(admin, 'Create');
+  await submitNewVm(admin);
 
   await heading(admin, VM).waitFor();
   await status(admin, 'Running').waitFor();
@@ -155,7 +157,7 @@ step('the terminal takes input, and follows a migration that showed its plan fir
   await admin.getByText('Where the downtime went').waitFor();
 });
 
-step('the screen shows the guest, takes keys, and lets the keyboard out again', async () => {
+stepOnRealKvm('the screen shows the guest, takes keys, and lets the keyboard out again', async () => {
   await visit(admin, '/vms');
   await button(admin, 'Create VM').click();
   await field(admin, 'Name').fill('pc');
@@ -296,7 +298,8 @@ step('a migration is cancelled from the page of its task', async () => {
 
 step('a clone starts although its page was closed, and shows in the task list', async () => {
   const page = await logIn(browser, 1);
-  await bell('vm', 'create', 'original', '--image', setting('IMAGE'), '--memory', '64M');
+  const boot = EMULATED_BOOT ? ['--kernel', EMULATED_BOOT.kernel, '--cmdline', EMULATED_BOOT.cmdline] : [];
+  await bell('vm', 'create', 'original', '--image', setting('IMAGE'), '--memory', '64M', ...boot);
   await openFromMenu(page, 'original', 'Clone…');
   await dialog(page).getByLabel('Start it when it is ready').check();
   const request = page.waitForRequest('**/clone');

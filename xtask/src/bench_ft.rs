@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use crate::command::{Profile, build_programs, forwarded};
-use crate::{cluster, lab, setup};
+use crate::{cluster, kvm, lab, setup};
 
 const PROGRAM: &str = "bellwether-bench-migrate";
 /// The memory that the guest uses on an emulated host, which takes minutes to encrypt 1 GiB.
@@ -36,8 +36,7 @@ pub struct Args {
 pub fn bench(args: &Args) -> Result<()> {
     setup::ensure_qemu()?;
     setup::ensure(&[("ip", &["iproute2"]), ("unshare", &["util-linux"])])?;
-    let (profile, kvm) =
-        (Profile::parse(&args.profile).unwrap_or(Profile::Release), setup::check_kvm());
+    let (profile, kvm) = (Profile::parse(&args.profile).unwrap_or(Profile::Release), kvm::check());
     let in_use = args.in_use.clone().or(kvm.is_err().then(|| EMULATED_IN_USE_MIB.into()));
     let options = [("only", &args.only), ("in-use", &in_use), ("turns", &args.turns)];
     let arguments = [vec!["ft".into()], forwarded(&[("json", args.json)], &options)].concat();

@@ -50,7 +50,7 @@ pub fn bench(args: &Args) -> Result<()> {
     setup::ensure_packages()?;
     setup::ensure_qemu()?;
     setup::ensure(&[("ip", &["iproute2"]), ("unshare", &["util-linux"])])?;
-    setup::check_kvm()?;
+    crate::kvm::require()?;
     cluster::build_guest()?;
     // The agent's executable is the jailer.
     build_programs(Profile::Release, &["bellwether-agent", "bellwether-vmm", PROGRAM])?;

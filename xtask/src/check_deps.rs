@@ -24,7 +24,8 @@ use crate::source;
 /// - Every crate forbids unsafe code but those that must have it.
 /// - There is one version each of the crates whose types cross crate boundaries.
 /// - Tests enable no dependency feature that programs lack, so both share one build.
-/// - Each program, built alone as `cargo install` does, has the dependency features of crates/features.
+/// - Each program, built alone as `cargo install` does, has the same dependency features as the others.
+/// - No program but the demo contains the emulated KVM.
 #[derive(clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Args {}
@@ -100,7 +101,8 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 6] = [
 ];
 
 /// The crates that may contain unsafe code.
-const MAY_BE_UNSAFE: [&str; 9] = [
+const MAY_BE_UNSAFE: [&str; 10] = [
+    "bellwether-emulated-kvm",
     "bellwether-broker",
     "bellwether-jail",
     "bellwether-tap",
@@ -116,10 +118,18 @@ const MAY_BE_UNSAFE: [&str; 9] = [
 /// incompatible.
 const ONE_VERSION: [&str; 6] = ["vm-memory", "kvm-bindings", "tonic", "prost", "rustls", "zstd"];
 
+/// The crates of the workspace.
+pub fn members() -> Result<Vec<Member>> {
+    Ok(load(&["--no-deps"])?.members)
+}
+
+fn load(options: &[&str]) -> Result<Workspace> {
+    let text = output(cargo(&["metadata", "--format-version", "1", "--locked"]).args(options))?;
+    Workspace::read(&serde_json::from_str(&text).context("read cargo's metadata")?)
+}
+
 pub fn run() -> Result<()> {
-    let text = output(&mut cargo(&["metadata", "--format-version", "1", "--locked"]))?;
-    let metadata: Value = serde_json::from_str(&text).context("read cargo's metadata")?;
-    let workspace = Workspace::read(&metadata)?;
+    let workspace = load(&[])?;
     let mut problems = workspace.forbidden_edges();
     problems.extend(workspace.shipped_test_code(&root()));
     problems.extend(workspace.upward_edges(&root()));
@@ -129,6 +139,7 @@ pub fn run() -> Result<()> {
     problems.extend(workspace.impure_sources()?);
     problems.extend(features::test_only()?);
     problems.extend(features::unshared()?);
+    problems.extend(features::of_single_crates()?);
     if problems.is_empty() {
         eprintln!("check-deps: {} crates keep the rules", workspace.members.len());
         Ok(())
@@ -141,9 +152,11 @@ pub fn run() -> Result<()> {
 }
 
 /// The facts about a workspace crate that the checks need.
-struct Member {
-    name: String,
-    directory: PathBuf,
+pub struct Member {
+    pub name: String,
+    pub directory: PathBuf,
+    /// Whether one of its programs has unit tests.
+    pub has_tested_program: bool,
     /// Only normal dependencies, because tests may use any crate.
     dependencies: BTreeSet<String>,
     /// The root files of its libraries and programs.
@@ -205,6 +218,14 @@ impl Workspace {
             let used = self.members.iter().filter(|it| member.dependencies.contains(&it.name));
             for test in used.filter(|it| is_below(it, "tests")) {
                 problems.push(format!("{} depends on the test crate {}", member.name, test.name));
+            }
+            for name in ["bellwether-demo", "bellwether-emulated-kvm"] {
+                if member.dependencies.contains(name) {
+                    problems.push(format!(
+                        "{} depends on {name}, and so on the emulated KVM",
+                        member.name
+                    ));
+                }
             }
         }
         problems
@@ -270,6 +291,9 @@ impl Member {
         Self {
             name: text(&package["name"]),
             directory: manifest.parent().unwrap_or(Path::new(".")).to_owned(),
+            has_tested_program: array(&package["targets"])
+                .iter()
+                .any(|target| target["kind"][0] == "bin" && target["test"] == true),
             dependencies: array(&package["dependencies"])
                 .iter()
                 .filter(normal)
@@ -302,7 +326,7 @@ fn impurities(source: &str) -> BTreeSet<String> {
     found
 }
 
-fn rust_files(directory: &Path) -> Result<Vec<PathBuf>> {
+pub fn rust_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     let entries = std::fs::read_dir(directory);
     for entry in entries.with_context(|| format!("read {}", directory.display()))? {
@@ -386,6 +410,7 @@ mod tests {
             directory: Path::new("/w").join(directory),
             dependencies: ["support".to_owned()].into(),
             roots: Vec::new(),
+            has_tested_program: false,
         };
         let members = [("support", "tests/support"), ("bench", "benches/a"), ("bell", "cli")];
         let members = members.map(|(name, directory)| member(name, directory)).into();

@@ -1,9 +1,11 @@
 //! Programs that run whole clusters: the demo and the benchmarks.
 
-use anyhow::Result;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
 
 use crate::command::{Profile, build_programs, forwarded, guest_cargo, is_installed, run};
-use crate::{apt, bench_ft, bench_vmm, lab, scale, setup};
+use crate::{apt, bench_ft, bench_vmm, kvm, lab, scale, setup};
 
 /// Run, live-migrate and fail over a real VM on a three-node cluster on this machine.
 ///
@@ -11,7 +13,7 @@ use crate::{apt, bench_ft, bench_vmm, lab, scale, setup};
 /// as shared storage. It then creates a VM, migrates it, kills its node, kills the leader, restarts the node,
 /// saves and restores the VM, backs it up, deletes it and restores it from the backup. The exit status is 0 only if
 /// every check passes. It leaves nothing behind.
-/// Without KVM on this machine, the demo runs on emulated hosts (`cargo xtask lab`).
+/// It needs no root, and installs nothing. Without access to /dev/kvm it emulates the VM's CPU, and says so.
 #[derive(clap::Args)]
 pub struct Demo {
     /// Print the measurements as one JSON object on standard output
@@ -21,8 +23,14 @@ pub struct Demo {
     #[arg(long)]
     keep: bool,
     /// Show disaster recovery instead: replication to a second cluster, a test, switchovers, a failover and a failback
-    #[arg(long, conflicts_with = "keep")]
+    #[arg(long)]
     dr: bool,
+    /// Emulate the VM's CPU even if this machine has KVM
+    #[arg(long)]
+    emulate: bool,
+    /// Run on the lab's emulated hosts, with their own kernels and NFS. That installs packages, and takes much longer
+    #[arg(long, conflicts_with_all = ["emulate", "release", "debug"])]
+    lab: bool,
     /// Use the release build, which takes twice as long to compile and migrates faster
     #[arg(long)]
     release: bool,
@@ -319,11 +327,8 @@ fn bench_backup(args: &BenchBackup) -> Result<()> {
 }
 
 pub fn demo(args: &Demo) -> Result<()> {
-    if let Err(error) = setup::check_kvm() {
-        println!(
-            "{error:#}\n\nThe demo runs on emulated hosts with AMD-V instead. It takes minutes, \
-             and its timings are not representative. See docs/dev/lab.md.\n"
-        );
+    if args.lab {
+        ensure!(!(args.dr && args.keep), "the lab cannot keep two sites; omit --keep or --lab");
         return lab::run_command(match args {
             Demo { keep: true, .. } => &["up", "--keep"],
             Demo { dr: true, json: true, .. } => &["run", "dr", "--json"],
@@ -333,8 +338,16 @@ pub fn demo(args: &Demo) -> Result<()> {
         });
     }
     let profile = if args.release { Profile::Release } else { Profile::Dev };
-    let flags = [("json", args.json), ("keep", args.keep), ("dr", args.dr)];
-    launch("bellwether-demo", profile, &forwarded(&flags, &[]))
+    let minutes = if args.release { "10 to 20" } else { "4 to 9" };
+    eprintln!(
+        "On two cores, the first build takes {minutes} minutes. The demo then takes about a minute.\n\n\
+         [1/2] Build the programs"
+    );
+    build_programs(profile, &CLUSTER_PROGRAMS)?;
+    eprintln!("\n[2/2] Run the demo");
+    let emulate = args.emulate || !kvm::is_real();
+    let flags = [("json", args.json), ("keep", args.keep), ("dr", args.dr), ("emulate", emulate)];
+    run(Command::new(profile.directory().join("bellwether-demo")).args(forwarded(&flags, &[])))
 }
 
 pub fn bench(which: &Bench) -> Result<()> {
@@ -372,6 +385,7 @@ pub fn bench(which: &Bench) -> Result<()> {
     let flags =
         [("json", args.json), ("quick", args.quick), ("only-comparison", args.only_comparison)];
     if args.turns.as_deref() != Some("0") {
+        kvm::require()?;
         setup::ensure_qemu()?;
     }
     launch("bellwether-bench-migrate", profile, &forwarded(&flags, &options))
@@ -380,9 +394,10 @@ pub fn bench(which: &Bench) -> Result<()> {
 /// Builds the programs of a cluster, and runs one of them.
 pub fn launch(program: &str, profile: Profile, arguments: &[String]) -> Result<()> {
     setup::ensure_packages()?;
-    setup::check_kvm()?;
     build_programs(profile, &[&CLUSTER_PROGRAMS[..], &[program]].concat())?;
-    run(std::process::Command::new(profile.directory().join(program)).args(arguments))
+    let mut command = Command::new(profile.directory().join(program));
+    kvm::provide(&mut command)?;
+    run(command.args(arguments))
 }
 
 pub const CLUSTER_PROGRAMS: [&str; 5] =

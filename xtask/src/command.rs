@@ -15,6 +15,11 @@ pub fn root() -> PathBuf {
 /// A command for the same cargo that runs this program.
 pub fn cargo(arguments: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    cargo_tool(Path::new(&program), arguments)
+}
+
+/// A command for cargo, or for a tool that runs cargo.
+pub fn cargo_tool(program: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(root());
     // Do not pass on the variables that cargo has set for xtask's own package. Some build scripts, such as ring's, read

@@ -18,6 +18,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::cluster::build_guest;
 use crate::command::{Profile, cargo, root, run};
 use crate::lab_tests::{self, Kind};
+use crate::suite::BROKEN_PROMISE;
 use crate::{package, qemu, setup};
 
 const HELP: &str = "\
@@ -43,6 +44,7 @@ Commands:
              [--share 2/4]  only the second quarter of the modules
   clusters   Run the cluster tests inside a host, minutes for each; takes modules, tests
              or `--share` in the same way
+             [--real-kvm]   only those that the emulated KVM cannot run; also for `tests`
   exec       Run a command of this machine inside such a host: `exec PROGRAM ARGUMENT..`
   image      Only build the hosts' boot image
 
@@ -86,39 +88,14 @@ const CEPH_PACKAGES: [(&str, &[&str]); 5] = [
 ];
 
 /// The exit status of `bellwether-lab run` if data was lost or two runners wrote one disk.
-const BROKEN_PROMISE: i32 = 3;
+const UNSAFE_STATUS: i32 = 3;
 
 pub fn run_command(arguments: &[&str]) -> Result<()> {
     // The lab prints its own errors, so only its exit status is passed on.
-    match status_of(arguments)? {
+    match status_with(arguments, None)? {
         0 => Ok(()),
         code => std::process::exit(code),
     }
-}
-
-/// The scenarios of CI. A failure is retried once on new hosts, because a busy machine can miss a deadline.
-/// Lost data or a second writer is never retried.
-pub fn standard_set() -> Result<()> {
-    let words = ["run", "--standard"];
-    match status_of(&words)? {
-        0 => return Ok(()),
-        BROKEN_PROMISE => {
-            bail!("a scenario of the lab lost data or ran a VM twice; it is named above")
-        }
-        _ => {}
-    }
-    eprintln!("retrying the lab's scenarios on new hosts");
-    match status_of(&words)? {
-        0 => Ok(()),
-        code => {
-            bail!("the lab's standard scenarios failed twice; the second time with status {code}")
-        }
-    }
-}
-
-/// Runs a lab command, and returns its exit status.
-fn status_of(arguments: &[&str]) -> Result<i32> {
-    status_with(arguments, None)
 }
 
 /// Runs a lab command, and returns its exit status. If `released` is given, the hosts start with the programs of an
@@ -172,7 +149,7 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         lab.env("BELLWETHER_LAB_IMAGE", image);
         if let [TESTS | CLUSTERS, names @ ..] = arguments {
             setup::ensure_test_packages()?;
-            let kind = if command == TESTS { Kind::Vms } else { Kind::Clusters(profile, released) };
+            let kind = if command == TESTS { Kind::Vms } else { Kind::Clusters(profile) };
             words = vec![TESTS.into(), lab_tests::list(&place, kind, names)?];
         } else if let [EXEC, line @ ..] = arguments {
             ensure!(!line.is_empty(), "`exec` needs a command");
@@ -192,6 +169,9 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         .env("BELLWETHER_LAB_SCENARIOS", root().join("tests/lab/scenarios"))
         .status()
         .context("start bellwether-lab")?;
+    if status.code() == Some(UNSAFE_STATUS) {
+        eprintln!("{BROKEN_PROMISE}the lab lost data or ran a VM twice; see above");
+    }
     Ok(status.code().unwrap_or(1))
 }
 

@@ -9,21 +9,29 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use crate::cluster::build_guest;
-use crate::command::{Profile, cargo, output, root};
-use crate::suite::WITH_SERVERS;
-use crate::upgrade::RELEASED_DIR;
-use crate::{prerequisites, sim};
+use crate::command::{Profile, output, root};
+use crate::prerequisites::{self, Prerequisite};
+use crate::sim;
+use crate::suite::{self, WITH_SERVERS};
 
 /// Which of the tests that need KVM run.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind<'a> {
+pub enum Kind {
     /// The tests that start VMs without a cluster. They run in real time.
     Vms,
     /// The clusters of processes, built with this profile. Their timeouts hold only if the host's clock counts
-    /// instructions. With the directory of a release's programs, the tests of an upgrade from it can run too.
-    Clusters(Profile, Option<&'a Path>),
+    /// instructions.
+    Clusters(Profile),
     /// No tests: the host of `Clusters` runs another command.
     None,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// This includes the tests with prerequisites, because an emulated host meets them all.
+    Runnable,
+    /// The tests that need a real KVM.
+    RealKvm,
 }
 
 /// The modules that do not run, and why.
@@ -34,17 +42,20 @@ const SKIPPED: [(&str, &str); 2] = [
 
 /// Writes the list of a host's tests, and returns its path. The list has the tests in `names`, or all if `names`
 /// is empty.
-pub fn list(place: &Path, kind: Kind<'_>, names: &[&str]) -> Result<PathBuf> {
+pub fn list(place: &Path, kind: Kind, names: &[&str]) -> Result<PathBuf> {
     build_guest()?;
     let path = env::var("PATH").context("read PATH")?;
     let mut environment = vec![format!("PATH={path}")];
+    let (selection, names) = match names {
+        ["--real-kvm", rest @ ..] => (Selection::RealKvm, rest),
+        _ => (Selection::Runnable, names),
+    };
     let (clock, modules) = match kind {
-        Kind::Vms => ("real", modules_of(&build(&["hypervisor", "node-agent"])?, false)?),
+        Kind::Vms => ("real", modules_of(&build(&["hypervisor", "node-agent"])?, selection)?),
         Kind::None => ("instructions", Vec::new()),
-        Kind::Clusters(profile, released) => {
+        Kind::Clusters(profile) => {
             environment.push(format!("BELLWETHER_BIN_DIR={}", profile.directory().display()));
-            environment.extend(released.map(|it| format!("{RELEASED_DIR}={}", it.display())));
-            let modules = modules_of(&build(&["tests/cluster"])?, released.is_some())?;
+            let modules = modules_of(&build(&["tests/cluster"])?, selection)?;
             ("instructions", one_by_one(&modules))
         }
     };
@@ -98,13 +109,9 @@ fn named(mut modules: Vec<Value>, names: &[&str]) -> Result<Vec<Value>> {
     Ok(modules)
 }
 
-/// Lists the programs' tests by module. Tests with prerequisites are included, because an emulated host meets them all.
-/// The other ignored tests are included only with `all_ignored`.
-fn modules_of(programs: &[Value], all_ignored: bool) -> Result<Vec<Value>> {
-    let with_prerequisites = prerequisites::tests()?;
-    let has_prerequisite = |test: &str| {
-        with_prerequisites.iter().any(|it| test.rsplit("::").next() == Some(&it.function))
-    };
+/// Lists the programs' tests by module.
+fn modules_of(programs: &[Value], selection: Selection) -> Result<Vec<Value>> {
+    let marked = prerequisites::tests()?;
     let mut modules = Vec::new();
     for program in programs {
         let list = |more: &[&str]| {
@@ -112,7 +119,11 @@ fn modules_of(programs: &[Value], all_ignored: bool) -> Result<Vec<Value>> {
         };
         let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
         let is_run = |test: &&str| {
-            all_ignored || has_prerequisite(test) || !listed(&ignored).any(|it| it == *test)
+            let needs = prerequisites::needs_of(&marked, test);
+            match selection {
+                Selection::Runnable => needs.is_some() || !listed(&ignored).any(|it| it == *test),
+                Selection::RealKvm => needs.is_some_and(Prerequisite::is_real_kvm),
+            }
         };
         modules.extend(by_module(program, listed(&all).filter(is_run))?);
     }
@@ -144,10 +155,7 @@ fn by_module<'a>(program: &'a Value, tests: impl Iterator<Item = &'a str>) -> Re
 
 /// Builds the tests, and returns where cargo put those of the packages in these directories.
 fn build(packages: &[&str]) -> Result<Vec<Value>> {
-    // Build the whole workspace, as everywhere else, because a subset would give the dependencies different features.
-    let mut words = vec!["test", "--workspace", "--no-run", "--bins", "--tests", "--examples"];
-    words.push("--message-format=json");
-    let messages = output(&mut cargo(&words))?;
+    let messages = output(suite::build_command().arg("--message-format=json"))?;
     let directories: Vec<PathBuf> = packages.iter().map(|name| root().join(name)).collect();
     let programs: Vec<Value> =
         messages.lines().filter_map(|line| test_program(line, &directories)).collect();

@@ -16,6 +16,7 @@ use anyhow::{Context, Result, bail};
 use clap::builder::PossibleValuesParser;
 
 use crate::command::{cargo, root, run, target_dir};
+use crate::suite::BROKEN_PROMISE;
 use crate::{linux_pc, qemu, setup};
 
 /// Boot Debian's kernel under bellwether-vmm, on a host with a standard KVM: a QEMU machine with
@@ -207,6 +208,8 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
 fn judge(text: &str, jobs: &[&str], console: &Path) -> Result<()> {
     let outcomes = text.lines().filter(|line| line.starts_with("JOB ")).map(str::trim_end);
     outcomes.clone().filter(|line| !line.ends_with("begins")).for_each(|line| println!("{line}"));
+    // A guest's checker has found wrong memory or data, which a retry must not excuse.
+    let fatal = text.lines().find(|line| line.contains("FATAL"));
     let passed = |job: &&&str| {
         let words = format!("JOB {job} passed ");
         outcomes.clone().any(|line| line.starts_with(&words))
@@ -215,6 +218,9 @@ fn judge(text: &str, jobs: &[&str], console: &Path) -> Result<()> {
     if failed.is_empty() {
         Ok(())
     } else {
+        if let Some(line) = fatal {
+            eprintln!("{BROKEN_PROMISE}{line}");
+        }
         bail!("failed: {}; the output is in {}", failed.join(", "), console.display())
     }
 }

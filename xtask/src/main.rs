@@ -10,6 +10,7 @@ mod check_deps;
 mod cluster;
 mod command;
 mod fuzz;
+mod kvm;
 mod lab;
 mod lab_tests;
 #[cfg(test)]
@@ -43,6 +44,7 @@ use clap::Parser;
 enum Cli {
     Demo(cluster::Demo),
     Test(suite::Args),
+    T(suite::OneCrate),
     Verify(verify::Args),
     /// Run benchmarks
     #[command(subcommand)]
@@ -96,6 +98,7 @@ fn run() -> Result<()> {
     match &Cli::try_parse()? {
         Cli::Demo(args) => cluster::demo(args),
         Cli::Test(args) => suite::run_command(args),
+        Cli::T(args) => suite::one_crate(args),
         Cli::Verify(args) => verify::run_command(args),
         Cli::Bench(which) => cluster::bench(which),
         Cli::Plot(args) => plot::run(args),
@@ -130,10 +133,14 @@ mod tests {
     #[test]
     fn unknown_and_contradictory_options_are_refused() {
         assert!(parse("xtask bench migrate --in-use 64 --json").is_ok());
+        assert!(parse("xtask test --full --missing --since HEAD").is_ok());
         for line in [
             "xtask demo --jsn",
             "xtask test --quick --full",
             "xtask test --part sok",
+            "xtask test --full --missing",
+            "xtask test --quick --missing --since HEAD",
+            "xtask demo --lab --emulate",
             "xtask linux-guest boot-9",
         ] {
             assert!(parse(line).is_err_and(|error| error.use_stderr()), "{line}");

@@ -8,7 +8,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 
+use self::Probe::{RealKvm, Shell};
 use crate::command::{output, root};
+use crate::kvm;
 
 const MARK: &str = "#[ignore = \"needs ";
 
@@ -16,48 +18,70 @@ const MARK: &str = "#[ignore = \"needs ";
 pub struct Prerequisite {
     /// The text that follows "needs" in a test's `#[ignore = "needs …"]` attribute.
     pub name: &'static str,
-    /// A shell command without side effects that succeeds if the prerequisite is met.
-    probe: &'static str,
+    probe: Probe,
 }
 
-static PREREQUISITES: [Prerequisite; 10] = [
-    Prerequisite { name: "the right to mount", probe: "unshare --mount mount -t tmpfs tmpfs /tmp" },
-    Prerequisite { name: "root and loop devices", probe: "test -w \"$(losetup --find)\"" },
+#[derive(PartialEq, Eq, Debug)]
+enum Probe {
+    /// A command without side effects that succeeds if the prerequisite is met.
+    Shell(&'static str),
+    RealKvm,
+}
+
+static PREREQUISITES: [Prerequisite; 11] = [
+    Prerequisite {
+        name: "the right to mount",
+        probe: Shell("unshare --mount mount -t tmpfs tmpfs /tmp"),
+    },
+    Prerequisite { name: "root and loop devices", probe: Shell("test -w \"$(losetup --find)\"") },
     Prerequisite {
         name: "a kernel with VLAN filtering",
-        probe: "unshare --map-root-user --net ip link add br0 type bridge vlan_filtering 1",
+        probe: Shell("unshare --map-root-user --net ip link add br0 type bridge vlan_filtering 1"),
     },
     Prerequisite {
         name: "a kernel with isolated bridge ports",
-        probe: "unshare --map-root-user --mount --net sh -ec 'mount -t sysfs none /sys; \
+        probe: Shell(
+            "unshare --map-root-user --mount --net sh -ec 'mount -t sysfs none /sys; \
                 ip link add br0 type bridge; ip tuntap add tap0 mode tap; \
                 ip link set tap0 master br0; test -e /sys/class/net/tap0/brport/isolated'",
+        ),
     },
     Prerequisite {
         name: "root and the network programs",
-        probe: "PATH=$PATH:/usr/sbin unshare --net sh -ec 'ip link add vx0 type vxlan id 1 dstport 4789; \
+        probe: Shell(
+            "PATH=$PATH:/usr/sbin unshare --net sh -ec 'ip link add vx0 type vxlan id 1 dstport 4789; \
                 nft add table bridge probe; dnsmasq --version; busybox udhcpc --help; ping -V'",
+        ),
     },
     Prerequisite {
         name: "root and namespaces",
-        probe: "unshare --mount --net --pid --fork setpriv --reuid 1879048193 true",
+        probe: Shell("unshare --mount --net --pid --fork setpriv --reuid 1879048193 true"),
     },
-    Prerequisite { name: "root and cgroup v1", probe: "test -w /sys/fs/cgroup/pids/tasks" },
+    Prerequisite { name: "root and cgroup v1", probe: Shell("test -w /sys/fs/cgroup/pids/tasks") },
     Prerequisite {
         name: "guestfish with libguestfs-xfs",
-        probe: "command -v guestfish && test -x /sbin/mkfs.xfs",
+        probe: Shell("command -v guestfish && test -x /sbin/mkfs.xfs"),
     },
-    Prerequisite { name: "the package fence-agents", probe: "test -x /usr/sbin/fence_dummy" },
+    Prerequisite {
+        name: "the package fence-agents",
+        probe: Shell("test -x /usr/sbin/fence_dummy"),
+    },
     Prerequisite {
         name: "the S3 server MinIO",
-        probe: "test -x target/minio/bin/minio || command -v minio",
+        probe: Shell("test -x target/minio/bin/minio || command -v minio"),
     },
+    Prerequisite { name: "a real KVM", probe: RealKvm },
 ];
 
 impl Prerequisite {
+    pub fn is_real_kvm(&self) -> bool {
+        self.probe == RealKvm
+    }
+
     fn is_met(&self) -> bool {
+        let Shell(probe) = self.probe else { return kvm::is_real() };
         let mut shell = Command::new("sh");
-        shell.args(["-c", self.probe]).current_dir(root());
+        shell.args(["-c", probe]).current_dir(root());
         shell.stdout(Stdio::null()).stderr(Stdio::null());
         shell.status().is_ok_and(|status| status.success())
     }
@@ -91,15 +115,27 @@ pub fn tests() -> Result<Vec<Test>> {
     Ok(tests)
 }
 
-/// The names of the test functions that can run on this machine. Prints the others.
-pub fn runnable() -> Result<Vec<String>> {
+/// Of these ignored tests, returns those that cannot run here, and prints those that only lack a prerequisite.
+pub fn not_runnable(ignored: Vec<String>) -> Result<Vec<String>> {
     let met: Vec<&Prerequisite> = PREREQUISITES.iter().filter(|it| it.is_met()).collect();
-    let (runnable, skipped): (Vec<Test>, _) =
-        tests()?.into_iter().partition(|test| met.contains(&test.needs));
-    for test in skipped {
-        eprintln!("SKIPPED {}: needs {}", test.function, test.needs.name);
+    let marked = tests()?;
+    let mut left_out = Vec::new();
+    for name in ignored {
+        if let Some(needs) = needs_of(&marked, &name) {
+            if met.contains(&needs) {
+                continue;
+            }
+            eprintln!("SKIPPED {name}: needs {}", needs.name);
+        }
+        left_out.push(name);
     }
-    Ok(runnable.into_iter().map(|test| test.function).collect())
+    Ok(left_out)
+}
+
+/// The prerequisite of the test with this full name.
+pub fn needs_of(marked: &[Test], name: &str) -> Option<&'static Prerequisite> {
+    let function = name.rsplit("::").next()?;
+    Some(marked.iter().find(|test| test.function == function)?.needs)
 }
 
 fn tests_in(source: &str) -> Result<Vec<Test>> {

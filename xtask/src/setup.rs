@@ -1,6 +1,5 @@
-//! Checks and installs a machine's prerequisites: a C compiler and linker, Rust's own tools, and `/dev/kvm`.
+//! Checks and installs a machine's prerequisites: a C compiler and linker, Rust's own tools, and what tests use.
 
-use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -8,13 +7,13 @@ use anyhow::{Context, Result, bail};
 
 use crate::apt::{self, Changes};
 use crate::command::{cargo, find, is_installed, root, run as run_command};
-use crate::qemu;
+use crate::{kvm, qemu};
 
 /// Install what is missing on this machine.
 ///
 /// Installs, only where missing: a C compiler and linker (apt: gcc, libc6-dev), the compiler of ACPI tables,
 /// firmware, a boot loader and disk images for tests (acpica-tools, seabios, grub-common, grub-pc-bin,
-/// e2fsprogs, qemu-utils), and rustfmt and clippy (rustup). `cargo xtask demo`, `test` and `verify` do this
+/// e2fsprogs, qemu-utils), and rustfmt and clippy (rustup). `cargo xtask test` and `verify` do this
 /// themselves. Debian has no S3 server, so where micromamba exists, it installs MinIO from conda-forge into
 /// target/minio. Without `minio` there or in PATH, the tests of S3 are skipped.
 ///
@@ -23,8 +22,7 @@ use crate::qemu;
 /// Any other conflict is an error that names the packages.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Also install cargo-nextest (parallel tests) and cargo-deny (licences), which can take some minutes.
-    /// Without cargo-nextest, `test` uses `cargo test`
+    /// Also install cargo-nextest (parallel tests) and cargo-deny (licences), which can take some minutes
     #[arg(long)]
     tools: bool,
     /// Also install what the tests of CephFS, logins and monitoring run against: Ceph, slapd, Samba, Prometheus
@@ -93,22 +91,21 @@ const LINUX_PACKAGES: [(&str, &[&str]); 10] = [
 ];
 const COMPONENTS: [(&str, &str); 2] = [("cargo-fmt", "rustfmt"), ("cargo-clippy", "clippy")];
 pub const NEXTEST: &str = "cargo-nextest";
-const DENY: &str = "cargo-deny";
+pub const DENY: &str = "cargo-deny";
 
 pub fn run(args: &Args) -> Result<()> {
     ensure_test_packages()?;
     ensure_components();
     if args.tools {
         ensure_cargo_tool(NEXTEST)?;
-        ensure_cargo_deny()?;
+        ensure_cargo_tool(DENY)?;
     }
     if args.servers {
         crate::web::ensure_servers()?;
     }
-    match check_kvm() {
+    match kvm::check() {
         Ok(()) => println!("this machine is ready"),
-        // A machine that only builds needs no KVM.
-        Err(error) => println!("ready to build, but not to run VMs: {error:#}"),
+        Err(error) => println!("this machine is ready, and uses the emulated KVM: {error:#}"),
     }
     Ok(())
 }
@@ -230,43 +227,24 @@ pub fn ensure_components() {
     }
 }
 
-/// Builds a tool from crates.io if it is missing. Returns its path.
+/// Installs a cargo tool if it is missing, and returns its path. Prefers conda-forge's build, because compiling one
+/// takes minutes.
 pub fn ensure_cargo_tool(name: &str) -> Result<PathBuf> {
-    if !is_installed(name) {
-        run_command(&mut cargo(&["install", "--locked", name]))?;
+    if let Some(installed) = find(name) {
+        return Ok(installed);
     }
-    find(name).with_context(|| format!("{name} is installed, but not in PATH; add its directory"))
-}
-
-/// Installs cargo-deny if it is missing, and returns its path. Prefers conda-forge's build, because compiling it takes
-/// minutes.
-pub fn ensure_cargo_deny() -> Result<PathBuf> {
-    let prefix = root().join("target/tools").join(DENY);
-    let program = prefix.join("bin").join(DENY);
+    let prefix = root().join("target/tools").join(name);
+    let program = prefix.join("bin").join(name);
     if !program.exists()
-        && !is_installed(DENY)
         && is_installed("micromamba")
-        && let Err(error) = from_conda_forge(DENY, &prefix)
+        && let Err(error) = from_conda_forge(name, &prefix)
     {
-        eprintln!("warning: {error:#}; compiling {DENY} instead");
+        eprintln!("warning: {error:#}; compiling {name} instead");
     }
-    if program.exists() { Ok(program) } else { ensure_cargo_tool(DENY) }
-}
-
-/// Fails, with a remedy, on a machine that cannot run VMs.
-pub fn check_kvm() -> Result<()> {
-    let device = Path::new("/dev/kvm");
-    let remedy = if device.exists() {
-        "Add yourself to the group of the device (`usermod -aG kvm $USER`, then log in again), or be root"
-    } else {
-        "KVM is not available on this machine. On physical hardware, enable VT-x or AMD-V \
-             in the firmware and run `modprobe kvm-intel` or `kvm-amd`; in a virtual machine, \
-             enable nested virtualization; in a container, pass --device /dev/kvm"
-    };
-    match OpenOptions::new().read(true).write(true).open(device) {
-        Ok(_) => Ok(()),
-        Err(error) => bail!("cannot use {}: {error}\n{remedy}", device.display()),
+    if !program.exists() {
+        run_command(cargo(&["install", "--locked", "--debug", name, "--root"]).arg(&prefix))?;
     }
+    Ok(program)
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! `cargo xtask test`: the standard tests, and the parts of the full suite.
 
+mod crates;
 mod parts;
+mod record;
+mod retry;
 mod runner;
 
 use std::process::Command;
@@ -8,30 +11,40 @@ use std::time::Instant;
 use std::{fs, thread};
 
 use anyhow::{Context, Result};
+use clap::ArgGroup;
 use clap::builder::PossibleValuesParser;
 
+pub use self::crates::{OneCrate, one_crate};
 use self::runner::Scope;
-pub use self::runner::WITH_SERVERS;
+pub use self::runner::{BROKEN_PROMISE, WITH_SERVERS};
 use crate::command::{cargo, guest_cargo, run};
-use crate::{cluster, lab, setup, sim, verify, web};
+use crate::{cluster, kvm, setup, sim, verify, web};
 
 /// Set up, build, and run all tests.
 ///
-/// Runs the tests of all crates and of the test guest, the cluster tests with real processes on /dev/kvm, the web
-/// console's tests in Chromium, and two minutes of the soak test. Also runs the simulator: on its scenario files, with
-/// a crash at each step, and with 2000 random seeds. Installs missing packages first. Uses cargo-nextest if it is
-/// installed. A test that needs something which this machine lacks, such as loop devices, is listed as SKIPPED.
+/// Runs the tests of all crates and of the test guest, the cluster tests with real processes, the web console's tests
+/// in Chromium, and two minutes of the soak test. Also runs the simulator: on its scenario files, with a crash at each
+/// step, and with 2000 random seeds. Installs missing packages first. A test that needs something which this machine
+/// lacks, such as loop devices, is listed as SKIPPED.
 ///
-/// Without /dev/kvm, the lab's standard scenarios on emulated hosts replace the cluster tests.
+/// Without /dev/kvm, or with BELLWETHER_EMULATE_KVM=1, VMs run on an emulated KVM. The tests that need a real one are
+/// then SKIPPED, and --full runs them in the lab.
 #[derive(clap::Args)]
-#[group(multiple = false)]
+#[command(group = ArgGroup::new("mode").args(["quick", "full", "part", "list", "servers", "lint"]))]
 pub struct Args {
-    /// Leave out the clusters, the lab and the simulator
+    /// Leave out the clusters, the soak test and the simulator
     #[arg(long)]
     quick: bool,
-    /// Run every part of the full suite, which takes hours. It continues after a failure, and ends with a summary
+    /// Run every part of the full suite, which takes hours. It continues after a failure, and ends with a summary.
+    /// Each pass on a clean checkout is recorded in tests/passed.txt
     #[arg(long)]
     full: bool,
+    /// With --full, run only the parts that have not passed at or after the commit given by --since
+    #[arg(long, requires_all = ["full", "since"], conflicts_with_all = ["quick", "part", "list", "servers", "lint"])]
+    missing: bool,
+    /// The earliest commit whose passes count for --missing
+    #[arg(long, value_name = "REV", requires = "missing", conflicts_with_all = ["quick", "part", "list", "servers", "lint"])]
+    since: Option<String>,
     /// Run only these parts of the full suite
     #[arg(
         long,
@@ -54,18 +67,23 @@ pub struct Args {
     lint: bool,
 }
 
-const WITHOUT_KVM: &str = "\
-So VMs run only in the lab's scenarios, on emulated hosts. The other tests that start VMs are SKIPPED unless \
-you give `cargo xtask test --full`, and the clusters of processes (tests/cluster) are not run.";
+/// Cargo's options for every test program.
+const ALL_TESTS: [&str; 2] = ["--workspace", "--tests"];
+/// The programs that tests start, besides those of their own crates.
+const PROGRAMS: [&str; 4] = [
+    "--bin=bellwether-demo",
+    "--bin=terraform-provider-bellwether",
+    "--example=intruder",
+    "--example=stand_in_vmm",
+];
 
 pub fn run_command(args: &Args) -> Result<()> {
     if args.list {
         parts::list();
         Ok(())
     } else if args.full || !args.part.is_empty() {
-        parts::run(&args.part)
+        parts::run(&args.part, args.since.as_deref())
     } else if args.servers {
-        setup::check_kvm()?;
         web::ensure_servers()?;
         only(Scope::Servers)
     } else if args.quick {
@@ -78,61 +96,76 @@ pub fn run_command(args: &Args) -> Result<()> {
 /// The tests that CI runs. The cluster tests mostly wait, so the simulator and the slow checks use their idle time.
 pub fn standard(lints: bool) -> Result<()> {
     let started = Instant::now();
+    let step = |number: u32, title: &str| {
+        eprintln!(
+            "\n[{number}/4] {title} (after {:.1} min)",
+            started.elapsed().as_secs_f64() / 60.0
+        );
+    };
+    eprintln!("On two cores, the first run takes 25 to 45 minutes, and later ones 15 to 25.");
+    step(1, "Install what is missing");
+    install(Scope::Standard)?;
     if lints {
         verify::quick_checks()?;
     }
-    let has_kvm = prepare(Scope::Standard)?;
+    step(2, "Build the programs and the tests");
+    build()?;
+    let foreground = || {
+        step(3, "Run the tests, and the simulator in their idle time");
+        runner::run_tests(&ALL_TESTS, &Scope::Standard.filter())?;
+        step(4, "Run the soak test for two minutes");
+        let (seed, minutes) = (Some("3".into()), Some("2".into()));
+        cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })
+    };
     let background = || {
         sim::seeds_and_scenarios(2_000)?;
         other_tests()?;
         if lints { verify::clippy() } else { Ok(()) }
     };
-    in_idle_time_of(|| runner::run_tests(Scope::Standard, has_kvm), background)?;
-    if has_kvm {
-        let (seed, minutes) = (Some("3".into()), Some("2".into()));
-        cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })?;
-    } else {
-        // Only machines without KVM run the lab here, because it needs a second build of the programs.
-        lab::standard_set()?;
-    }
-    let which = if has_kvm { "all tests" } else { "the tests that were run" };
-    eprintln!("{which} passed in {} s, the build included", started.elapsed().as_secs());
+    in_idle_time_of(foreground, background)?;
+    let minutes = started.elapsed().as_secs_f64() / 60.0;
+    let platform = if kvm::is_real() { "KVM" } else { "the emulated KVM" };
+    eprintln!("The tests passed on {platform} in {minutes:.1} min, the build included.");
     Ok(())
 }
 
 fn only(scope: Scope) -> Result<()> {
-    let has_kvm = prepare(scope)?;
-    if matches!(scope, Scope::Standard | Scope::Crates) {
+    install(scope)?;
+    build()?;
+    if scope == Scope::Crates {
         other_tests()?;
     }
-    runner::run_tests(scope, has_kvm)
+    runner::run_tests(&ALL_TESTS, &scope.filter())
 }
 
-/// Installs and builds what the tests need. Returns whether VMs can run.
-fn prepare(scope: Scope) -> Result<bool> {
-    let started = Instant::now();
-    let kvm = setup::check_kvm();
+fn install(scope: Scope) -> Result<()> {
     setup::ensure_test_packages()?;
+    setup::ensure_cargo_tool(setup::NEXTEST)?;
     if scope == Scope::ManagedCeph {
         setup::ensure(&web::CEPH)?;
     }
-    match &kvm {
-        Ok(()) if scope.needs_browser() => web::ensure_browser()?,
-        Ok(()) => {}
-        Err(error) => eprintln!("{error:#}\n\n{WITHOUT_KVM}\n"),
+    if scope.needs_browser() {
+        web::ensure_browser()?;
     }
+    Ok(())
+}
+
+fn build() -> Result<()> {
     cluster::build_guest()?;
-    // Use one command to build the programs, the tests, and the examples that tests run. If they were built separately,
-    // their dependencies would differ in features and be compiled twice.
-    run(&mut cargo(&["build", "--workspace", "--bins", "--tests", "--examples"]))?;
-    eprintln!("build: {} s", started.elapsed().as_secs());
-    Ok(kvm.is_ok())
+    run(&mut build_command())
+}
+
+/// Builds the tests and the programs that they start, but no other tool.
+pub fn build_command() -> Command {
+    let mut build = cargo(&["build"]);
+    build.args(ALL_TESTS).args(PROGRAMS);
+    build
 }
 
 /// The tests that cargo-nextest does not run.
 fn other_tests() -> Result<()> {
     run(&mut guest_cargo(&["test", "-p", "bellwether-guest-logic"]))?;
-    run(&mut cargo(&["test", "--quiet", "--workspace", "--doc"]))
+    crates::documentation_tests()
 }
 
 /// Runs two jobs at once. The processes of `background` get only CPU time that would otherwise be idle.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 
 use crate::command::{Profile, cargo, root, run};
-use crate::{cluster, lab, setup, sim};
+use crate::{cluster, lab, sim};
 
 /// Upgrade a cluster from each earlier release, one process at a time.
 ///
@@ -86,7 +86,7 @@ fn upgrade(release: Release, programs: &Path) -> Result<()> {
         Release::First => {
             in_lab(&["run", &root().join("tests/lab/upgrade.scenario").to_string_lossy()], programs)
         }
-        Release::Second if setup::check_kvm().is_ok() => on_this_machine(programs),
+        Release::Second if crate::kvm::is_real() => on_this_machine(programs),
         Release::Second => in_lab(&["clusters", "upgrade"], programs),
     }
 }

@@ -55,7 +55,7 @@ fn check_python() -> Result<()> {
 /// Runs cargo-deny, but skips the advisories: their database is in no package registry, and it changes independently of
 /// the code.
 fn check_licences() -> Result<()> {
-    let mut deny = Command::new(setup::ensure_cargo_deny()?);
+    let mut deny = Command::new(setup::ensure_cargo_tool(setup::DENY)?);
     run(deny.args(["--locked", "check", "licenses", "bans", "sources"]).current_dir(root()))
 }
 

@@ -1,6 +1,7 @@
 //! `bell apply` on a real cluster.
 
 use bellwether_cluster_tests::{Cluster, Options};
+use bellwether_demo::boot_image::CMDLINE;
 use serde_json::Value;
 
 const FIRST: &str = r#"
@@ -73,13 +74,19 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     bell.text(&["backup", "key", "generate", &key]).await?;
     bell.text(&["backup", "repo", "add", "nas", "--path", &repository, "--key-file", &key]).await?;
     let apply = ["apply", "-f", &file];
+    // The emulated KVM cannot boot the image's firmware.
+    let mut db = "name = \"db\"".to_owned();
+    if cluster.is_emulated() {
+        db += &format!("\nkernel = {:?}\ncmdline = {CMDLINE:?}", cluster.binaries().guest);
+    }
+    let [first, second] = [FIRST, SECOND].map(|text| text.replace("name = \"db\"", &db));
 
     std::fs::write(
         &file,
-        FIRST.replace("restarts =", "nics = [{ network = \"ofice\" }]\nrestarts ="),
+        first.replace("restarts =", "nics = [{ network = \"ofice\" }]\nrestarts ="),
     )?;
     bell.refused(&apply, 3, &["VM web", "no network `ofice`"]).await?;
-    std::fs::write(&file, FIRST)?;
+    std::fs::write(&file, &first)?;
     let planned = bell.json(&["apply", "-f", &file, "--dry-run"]).await?;
     let expected =
         ["create office", "change office", "create db", "create web", "start db", "create nightly"];
@@ -89,7 +96,7 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     assert_eq!(cluster.admin().vm("db").await?.desired, "running");
     assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
 
-    std::fs::write(&file, SECOND)?;
+    std::fs::write(&file, &second)?;
     bell.refused(&apply, 2, &["confirmation"]).await?;
     assert_eq!(cluster.admin().vm("web").await?.tags.len(), 2);
     bell.text(&["apply", "-f", &file, "--yes"]).await?;
@@ -103,7 +110,7 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     assert_eq!(spec.disks.iter().filter(|disk| disk.path != web.seed).count(), 3);
     assert_eq!(cluster.admin().vm("db").await?.next_spec.unwrap().memory_mib, 128);
 
-    std::fs::write(&file, SECOND.replace("32M", "16M"))?;
+    std::fs::write(&file, second.replace("32M", "16M"))?;
     bell.refused(&apply, 4, &["cannot shrink"]).await?;
     std::fs::write(&file, "[[vms]]\nname = \"db\"\nstate = \"absent\"\n")?;
     bell.text(&["apply", "-f", &file, "--yes"]).await?;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use bellwether_cluster_tests::{Cluster, Options};
+use bellwether_demo::boot_image;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Command;
@@ -21,7 +22,12 @@ async fn the_console_works_in_chromium() -> Result<()> {
     let control = cluster.root().join("control.sock");
     let listener = UnixListener::bind(&control)?;
     let urls: Vec<String> = cluster.nodes().iter().map(|node| node.web_url()).collect();
-    let mut npm = Command::new("npm")
+    let mut npm = Command::new("npm");
+    if cluster.is_emulated() {
+        npm.env("BELLWETHER_KERNEL", &cluster.binaries().guest)
+            .env("BELLWETHER_CMDLINE", boot_image::CMDLINE);
+    }
+    let mut npm = npm
         .args(["run", "test"])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../web"))
         .env("BELLWETHER_URLS", urls.join(","))

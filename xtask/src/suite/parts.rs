@@ -1,27 +1,32 @@
 //! The full suite, in parts that are each meant to take at most 25 minutes on two cores, after the builds.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
-use self::Machine::{Any, WithKvm, WithoutKvm};
+use self::Machine::{Here, Lab, LabWithoutKvm, NoVms};
 use self::Work::{Simulator, Tests, Xtask};
+use super::record::{self, Pass, Platform, Record};
+use super::retry;
 use super::runner::Scope;
-use crate::{command, setup, sim};
+use crate::{command, kvm, sim};
 
 /// The time budget of a part. The summary points out each part that exceeds it.
 const PART_TIME_MAX: Duration = Duration::from_secs(25 * 60);
 
-/// A part of the suite: its name, the machines on which it runs, and the work that it does.
+/// A part of the suite: its name, where its VMs run, and the work that it does.
 struct Part(&'static str, Machine, Work);
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Machine {
-    Any,
-    WithKvm,
-    /// Only a machine without KVM. There, this part of the suite replaces the tests that need KVM.
-    WithoutKvm,
+    /// On this machine's KVM, or else on the emulation.
+    Here,
+    Lab,
+    /// In the lab, for the tests that the emulation skips. They need not run again if they have run on KVM.
+    LabWithoutKvm,
+    NoVms,
 }
 
 enum Work {
@@ -35,75 +40,77 @@ enum Work {
 
 #[rustfmt::skip]
 const PARTS: &[Part] = &[
-    Part("crates", Any, Tests(Scope::Crates)),
-    Part("clusters", WithKvm, Tests(Scope::Clusters)),
-    Part("slow-crates", Any, Tests(Scope::SlowCrates)),
-    Part("slow-migrations", WithKvm, Tests(Scope::SlowMigrations)),
-    Part("slow-clusters", WithKvm, Tests(Scope::SlowClusters)),
-    Part("servers", WithKvm, Xtask(&["test --servers"])),
-    Part("managed-ceph", WithKvm, Tests(Scope::ManagedCeph)),
-    Part("simulator-1", Any, Simulator { seeds: 10_000 }),
-    Part("simulator-2", Any, Xtask(&["sim --from 10001 --seeds 10000"])),
-    Part("soak", WithKvm, Xtask(&["soak --minutes 20"])),
-    Part("torture-backup", WithKvm, Xtask(&["torture backup"])),
-    Part("torture-migrate", WithKvm, Xtask(&["torture migrate"])),
-    Part("torture-standby", WithKvm, Xtask(&["torture standby"])),
-    Part("torture-dr-source", WithKvm, Xtask(&[
+    Part("crates", Here, Tests(Scope::Crates)),
+    Part("clusters", Here, Tests(Scope::Clusters)),
+    Part("slow-crates", Here, Tests(Scope::SlowCrates)),
+    Part("slow-migrations", Here, Tests(Scope::SlowMigrations)),
+    Part("slow-clusters", Here, Tests(Scope::SlowClusters)),
+    Part("servers", Here, Xtask(&["test --servers"])),
+    Part("managed-ceph", Here, Tests(Scope::ManagedCeph)),
+    Part("simulator-1", NoVms, Simulator { seeds: 10_000 }),
+    Part("simulator-2", NoVms, Xtask(&["sim --from 10001 --seeds 10000"])),
+    Part("soak", Here, Xtask(&["soak --minutes 20"])),
+    Part("torture-backup", Here, Xtask(&["torture backup"])),
+    Part("torture-migrate", Here, Xtask(&["torture migrate"])),
+    Part("torture-standby", Here, Xtask(&["torture standby"])),
+    Part("torture-dr-source", Here, Xtask(&[
         "torture dr --step dr.send", "torture dr --step dr.switchover", "torture dr --step dr.leaving",
     ])),
-    Part("torture-dr-target", WithKvm, Xtask(&[
+    Part("torture-dr-target", Here, Xtask(&[
         "torture dr --step dr.receive", "torture dr --step dr.arrival", "torture dr --step dr.promote",
     ])),
-    Part("demos", WithKvm, Xtask(&["demo", "demo --dr"])),
-    Part("emulated-vms-1", WithoutKvm, Xtask(&["lab --profile dev tests --share 1/4"])),
-    Part("emulated-vms-2", WithoutKvm, Xtask(&["lab --profile dev tests --share 2/4"])),
-    Part("emulated-vms-3", WithoutKvm, Xtask(&["lab --profile dev tests --share 3/4"])),
-    Part("emulated-vms-4", WithoutKvm, Xtask(&["lab --profile dev tests --share 4/4"])),
-    Part("upgrade-0.1", Any, Xtask(&["upgrade-test --from 0.1"])),
-    Part("upgrade-0.2", Any, Xtask(&["upgrade-test --from 0.2"])),
-    Part("lab-power", Any, Xtask(&["lab run power-loss leader-and-node two-nodes two-nodes-lost host-reboot freeze-and-thaw"])),
-    Part("lab-restarts", Any, Xtask(&["lab run cold-start cluster-shutdown rolling-restart maintain"])),
-    Part("lab-controllers", Any, Xtask(&["lab run no-controllers lost-quorum"])),
-    Part("lab-processes", Any, Xtask(&[
+    Part("demos", Here, Xtask(&["demo", "demo --dr"])),
+    Part("lab-vms-1", LabWithoutKvm, Xtask(&["lab --profile dev tests --share 1/4"])),
+    Part("lab-vms-2", LabWithoutKvm, Xtask(&["lab --profile dev tests --share 2/4"])),
+    Part("lab-vms-3", LabWithoutKvm, Xtask(&["lab --profile dev tests --share 3/4"])),
+    Part("lab-vms-4", LabWithoutKvm, Xtask(&["lab --profile dev tests --share 4/4"])),
+    Part("lab-clusters", LabWithoutKvm, Xtask(&["lab clusters --real-kvm"])),
+    Part("upgrade-0.1", Lab, Xtask(&["upgrade-test --from 0.1"])),
+    Part("upgrade-0.2", Here, Xtask(&["upgrade-test --from 0.2"])),
+    Part("upgrade-0.3", Here, Xtask(&["upgrade-test --from 0.3"])),
+    Part("lab-power", Lab, Xtask(&["lab run power-loss leader-and-node two-nodes two-nodes-lost host-reboot freeze-and-thaw"])),
+    Part("lab-restarts", Lab, Xtask(&["lab run cold-start cluster-shutdown rolling-restart maintain"])),
+    Part("lab-controllers", Lab, Xtask(&["lab run no-controllers lost-quorum"])),
+    Part("lab-processes", Lab, Xtask(&[
         "lab run demo agent-killed fencer-killed vmm-killed agent-and-fencer-stopped stuck-vmm stuck-vmm-under-lease clock-jump",
     ])),
-    Part("lab-network", Any, Xtask(&["lab run both-networks-cut management-cut one-way-cut flapping-cable handover lease-hiccup"])),
-    Part("lab-storage", Any, Xtask(&["lab run storage-cut storage-frozen storage-full storage-lost nfs-restart disk-move"])),
-    Part("lab-checkpoints", Any, Xtask(&["lab run thin-checkpoints", "lab run --storage ceph thin-checkpoints"])),
-    Part("lab-locks", Any, Xtask(&["lab run locks long-lease nfs-revoked shut-out"])),
-    Part("lab-luns", Any, Xtask(&["lab run lun lun-multipath lun-power-loss"])),
-    Part("lab-fencing", Any, Xtask(&["lab run fire-drill no-watchdog watchdog-hang watchdog-partition switch-lies switched-off"])),
-    Part("lab-migrations", Any, Xtask(&[
+    Part("lab-network", Lab, Xtask(&["lab run both-networks-cut management-cut one-way-cut flapping-cable handover lease-hiccup"])),
+    Part("lab-storage", Lab, Xtask(&["lab run storage-cut storage-frozen storage-full storage-lost nfs-restart disk-move"])),
+    Part("lab-checkpoints", Lab, Xtask(&["lab run thin-checkpoints", "lab run --storage ceph thin-checkpoints"])),
+    Part("lab-locks", Lab, Xtask(&["lab run locks long-lease nfs-revoked shut-out"])),
+    Part("lab-luns", Lab, Xtask(&["lab run lun lun-multipath lun-power-loss"])),
+    Part("lab-fencing", Lab, Xtask(&["lab run fire-drill no-watchdog watchdog-hang watchdog-partition switch-lies switched-off"])),
+    Part("lab-migrations", Lab, Xtask(&[
         "lab run migrate migrate-and-destination-loss migrate-and-power-loss migrate-and-faults migrate-direct huge-pages",
     ])),
-    Part("lab-migration-cuts", Any, Xtask(&["lab run migrate-and-cuts migrate-and-outages"])),
-    Part("lab-migration-stops", Any, Xtask(&["lab run migrate-and-stops migrate-and-takeovers"])),
-    Part("lab-ceph", Any, Xtask(&["lab run --storage ceph power-loss freeze-and-thaw both-networks-cut storage-frozen handover"])),
-    Part("lab-ceph-migrations", Any, Xtask(&["lab run --storage ceph migrate-and-takeovers migrate-and-outages"])),
-    Part("lab-ceph-daemons", Any, Xtask(&["lab run --storage ceph ceph-daemons disk-move"])),
-    Part("lab-own-disks", Any, Xtask(&["lab run --storage own --nodes 1 own-disks"])),
-    Part("lab-13-own-disks", Any, Xtask(&["lab --hosts debian-13 run --storage own --nodes 1 own-disks"])),
-    Part("lab-debian", Any, Xtask(&["lab run debian"])),
-    Part("lab-standby", Any, Xtask(&["lab run standby", "lab run --storage ceph standby"])),
-    Part("lab-standby-debian", Any, Xtask(&["lab run standby-debian"])),
-    Part("lab-uefi", Any, Xtask(&["lab run uefi"])),
-    Part("lab-first-vm", Any, Xtask(&["lab run first-vm"])),
-    Part("lab-acceptance", Any, Xtask(&["lab run acceptance linux-grows"])),
-    Part("lab-13", Any, Xtask(&["lab --hosts debian-13 run power-loss", "lab --hosts mixed run acceptance"])),
-    Part("lab-13-uefi", Any, Xtask(&["lab --hosts debian-13 run uefi"])),
-    Part("lab-13-first-vm", Any, Xtask(&["lab --hosts debian-13 run first-vm"])),
-    Part("packages", Any, Xtask(&["package --debug --apt"])),
-    Part("lab-backup", Any, Xtask(&["lab run backup"])),
-    Part("lab-dr", Any, Xtask(&["lab run dr"])),
-    Part("linux-boot", Any, Xtask(&["linux-guest boot-1 boot-4 boot-pvh reboot power-button hvc0 no-bridge"])),
-    Part("linux-restore", Any, Xtask(&["linux-guest restore-1 restore-4 day watchdog"])),
-    Part("linux-devices", Any, Xtask(&["linux-guest disk net hotplug agent vsock"])),
-    Part("linux-firmware", Any, Xtask(&["linux-guest ipxe disk-image"])),
-    Part("pc-chipset", Any, Xtask(&["linux-guest chipset chipset-firmware tpm hyperv"])),
-    Part("pc-boot", Any, Xtask(&["linux-guest uefi netboot cd-bios cd-uefi"])),
-    Part("pc-revision", Any, Xtask(&["linux-guest secure-boot revision"])),
-    Part("pc-devices", Any, Xtask(&["linux-guest display input e1000 legacy"])),
-    Part("pc-installer", Any, Xtask(&["linux-guest installer"])),
+    Part("lab-migration-cuts", Lab, Xtask(&["lab run migrate-and-cuts migrate-and-outages"])),
+    Part("lab-migration-stops", Lab, Xtask(&["lab run migrate-and-stops migrate-and-takeovers"])),
+    Part("lab-ceph", Lab, Xtask(&["lab run --storage ceph power-loss freeze-and-thaw both-networks-cut storage-frozen handover"])),
+    Part("lab-ceph-migrations", Lab, Xtask(&["lab run --storage ceph migrate-and-takeovers migrate-and-outages"])),
+    Part("lab-ceph-daemons", Lab, Xtask(&["lab run --storage ceph ceph-daemons disk-move"])),
+    Part("lab-own-disks", Lab, Xtask(&["lab run --storage own --nodes 1 own-disks"])),
+    Part("lab-13-own-disks", Lab, Xtask(&["lab --hosts debian-13 run --storage own --nodes 1 own-disks"])),
+    Part("lab-debian", Lab, Xtask(&["lab run debian"])),
+    Part("lab-standby", Lab, Xtask(&["lab run standby", "lab run --storage ceph standby"])),
+    Part("lab-standby-debian", Lab, Xtask(&["lab run standby-debian"])),
+    Part("lab-uefi", Lab, Xtask(&["lab run uefi"])),
+    Part("lab-first-vm", Lab, Xtask(&["lab run first-vm"])),
+    Part("lab-acceptance", Lab, Xtask(&["lab run acceptance linux-grows"])),
+    Part("lab-13", Lab, Xtask(&["lab --hosts debian-13 run power-loss", "lab --hosts mixed run acceptance"])),
+    Part("lab-13-uefi", Lab, Xtask(&["lab --hosts debian-13 run uefi"])),
+    Part("lab-13-first-vm", Lab, Xtask(&["lab --hosts debian-13 run first-vm"])),
+    Part("packages", NoVms, Xtask(&["package --debug --apt"])),
+    Part("lab-backup", Lab, Xtask(&["lab run backup"])),
+    Part("lab-dr", Lab, Xtask(&["lab run dr"])),
+    Part("linux-boot", Lab, Xtask(&["linux-guest boot-1 boot-4 boot-pvh reboot power-button hvc0 no-bridge"])),
+    Part("linux-restore", Lab, Xtask(&["linux-guest restore-1 restore-4 day watchdog"])),
+    Part("linux-devices", Lab, Xtask(&["linux-guest disk net hotplug agent vsock"])),
+    Part("linux-firmware", Lab, Xtask(&["linux-guest ipxe disk-image"])),
+    Part("pc-chipset", Lab, Xtask(&["linux-guest chipset chipset-firmware tpm hyperv"])),
+    Part("pc-boot", Lab, Xtask(&["linux-guest uefi netboot cd-bios cd-uefi"])),
+    Part("pc-revision", Lab, Xtask(&["linux-guest secure-boot revision"])),
+    Part("pc-devices", Lab, Xtask(&["linux-guest display input e1000 legacy"])),
+    Part("pc-installer", Lab, Xtask(&["linux-guest installer"])),
 ];
 
 pub fn names() -> impl Iterator<Item = &'static str> {
@@ -112,32 +119,37 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 
 pub fn list() {
     for Part(name, machine, work) in PARTS {
-        let condition = match machine {
-            Any => "",
-            WithKvm => " (needs /dev/kvm)",
-            WithoutKvm => " (only without /dev/kvm)",
-        };
+        let condition = if *machine == LabWithoutKvm { " (only without /dev/kvm)" } else { "" };
         println!("{name:<20} {work}{condition}");
     }
 }
 
-/// Runs the parts with these names, or all if there are none.
-pub fn run(chosen: &[String]) -> Result<()> {
-    let has_kvm = setup::check_kvm().is_ok();
-    let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|it| it == name);
+/// Runs the parts with these names, or all if there are none. With `since`, it leaves out those that have passed at or
+/// after that revision.
+pub fn run(chosen: &[String], since: Option<&str>) -> Result<()> {
+    let record = Record::of(&command::root());
+    // Find a damaged record now, and not after the first part.
+    record.read()?;
+    let passed = match since {
+        Some(revision) => record.passes_since(revision)?,
+        None => BTreeMap::new(),
+    };
+    let is_all_on_kvm =
+        kvm::is_real() && !passed.values().any(|pass| pass.platform == Platform::Emulation);
     let mut outcomes = Vec::new();
-    for Part(name, machine, work) in PARTS.iter().filter(|Part(name, ..)| is_chosen(name)) {
-        let outcome = match (machine, has_kvm) {
-            (WithKvm, false) => Outcome::Skipped("it needs /dev/kvm"),
-            (WithoutKvm, true) if chosen.is_empty() => {
-                Outcome::Skipped("its tests run natively on /dev/kvm")
-            }
-            _ => {
-                eprintln!("\n=== part {name}");
-                let started = Instant::now();
-                let result = work.run();
-                Outcome::Ran(started.elapsed(), result)
-            }
+    for part @ Part(name, machine, _) in PARTS {
+        if !chosen.is_empty() && !chosen.iter().any(|it| it == name) {
+            continue;
+        }
+        let outcome = if passed.contains_key(*name) {
+            Outcome::Skipped("it has passed already")
+        } else if *machine == LabWithoutKvm && is_all_on_kvm && chosen.is_empty() {
+            Outcome::Skipped("its tests run natively on /dev/kvm")
+        } else {
+            eprintln!("\n=== part {name}");
+            let started = Instant::now();
+            let result = run_and_record(part, &record);
+            Outcome::Ran(started.elapsed(), result)
         };
         eprintln!("=== part {name}: {outcome}");
         outcomes.push((*name, outcome));
@@ -153,20 +165,42 @@ pub fn run(chosen: &[String]) -> Result<()> {
     Ok(())
 }
 
+fn run_and_record(part: &Part, record: &Record) -> Result<()> {
+    let Part(name, machine, work) = part;
+    let platform = match machine {
+        Here if kvm::is_real() => Platform::Kvm,
+        Here => Platform::Emulation,
+        Lab | LabWithoutKvm => Platform::Lab,
+        NoVms => Platform::Nothing,
+    };
+    let before = record.clean_commit();
+    work.run(platform)?;
+    if before == record.clean_commit()
+        && let Some(commit) = before
+    {
+        return record.add(name, Pass { commit, platform });
+    }
+    eprintln!(
+        "not recorded in {}: the checkout has uncommitted changes, or changed meanwhile",
+        record::FILE
+    );
+    Ok(())
+}
+
 impl Work {
-    fn run(&self) -> Result<()> {
+    fn run(&self, platform: Platform) -> Result<()> {
         match self {
-            Tests(scope) => {
-                // Running the suite in parts needs cargo-nextest, because `cargo test` has no filter expressions by
-                // which to divide the tests.
-                setup::ensure_cargo_tool(setup::NEXTEST)?;
-                super::only(*scope)
-            }
+            Tests(scope) => super::only(*scope),
             Simulator { seeds } => sim::seeds_and_scenarios(*seeds),
             Xtask(lines) => {
                 let mut result = Ok(());
                 for line in *lines {
-                    let next = command::run(command::cargo(&["xtask"]).args(line.split(' ')));
+                    let words: Vec<&str> = ["xtask"].into_iter().chain(line.split(' ')).collect();
+                    let next = if platform == Platform::Lab {
+                        retry::run(|| command::cargo(&words)).context(*line)
+                    } else {
+                        command::run(&mut command::cargo(&words))
+                    };
                     result = result.and(next);
                 }
                 result
@@ -261,6 +295,13 @@ mod tests {
     }
 
     #[test]
+    fn the_record_names_only_parts() {
+        for part in Record::of(&root()).read().unwrap().keys() {
+            assert!(names().any(|name| name == part), "{part}");
+        }
+    }
+
+    #[test]
     fn every_scenario_job_and_step_is_in_a_part() {
         let files = fs::read_dir(root().join("tests/lab/scenarios")).unwrap();
         let files: Vec<_> =
@@ -282,11 +323,11 @@ mod tests {
         let outcomes = [
             ("soak", Outcome::Ran(minutes(26), Ok(()))),
             ("demos", Outcome::Ran(minutes(2), Err(anyhow!("exit 1")))),
-            ("servers", Outcome::Skipped("it needs /dev/kvm")),
+            ("servers", Outcome::Skipped("it has passed already")),
         ];
         let expected = "soak                 passed in 26.0 min (over 25 min)\n\
                         demos                FAILED in 2.0 min: exit 1\n\
-                        servers              SKIPPED: it needs /dev/kvm\n\
+                        servers              SKIPPED: it has passed already\n\
                         parts: 1 passed, 1 failed, 1 skipped";
         assert_eq!(summary(&outcomes), expected);
     }

@@ -1,18 +1,19 @@
-//! Selects the workspace's tests, and runs them with cargo-nextest or `cargo test`.
+//! Selects the workspace's tests, and runs them with cargo-nextest.
 
 use std::num::NonZero;
+use std::process::Command;
 use std::{fs, thread};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
 
-use crate::command::{cargo, is_installed, root, run};
-use crate::setup::NEXTEST;
-use crate::{prerequisites, sim};
+use crate::command::{cargo_tool, output, root};
+use crate::{kvm, prerequisites, setup, sim};
 
 /// A cargo-nextest filter for the tests that only `--full` runs. Each takes up to a minute in CI, and the CPU-bound
 /// ones starve the cluster tests beside them.
 const SLOW_TESTS: &str = "\
-    (package(bellwether-model) & binary(standard) & test(/^invariants_hold_for_(direct_migration|handover|leases|migration)$/)) \
+    (package(bellwether-model) & test(/^standard::invariants_hold_for_(direct_migration|handover|leases|migration)$/)) \
     | test(random_clusters_are_filled_to_within_five_percent_of_the_bound) \
     | test(results_do_not_depend_on_the_thread_count) \
     | test(pre_copy::migration_is_safe_if_any_process_is_killed_during_pre_copy) \
@@ -76,7 +77,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    fn filter(self) -> String {
+    pub fn filter(self) -> String {
         let (slow, clusters) = (format!("({SLOW_TESTS})"), format!("({CLUSTER_TESTS})"));
         let chosen = match self {
             Self::Standard => format!("not {slow}"),
@@ -110,51 +111,55 @@ impl Scope {
     }
 }
 
-/// Runs the tests of this scope, including the ignored ones whose prerequisites this machine meets.
-pub fn run_tests(scope: Scope, has_kvm: bool) -> Result<()> {
-    let run_with = if is_installed(NEXTEST) {
-        run_nextest
-    } else {
-        eprintln!("{NEXTEST} is not installed (`cargo xtask setup --tools`): using `cargo test`");
-        run_cargo_test
-    };
-    if scope == Scope::Servers {
-        return run_with(scope, has_kvm, &[WITH_SERVERS]);
+/// Runs the tests that match a cargo-nextest filter, including the ignored ones whose prerequisites this machine meets.
+/// `targets` are cargo's options that choose what is built.
+pub fn run_tests(targets: &[&str], filter: &str) -> Result<()> {
+    let mut filter = format!("({filter})");
+    for name in prerequisites::not_runnable(ignored_tests(targets, &filter)?)? {
+        filter += &format!(" - test(={name})");
     }
-    let runnable = prerequisites::runnable()?;
-    let mut ignored = Ok(());
-    if !runnable.is_empty() {
-        let names = runnable.iter().map(String::as_str);
-        ignored =
-            run_with(scope, has_kvm, &["--ignored"].into_iter().chain(names).collect::<Vec<_>>());
-    }
-    // Run this last, so that the output ends with the main run's summary.
-    run_with(scope, has_kvm, &["--skip", WITH_SERVERS]).and(ignored)
-}
-
-/// Runs the tests with cargo-nextest. `selection` has the test harness arguments that choose tests.
-fn run_nextest(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
-    let profile = if has_kvm { "default" } else { "without-kvm" };
-    let report = sim::target()?.join("nextest").join(profile).join("junit.xml");
     // Many tests mostly wait, so use more threads than CPUs.
     let threads = thread::available_parallelism().map_or(2, NonZero::get) + 2;
-    let mut nextest = cargo(&["nextest", "run", "--workspace", "--bins", "--lib", "--tests"]);
-    nextest.args(["--test-threads", &threads.to_string(), "--profile", profile]);
-    nextest.arg("--config-file").arg(root().join("xtask/nextest.toml"));
-    nextest.args(["--filterset", &scope.filter()]);
-    if selection.contains(&"--ignored") {
-        // Do not fail if the selected part of the suite has no ignored tests.
-        nextest.arg("--no-tests=pass");
-    }
-    nextest.arg("--").args(selection);
-    run(&mut nextest)?;
+    let mut tests = nextest("run", targets, &filter)?;
+    tests.args(["--run-ignored=all", "--test-threads", &threads.to_string()]);
+    kvm::provide(&mut tests)?;
+    // `run` would print the filter, which fills a screen.
+    ensure!(
+        tests.status().context("start cargo-nextest")?.success(),
+        "the tests failed; see above"
+    );
+    let report = sim::target()?.join("nextest/default/junit.xml");
     let report = fs::read_to_string(&report)
         .with_context(|| format!("read the tests' report {}", report.display()))?;
     forgive_no_broken_promise(&report)
 }
 
+fn nextest(verb: &str, targets: &[&str], filter: &str) -> Result<Command> {
+    let mut nextest = cargo_tool(&setup::ensure_cargo_tool(setup::NEXTEST)?, &["nextest", verb]);
+    nextest.arg("--config-file").arg(root().join("xtask/nextest.toml"));
+    nextest.args(targets).args(["--filterset", filter]);
+    Ok(nextest)
+}
+
+fn ignored_tests(targets: &[&str], filter: &str) -> Result<Vec<String>> {
+    let mut list = nextest("list", targets, filter)?;
+    let text = output(list.args(["--run-ignored=only", "--message-format=json"]))?;
+    let listed: Value = serde_json::from_str(&text).context("read the list of tests")?;
+    let mut names = Vec::new();
+    for suite in
+        listed["rust-suites"].as_object().context("the list of tests has no suites")?.values()
+    {
+        for (name, test) in suite["testcases"].as_object().into_iter().flatten() {
+            if test["filter-match"]["status"] == "matches" {
+                names.push(name.clone());
+            }
+        }
+    }
+    Ok(names)
+}
+
 /// The prefix with which the VM and cluster harnesses report a safety violation: a VM ran twice, or a guest lost data.
-const BROKEN_PROMISE: &str = "broken promise: ";
+pub const BROKEN_PROMISE: &str = "broken promise: ";
 
 /// Fails if the report shows a safety violation, even in a test that passed on retry. Any other failure before a retry
 /// is tolerated, because the test may only have missed a deadline.
@@ -166,33 +171,6 @@ fn forgive_no_broken_promise(report: &str) -> Result<()> {
             line.trim()
         ),
     }
-}
-
-/// Runs the tests with `cargo test`, which lacks nextest's filter expressions, so the slow tests run too. The cluster
-/// tests run one by one, because concurrent clusters only slow each other down.
-fn run_cargo_test(scope: Scope, has_kvm: bool, selection: &[&str]) -> Result<()> {
-    let all = ["--bins", "--lib", "--tests"];
-    let clusters = "bellwether-cluster-tests";
-    if has_kvm {
-        cargo_test(&["--workspace", "--exclude", clusters], &all, selection)?;
-        if scope == Scope::Crates {
-            return Ok(());
-        }
-        return cargo_test(&["-p", clusters], &all, &[&["--test-threads=1"], selection].concat());
-    }
-    let [vmm, agent] = ["bellwether-vmm", "bellwether-agent"];
-    let others = ["--workspace", "--exclude", clusters, "--exclude", vmm, "--exclude", agent];
-    cargo_test(&others, &all, &[&["--skip", "on_kvm::"], selection].concat())?;
-    cargo_test(
-        &["-p", vmm, "-p", agent],
-        &["--bins", "--lib"],
-        &[&["--skip", "on_kvm::"], selection].concat(),
-    )
-}
-
-fn cargo_test(packages: &[&str], targets: &[&str], harness: &[&str]) -> Result<()> {
-    let words = [&["test", "--no-fail-fast"], packages, targets, &["--"], harness].concat();
-    run(&mut cargo(&words))
 }
 
 #[cfg(test)]
