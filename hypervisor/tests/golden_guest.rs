@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::common::{Config, Vmm, assert_refused, disk, host_cpu};
-use bellwether_proto::v1::{LoadRequest, Nic, SaveRequest, StateFile};
+use bellwether_proto::v1::{Hardware, LoadRequest, Nic, SaveRequest, StateFile};
 use bellwether_statefile::Inspection;
 use bellwether_test_support::own_network::{in_a_network_of_its_own, run};
 use bellwether_types::CpuModel;
@@ -41,6 +41,21 @@ fn config(directory: &Path) -> Config {
                     watchdog_ms=600000"
         .into();
     spec.nics.push(Nic { bridge: "br0".into(), ..Default::default() });
+    config
+}
+
+/// The configuration of a saved VM of machine revision 2, which gained a vCPU and memory while it ran.
+fn revised_config(directory: &Path, machine: &str) -> Config {
+    let mut config = config(directory).with_disk(&disk(directory, "large.raw", DISK_BYTES));
+    let spec = config.spec();
+    spec.hardware = Some(Hardware { machine: machine.into(), ..Default::default() });
+    spec.machine_revision = 2;
+    spec.disks[1].sector_bytes = 4096;
+    spec.vcpus = 3;
+    spec.max_vcpus = 4;
+    spec.memory_mib = 144;
+    spec.added_memory_mib = 128;
+    spec.max_memory_mib = 272;
     config
 }
 
@@ -84,7 +99,7 @@ fn is_too_old_a_host(refused: &Status) -> bool {
 
 /// Asserts that the guest resumes where it was saved: its tick and record counts continue, and its devices work. On
 /// another vendor's CPU the load must be refused.
-async fn goes_on(packed: &Path, is_ours: bool) {
+async fn goes_on(packed: &Path, is_ours: bool, config: impl Fn(&Path) -> Config) {
     let directory = tempdir().unwrap();
     let (vm_id, file) = unpack(packed, directory.path());
     let mut config = config(directory.path());
@@ -122,7 +137,19 @@ fn guests_saved_by_earlier_builds_resume() {
         assert!(files.iter().any(is_ours), "no golden file for CPU vendor {}", vendor());
         for packed in files {
             eprintln!("{}", packed.display());
-            block_on(goes_on(&packed, is_ours(&packed)));
+            block_on(goes_on(&packed, is_ours(&packed), config));
+        }
+    });
+}
+
+#[test]
+fn guests_of_revision_2_saved_by_release_0_3_resume() {
+    in_a_network_of_its_own("guests_of_revision_2_saved_by_release_0_3_resume", || {
+        let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/6b261094");
+        for machine in ["virt-1", "pc-1"] {
+            let packed = release.join(format!("{machine}.2.state.zst"));
+            let is_ours = vendor() == "AuthenticAMD";
+            block_on(goes_on(&packed, is_ours, |directory| revised_config(directory, machine)));
         }
     });
 }

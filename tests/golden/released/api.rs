@@ -89,18 +89,23 @@ fn grpc_api_is_backward_compatible() {
     let second = released("8eba4d6d/descriptors.bin.xz");
     assert!(second.contains(r#"rpc bellwether.v1.Admin.StartVm: permission = String("vm.power")"#));
     assert_kept(&second, &ours);
+    assert_kept(&released("6b261094/descriptors.bin.xz"), &ours);
 }
 
 #[test]
 fn replicated_messages_are_backward_compatible() {
     let ours = descriptor_facts(include_bytes!(concat!(env!("OUT_DIR"), "/replicated.bin")));
     assert_kept(&released("8eba4d6d/replicated.bin.xz"), &ours);
+    assert_kept(&released("6b261094/replicated.bin.xz"), &ours);
 }
 
 #[test]
 fn rest_api_is_backward_compatible() {
-    let released = serde_json::from_slice(&decompress("8eba4d6d/openapi.json.xz")).unwrap();
-    assert_kept(&json_facts(&released), &json_facts(&bellwether_schema::openapi()));
+    let ours = json_facts(&bellwether_schema::openapi());
+    for file in ["8eba4d6d/openapi.json.xz", "6b261094/openapi.json.xz"] {
+        let released = serde_json::from_slice(&decompress(file)).unwrap();
+        assert_kept(&json_facts(&released), &ours);
+    }
 }
 
 #[test]

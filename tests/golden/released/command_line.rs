@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::{Facts, assert_kept, decompress, stdout_of};
+use crate::{Facts, assert_kept, decompress, program, stdout_of};
 
 /// The lines of a help text that describe a subcommand, an argument or an option, each joined with its continuations.
 fn entries(help: &str) -> Vec<String> {
@@ -74,13 +74,10 @@ fn required(help: &str) -> usize {
     count
 }
 
-/// Builds the command that asks a program of this build for its help. The programs are in the parent of `deps`, the
-/// directory of this test's executable.
+/// Builds the command that asks a program of this build for its help.
 fn help_command(command: &str) -> Command {
     let mut words = command.split(' ');
-    let own = std::env::current_exe().unwrap();
-    let program = own.parent().unwrap().with_file_name(words.next().unwrap());
-    let mut program = Command::new(program);
+    let mut program = Command::new(program(words.next().unwrap()));
     program.args(words).arg("-h").env_clear();
     program
 }
@@ -107,7 +104,12 @@ fn hidden_options(command: &str, released_help: &str, our_help: &str) -> String 
 
 #[test]
 fn every_released_command_keeps_its_arguments() {
-    let text = format!("\n{}", String::from_utf8(decompress("8eba4d6d/help.txt.xz")).unwrap());
+    assert_arguments_kept("8eba4d6d/help.txt.xz");
+    assert_arguments_kept("6b261094/help.txt.xz");
+}
+
+fn assert_arguments_kept(help_file: &str) {
+    let text = format!("\n{}", String::from_utf8(decompress(help_file)).unwrap());
     let (mut released, mut ours) = (Facts::new(), Facts::new());
     for (command, help) in text.split("\n$ ").filter_map(|section| section.split_once('\n')) {
         let our_help = String::from_utf8(stdout_of(&mut help_command(command))).unwrap();

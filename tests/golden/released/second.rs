@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bellwether_backup::{Location, Progress, Repository};
@@ -15,12 +14,11 @@ use bellwether_tracking::restoring::{BLOCK_BYTES, Map};
 use bellwether_types::VmId;
 use bellwether_types::audit::Entry;
 use prost::Message;
-use prost::encoding::{decode_varint, encode_varint};
 use serde_json::Value;
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::unpack;
+use crate::{assert_same_state, unpack, with_file_version};
 
 const SITES: [&str; 2] = ["east", "west"];
 
@@ -70,12 +68,6 @@ fn id_of(state: &State, name: &str) -> VmId {
     state.find_vm(name).unwrap().id
 }
 
-/// The lines of a state without the texts of its events, whose wording may change.
-fn without_event_texts(mut state: State) -> Vec<String> {
-    state.events.iter_mut().for_each(|event| event.text.clear());
-    format!("{state:#?}").lines().map(String::from).collect()
-}
-
 /// Replaying each site's log must give the same state as in the earlier release. That release saved its state as a
 /// snapshot, `recovered.redb`, when `bellwether-controller recover` was run.
 #[test]
@@ -88,9 +80,7 @@ fn replaying_each_raft_log_gives_the_state_that_the_release_saved() {
         let reached = OfflineDatabase::open(sites.0.path(), 1).unwrap().state;
         let sole = state.controllers[&1].clone();
         state.begin_recovery(reached.recovery.began_at, sole, reached.recovery.term);
-        let (ours, theirs) = (without_event_texts(state), without_event_texts(reached));
-        assert_eq!(ours.iter().zip(&theirs).enumerate().find(|(_, (a, b))| a != b), None, "{site}");
-        assert_eq!(ours.len(), theirs.len());
+        assert_same_state(state, reached, site);
     }
 }
 
@@ -179,15 +169,8 @@ fn every_backup_is_listed_verified_and_read() {
 fn marks_for_copy(marks: &[u8], disk_name: &str, copy: &fs::Metadata) -> Vec<u8> {
     let (magic, body) = (&marks[..8], &marks[16..marks.len() - 8]);
     let name_at = body.windows(disk_name.len()).position(|it| it == disk_name.as_bytes()).unwrap();
-    // The disk's name is followed by one byte that says `Some`, and then by the file's inode, size and modification
-    // time as varints. The seconds are a signed number, so zigzag encoding doubles their value.
-    let (head, mut rest) = body.split_at(name_at + disk_name.len() + 1);
-    let mut body = head.to_vec();
-    for number in [copy.ino(), copy.len(), 2 * copy.mtime() as u64, copy.mtime_nsec() as u64] {
-        decode_varint(&mut rest).unwrap();
-        encode_varint(number, &mut body);
-    }
-    body.extend_from_slice(rest);
+    // The disk's name is followed by one byte that says `Some`, and then by the file's version.
+    let body = with_file_version(body, name_at + disk_name.len() + 1, copy);
     let (length, checksum) = (body.len() as u64, xxh3_64(&body));
     [magic, &length.to_le_bytes(), &body, &checksum.to_le_bytes()].concat()
 }

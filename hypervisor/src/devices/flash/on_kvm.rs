@@ -223,6 +223,19 @@ fn nvram_disk_of_release_0_2_is_read_completely() {
     assert!(store.len() == 0x84000 && disk[4096..].starts_with(&store));
 }
 
+/// The release was given a pattern in place of OVMF's code, so that the file is small.
+#[test]
+fn the_firmware_that_release_0_3_kept_is_read_completely() {
+    let file = golden_disk("../tests/golden/6b261094/nvram.zst");
+    let wanted = kept::Wanted { secure_boot: false, is_kept: true };
+    let found = kept::choose(&Rig::running(&file).nvram, wanted, Some(&template())).unwrap();
+    let mut code = Vec::from_iter((0..2400 << 10).map(|at: u32| (at % 251) as u8));
+    code.resize(layout::CODE_BYTES as usize - 16, 0xff);
+    code[40..44].copy_from_slice(b"_FVH");
+    code.extend([0xf4; 16]);
+    assert!(found.code == code);
+}
+
 /// The golden file is an NVRAM disk that OVMF 2022.11 wrote during a first boot.
 #[test]
 fn the_golden_disk_has_only_the_boot_entry_that_ovmf_made() {
