@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 
 use crate::command::{Profile, cargo, root, run};
-use crate::{cluster, lab, sim};
+use crate::{cluster, lab, sim, suite};
 
 /// Upgrade a cluster from each earlier release, one process at a time.
 ///
@@ -19,8 +19,8 @@ use crate::{cluster, lab, sim};
 /// The upgrade from 0.1 runs tests/lab/upgrade.scenario on the lab's emulated hosts. That needs no /dev/kvm, and takes
 /// about 15 minutes on two cores after the builds.
 ///
-/// The upgrade from 0.2 runs tests/cluster/tests/upgrade.rs on this machine, in about two minutes. That also checks
-/// backups, and upgrades one of two paired sites before the other. Without /dev/kvm, it runs on an emulated host.
+/// The upgrades from 0.2 and 0.3 run tests/cluster/tests/upgrade.rs on this machine, in about two minutes each. That
+/// also checks backups, and upgrades one of two paired sites before the other. Without /dev/kvm, KVM is emulated.
 #[derive(clap::Args)]
 pub struct Args {
     /// The release to begin with [default: each in turn]
@@ -40,6 +40,8 @@ pub enum Release {
     First,
     #[value(name = "0.2")]
     Second,
+    #[value(name = "0.3")]
+    Third,
 }
 
 impl Release {
@@ -47,12 +49,13 @@ impl Release {
         match self {
             Self::First => "9f4eb5a",
             Self::Second => "8eba4d6d",
+            Self::Third => "6b261094",
         }
     }
 }
 
 /// The variable that tells the upgrade tests where the released programs are.
-pub const RELEASED_DIR: &str = "BELLWETHER_RELEASED_DIR";
+const RELEASED_DIR: &str = "BELLWETHER_RELEASED_DIR";
 
 /// The programs of a release.
 const PROGRAMS: [&str; 6] = [
@@ -86,8 +89,8 @@ fn upgrade(release: Release, programs: &Path) -> Result<()> {
         Release::First => {
             in_lab(&["run", &root().join("tests/lab/upgrade.scenario").to_string_lossy()], programs)
         }
-        Release::Second if crate::kvm::is_real() => on_this_machine(programs),
-        Release::Second => in_lab(&["clusters", "upgrade"], programs),
+        Release::Second => on_this_machine(programs, &["--skip", "since_0_3"]),
+        Release::Third => on_this_machine(programs, &[]),
     }
 }
 
@@ -98,11 +101,11 @@ fn in_lab(words: &[&str], programs: &Path) -> Result<()> {
     }
 }
 
-fn on_this_machine(programs: &Path) -> Result<()> {
+fn on_this_machine(programs: &Path, filters: &[&str]) -> Result<()> {
     cluster::build_guest()?;
-    run(&mut cargo(&["build", "--workspace", "--bins"]))?;
+    run(&mut suite::build_command())?;
     let mut test = cargo(&["test", "--workspace", "--test", "cluster", "--", "upgrade::"]);
-    run(test.args(["--ignored", "--test-threads=1"]).env(RELEASED_DIR, programs))
+    run(test.args(["--ignored", "--test-threads=1"]).args(filters).env(RELEASED_DIR, programs))
 }
 
 /// A directory with the released programs. They are built once.

@@ -1,26 +1,35 @@
-//! Tests upgrades from release 0.2, for `cargo xtask upgrade-test`. The test keeps using that release's `bell` for the
-//! cluster.
+//! Tests upgrades from release 0.2 or 0.3, for `cargo xtask upgrade-test`. The tests keep using that release's `bell`
+//! for the cluster. Those with `since_0_3` in their names need features that 0.2 lacks.
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::backup::{SOON, Site, Subject};
+use anyhow::{Context, Result, bail, ensure};
+use bellwether_cluster_tests::backup::{JOURNAL_BYTES, SOON, Site, Subject, same_bytes};
 use bellwether_cluster_tests::bell::Bell;
 use bellwether_cluster_tests::binaries::Binaries;
 use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
+use bellwether_cluster_tests::torture::standby::protect;
 use bellwether_cluster_tests::wan::Shape;
 use bellwether_cluster_tests::{Options, sites, wait_for};
-use bellwether_core::version::LATEST;
+use bellwether_core::version::{BY_ID, FAULT_TOLERANCE, LATEST};
 use serde_json::{Value, json};
 
-const RELEASED_VERSION: u32 = 2;
 const PLAN: &str = "name = \"shop\"\n[[tier]]\nname = \"front\"\nvms = [\"web\"]\n";
 
 fn released(nodes: usize) -> Result<Options> {
     let directory = std::env::var_os("BELLWETHER_RELEASED_DIR");
-    let directory =
-        directory.context("run this test with `cargo xtask upgrade-test --from 0.2`")?;
+    let directory = directory.context("run this test with `cargo xtask upgrade-test`")?;
     Ok(Options { release: Some(PathBuf::from(directory)), ..Options::patient(nodes) })
+}
+
+/// The highest cluster version of the release with which the site was started.
+async fn released_version(site: &Site) -> Result<u32> {
+    let printed = site.cluster.bell().text(&["--version"]).await?;
+    match printed.split_whitespace().nth(1) {
+        Some("0.2.0") => Ok(2),
+        Some("0.3.0") => Ok(3),
+        _ => bail!("these tests cannot upgrade from {printed}"),
+    }
 }
 
 fn our_bell(site: &Site) -> Result<Bell> {
@@ -51,7 +60,7 @@ async fn depose(site: &mut Site, node: usize) -> Result<()> {
     })
     .await?;
     site.cluster.node(node).start_controller()?;
-    settles_at(site, RELEASED_VERSION).await
+    settles_at(site, released_version(site).await?).await
 }
 
 async fn install_agent(site: &mut Site, node: usize) -> Result<()> {
@@ -113,6 +122,7 @@ async fn everyday_work(site: &Site, web: &Subject, to_node: usize) -> Result<()>
 async fn a_cluster_is_upgraded_with_one_rollback_and_no_reboot() -> Result<()> {
     let mut site = Site::start(released(3)?).await?;
     let (old, new) = (site.cluster.binaries().clone(), Binaries::find(true)?);
+    let old_version = released_version(&site).await?;
     let idle = Subject::run(&site, "idle").await?;
     site.bell("vm checkpoint create idle --name before").await?;
     site.bell("vm save idle").await?;
@@ -127,22 +137,30 @@ async fn a_cluster_is_upgraded_with_one_rollback_and_no_reboot() -> Result<()> {
     // An upgraded leader must use only commands that the follower with the old release understands.
     for node in [1, 2] {
         site.cluster.node(node).install_controller(&new)?;
-        settles_at(&site, RELEASED_VERSION).await?;
+        settles_at(&site, old_version).await?;
     }
     depose(&mut site, 3).await?;
     everyday_work(&site, &web, 2).await?;
     site.bell("disk create data --size 1M").await?;
-    let refused = our_bell(&site)?.run(&["disk", "rename", "data", "logs"]).await?;
-    ensure!(refused.code != 0 && refused.err.contains("upgrade controller node3"), "{refused:?}");
+    if old_version < BY_ID {
+        let refused = our_bell(&site)?.run(&["disk", "rename", "data", "logs"]).await?;
+        ensure!(
+            refused.code != 0 && refused.err.contains("upgrade controller node3"),
+            "{refused:?}"
+        );
+    } else {
+        ours(&site, "disk rename data spare").await?;
+        site.bell("disk rename spare data").await?;
+    }
     is_protected(&site, &["failover", "backup"]).await?;
 
     // Roll back: the released controller must open the database that the new one has written, and lead again.
     site.cluster.node(1).install_controller(&old)?;
-    settles_at(&site, RELEASED_VERSION).await?;
+    settles_at(&site, old_version).await?;
     depose(&mut site, 2).await?;
     everyday_work(&site, &web, 1).await?;
 
-    for (node, version) in [(3, RELEASED_VERSION), (1, LATEST)] {
+    for (node, version) in [(3, old_version), (1, LATEST)] {
         site.cluster.node(node).install_controller(&new)?;
         settles_at(&site, version).await?;
     }
@@ -156,7 +174,11 @@ async fn a_cluster_is_upgraded_with_one_rollback_and_no_reboot() -> Result<()> {
     for node in [3, 1] {
         install_agent(&mut site, node).await?;
     }
-    our_bell(&site)?.refused(&["vm", "protect", "web"], 1, &["migrate or restart the VM"]).await?;
+    if old_version < FAULT_TOLERANCE {
+        our_bell(&site)?
+            .refused(&["vm", "protect", "web"], 1, &["migrate or restart the VM"])
+            .await?;
+    }
     everyday_work(&site, &web, 1).await?;
     ensure!(ours(&site, "vm protect web").await?["standby"]["state"] == "ready");
     ours(&site, "vm unprotect web").await?;
@@ -186,6 +208,48 @@ async fn what_the_release_stored_works(site: &Site, idle: Subject) -> Result<()>
         disk list, storage list, storage show default, backup repo list, backup policy list, backup status, \
         backup list, task list --all, event list, role list, certificate list, audit list";
     prints_as_the_release(site, lines).await
+}
+
+#[tokio::test]
+#[ignore = "runs in `cargo xtask upgrade-test`"]
+async fn since_0_3_encryption_thin_checkpoints_and_standbys_work_across_releases() -> Result<()> {
+    let mut site = Site::without_repository(released(3)?).await?;
+    site.new_recovery_key().await?;
+    let mut web = Subject::run(&site, "web").await?;
+    site.bell("vm disk move web --all --encrypt").await?;
+    web.disk = Subject::restored(&site, "web").await?.disk;
+    let before = web.read()?;
+    site.bell("vm checkpoint create web --name before --thin").await?;
+    web.change(&site, 5).await?;
+
+    let old_version = released_version(&site).await?;
+    for (node, version) in [(1, old_version), (2, old_version), (3, LATEST)] {
+        site.cluster.node(node).install_controller(&Binaries::find(true)?)?;
+        settles_at(&site, version).await?;
+    }
+    for node in 1..=3 {
+        install_agent(&mut site, node).await?;
+    }
+
+    // The primary is still the released VMM. Its standby is a new one, which takes over the disk and the thin copy.
+    let standby = protect(&site.cluster, "web").await?;
+    ensure!(site.cluster.kill_vmm(standby.home, web.watch.vm_id()) == 1);
+    wait_for("the takeover", SOON, async || {
+        Ok((site.cluster.home_of("web").await? == standby.to).then_some(()))
+    })
+    .await?;
+    site.bell("vm unprotect web").await?;
+    web.writes().await?;
+    web.change(&site, 5).await?;
+    ensure!(web.watch.record().boots() == 1, "the guest has rebooted");
+    web.noticed_nothing()?;
+    drop(web);
+
+    site.bell("vm checkpoint restore web before --stop --yes").await?;
+    let reverted = Subject::restored(&site, "web").await?.read()?;
+    same_bytes(&reverted[JOURNAL_BYTES..], &before[JOURNAL_BYTES..])?;
+    prints_as_the_release(&site, "disk keys, disk list, vm checkpoint list web").await?;
+    site.finish().await
 }
 
 async fn upgrade_site(site: &mut Site) -> Result<()> {
