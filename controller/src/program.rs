@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -12,11 +13,12 @@ use bellwether_member::{JoinOptions, MemberConfig, MemberError, MemberRole, Port
 use bellwether_types::hex;
 use bellwether_types::text::Escaped;
 use clap::{Args, Parser, Subcommand};
+use tokio::sync::oneshot;
 
 use crate::certificates::{self, cluster_ca};
 use crate::recovery::cli::{Recover, Restore};
 use crate::recovery::disk::DiskCommand;
-use crate::serve::{Removed, run};
+use crate::serve::{Removed, run, stop_signal};
 
 /// openraft logs an unreachable controller ten times a second. The default filter hides those lines, because our
 /// network layer logs the start and the end of each outage.
@@ -218,6 +220,25 @@ fn start(command: Verb) -> anyhow::Result<()> {
     outcome
 }
 
+/// Runs a controller inside a test's process until the sender of `stop` is dropped, and returns why it ended. As in the
+/// program, logs go to standard error and a panic aborts the process. Signals are left to the test.
+pub fn run_in_process(data_dir: &Path, stop: oneshot::Receiver<()>) -> anyhow::Result<()> {
+    static SET_UP: Once = Once::new();
+    SET_UP.call_once(|| {
+        bellwether_log::abort_on_panic();
+        bellwether_pki::install_crypto_provider();
+        start_logging();
+    });
+    let stop = async {
+        let _ = stop.await;
+        anyhow::bail!("stopped by the test")
+    };
+    let runtime = bellwether_member::start_runtime().context("start the async runtime")?;
+    let outcome = runtime.block_on(run(data_dir, Box::pin(stop)));
+    runtime.shutdown_timeout(SHUTDOWN_MAX);
+    outcome
+}
+
 /// Formats an error, with its remedy if one is known.
 fn error_report(error: &anyhow::Error) -> String {
     let member_error = error.chain().find_map(|cause| cause.downcast_ref::<MemberError>());
@@ -226,8 +247,7 @@ fn error_report(error: &anyhow::Error) -> String {
     format!("bellwether-controller: {}{remedy}", Escaped(format_args!("{error:#}")))
 }
 
-async fn carry_out(command: Verb) -> anyhow::Result<()> {
-    bellwether_pki::install_crypto_provider();
+fn start_logging() {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(DEFAULT_LOG));
     let color = std::io::stderr().is_terminal();
@@ -237,8 +257,13 @@ async fn carry_out(command: Verb) -> anyhow::Result<()> {
         .fmt_fields(EscapedFields)
         .with_writer(|| bellwether_log::Stderr)
         .init();
+}
+
+async fn carry_out(command: Verb) -> anyhow::Result<()> {
+    bellwether_pki::install_crypto_provider();
+    start_logging();
     match command {
-        Verb::Run { data_dir } => run(&data_dir).await,
+        Verb::Run { data_dir } => run(&data_dir, Box::pin(stop_signal())).await,
         Verb::StateKey { data_dir } => state_key(&data_dir),
         Verb::AdminIdentity { data_dir, name, to } => admin_identity(&data_dir, &name, &to),
         Verb::Renew { data_dir, certificate } => renew(&data_dir, certificate.as_deref()),

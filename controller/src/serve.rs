@@ -17,6 +17,7 @@ use bellwether_pki::{
 use bellwether_proto::v1::member_diagnostics_server::MemberDiagnosticsServer;
 use bellwether_proto::v1::presence_server::PresenceServer;
 use bellwether_raft::{ControllerNode, RaftConfig, RaftHandle};
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -58,8 +59,12 @@ pub struct Removed {
     data_dir: PathBuf,
 }
 
-/// Runs a controller until it is told to stop or cannot continue.
-pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
+/// Runs a controller until it cannot continue, or `stop` yields a signal's name or an error. After an error, it does
+/// not transfer the leadership.
+pub async fn run(
+    data_dir: &Path,
+    stop: BoxFuture<'static, anyhow::Result<&'static str>>,
+) -> anyhow::Result<()> {
     let (member, files) = open_member(data_dir)?;
     anyhow::ensure!(
         member.role == MemberRole::Controller,
@@ -96,7 +101,7 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     tracing::info!(node_id = member.id.0, name = member.name, api = %member.api_addr(), "serving");
 
     let ended = tokio::select! {
-        signal = stop_signal() => signal.map(|name| tracing::info!(signal = name, "stopping")),
+        signal = stop => signal.map(|name| tracing::info!(signal = name, "stopping")),
         () = removal(&controller) => Ok(()),
         () = shut_out::watch(&controller) => Ok(()),
         reason = controller.raft.stopped() => Err(anyhow::anyhow!("raft has stopped: {reason}")),
@@ -327,7 +332,7 @@ async fn bind(addr: SocketAddr, what: &str) -> anyhow::Result<TcpListener> {
     })
 }
 
-async fn stop_signal() -> anyhow::Result<&'static str> {
+pub async fn stop_signal() -> anyhow::Result<&'static str> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -87,6 +87,7 @@ impl Cluster {
             binaries: binaries.clone(),
             root: root.clone(),
             environment: environment(failpoints.as_ref()),
+            in_process: options.in_process,
             memory_mib: options.memory_mib,
             controller_toml: controller_toml(options),
             agent_toml: options

@@ -11,7 +11,9 @@ use tokio::process::Command;
 use crate::binaries::Binaries;
 use crate::clock::WallClock;
 use crate::net::{AGENT_PORT, API_PORT, JOIN_PORT, RAFT_PORT};
-use crate::process::{Daemon, NODE_ENV, ROOT_ENV, kill_all_of, processes_of};
+use crate::process::{
+    ControllerThread, Daemon, NODE_ENV, ROOT_ENV, RunController, kill_all_of, processes_of,
+};
 use crate::storage::mount_tmpfs;
 
 /// The timeout for a controller or an agent to join the cluster. Joining takes one Raft commit.
@@ -24,6 +26,8 @@ pub struct Setting {
     pub root: PathBuf,
     /// The environment variables of all processes.
     pub environment: Vec<(String, String)>,
+    /// See [`crate::Options::in_process`].
+    pub in_process: Option<RunController>,
     pub memory_mib: u64,
     pub controller_toml: String,
     /// Additional lines for `agent.toml`.
@@ -45,6 +49,7 @@ pub struct Node {
     dir: PathBuf,
     setting: Setting,
     controller: Option<Daemon>,
+    controller_thread: Option<ControllerThread>,
     agent: Option<Daemon>,
     clock: Option<WallClock>,
 }
@@ -57,8 +62,17 @@ impl Node {
         std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         let clock =
             if setting.clock_library.is_some() { Some(WallClock::create(&dir)?) } else { None };
-        let (controller, agent) = (None, None);
-        let node = Self { number, name, address, dir, setting, controller, agent, clock };
+        let node = Self {
+            number,
+            name,
+            address,
+            dir,
+            setting,
+            controller: None,
+            controller_thread: None,
+            agent: None,
+            clock,
+        };
         node.new_boot_id()?;
         node.make_runtime_dir()?;
         Ok(node)
@@ -181,6 +195,10 @@ impl Node {
     }
 
     pub fn start_controller(&mut self) -> Result<()> {
+        if let Some(run) = self.setting.in_process {
+            self.controller_thread = Some(ControllerThread::spawn(run, self.controller_dir())?);
+            return Ok(());
+        }
         let mut command = std::process::Command::new(&self.setting.binaries.controller);
         command.arg("run").arg("--data-dir").arg(self.controller_dir()).envs(self.settings());
         self.controller = Some(Daemon::spawn(&mut command, &self.log("controller"))?);
@@ -205,8 +223,11 @@ impl Node {
         self.clock.as_ref().context("this cluster was started without wall clocks")?.set(seconds)
     }
 
-    /// Sends SIGKILL to the controller alone.
+    /// Sends SIGKILL to the controller alone, or stops it if it runs in this process.
     pub fn kill_controller(&mut self) {
+        if let Some(thread) = self.controller_thread.take() {
+            thread.stop();
+        }
         if let Some(daemon) = self.controller.take() {
             daemon.kill();
         }
@@ -267,6 +288,7 @@ impl Node {
 
     pub fn has_controller(&mut self) -> bool {
         self.controller.as_mut().is_some_and(Daemon::is_running)
+            || self.controller_thread.as_ref().is_some_and(ControllerThread::is_running)
     }
 
     pub fn has_agent(&mut self) -> bool {

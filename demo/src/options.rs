@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use crate::process::RunController;
+
 /// The location of the cluster's shared storage.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum StorageKind {
@@ -22,6 +24,8 @@ pub struct Options {
     pub nodes: usize,
     /// Whether each node has an agent. Otherwise the nodes have only controllers.
     pub agents: bool,
+    /// Runs the controllers on threads of this process. They then have no log files, failpoints or clocks of their own.
+    pub in_process: Option<RunController>,
     /// The memory available to VMs on each node. It is fixed, so that tests do not depend on the machine.
     pub memory_mib: u64,
     pub storage: StorageKind,
@@ -60,6 +64,7 @@ impl Default for Options {
             name: "demo",
             nodes: 3,
             agents: true,
+            in_process: None,
             memory_mib: 2048,
             storage: StorageKind::Directory,
             failpoints: false,

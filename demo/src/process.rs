@@ -5,11 +5,13 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use tokio::sync::oneshot;
 
 /// Every process of a cluster carries the cluster's directory in this variable.
 pub const ROOT_ENV: &str = "BELLWETHER_TEST_ROOT";
@@ -77,6 +79,42 @@ impl Daemon {
 impl Drop for Daemon {
     fn drop(&mut self) {
         self.kill_and_reap();
+    }
+}
+
+/// Runs the controller of a data directory until the channel closes. Tests supply this function, so that the demo need
+/// not link the controller.
+pub type RunController = fn(&Path, oneshot::Receiver<()>) -> Result<()>;
+
+/// A controller inside the harness's own process. It stops when dropped.
+#[derive(Debug)]
+pub struct ControllerThread {
+    stop: oneshot::Sender<()>,
+    thread: JoinHandle<()>,
+}
+
+impl ControllerThread {
+    /// The same as a program's main thread has.
+    const STACK_BYTES: usize = 8 << 20;
+
+    pub fn spawn(run: RunController, data_dir: PathBuf) -> Result<Self> {
+        let (stop, stopped) = oneshot::channel();
+        let thread = std::thread::Builder::new().stack_size(Self::STACK_BYTES).spawn(move || {
+            if let Err(error) = run(&data_dir, stopped) {
+                eprintln!("{}: {error:#}", data_dir.display());
+            }
+        });
+        Ok(Self { stop, thread: thread.context("start a controller's thread")? })
+    }
+
+    pub fn is_running(&self) -> bool {
+        !self.thread.is_finished()
+    }
+
+    /// Stops the controller, and waits until it has ended.
+    pub fn stop(self) {
+        drop(self.stop);
+        let _ = self.thread.join();
     }
 }
 

@@ -1,4 +1,4 @@
-//! The audit log, idempotency keys and `If-Match`, across a change of leader.
+//! The audit log and idempotency keys across a change of leader, `If-Match`, and the throttling of changes.
 
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use bellwether_cluster_tests::{Cases, Cluster, Options, wait_for};
 use bellwether_schema::REPLAYED_HEADER;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
+
+use crate::start_in_process;
 
 const SOON: Duration = Duration::from_secs(30);
 const PASSWORD: &str = "correct horse battery";
@@ -37,10 +39,25 @@ async fn audit_log_and_idempotency_keys_survive_the_loss_of_the_leader() -> Resu
     let mut cases = Cases::new();
     cases.run("the entries", entries(&cluster)).await;
     cases.run("replays", replays(&cluster, &web, &first)).await;
-    cases.run("If-Match", if_match(&web)).await;
     let secrets = [PASSWORD, WRONG_PASSWORD, &token, &session];
     cases.run("the chain", chain(&cluster, &before, &secrets)).await;
     cases.run("a follower's files", files(&cluster, follower, &before)).await;
+    cases.finish()?;
+    cluster.finish()
+}
+
+#[tokio::test]
+async fn in_process_stale_changes_and_floods_are_refused() -> Result<()> {
+    let cluster = start_in_process(2).await?;
+    let follower = cluster.other_than(&[cluster.leader().await?])?;
+    let stranger = Rest::new(&cluster, follower)?;
+    let web = stranger.with_token(&cluster.token("ci", "admin").await?);
+    expect(create_user(&web).await?, 200)?;
+    expect(set_pool(&web, "first").await?, 200)?;
+    let session = log_in_and_be_refused(&stranger).await?;
+
+    let mut cases = Cases::new();
+    cases.run("If-Match", if_match(&web)).await;
     cases.run("a flood of changes", flood(&stranger.with_token(&session))).await;
     cases.finish()?;
     cluster.finish()

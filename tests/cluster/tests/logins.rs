@@ -12,6 +12,8 @@ use ring::hmac;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::start_in_process;
+
 const SOON: Duration = Duration::from_secs(40);
 const PASSWORD: &str = "correct horse battery";
 
@@ -21,10 +23,7 @@ async fn login_sessions_survive_the_loss_of_the_leader() -> Result<()> {
     cluster.wait_for_web().await?;
     let leader = cluster.leader().await?;
     let rest = Rest::new(&cluster, cluster.other_than(&[leader])?)?;
-    check_certificates(&cluster).await?;
-
     let ada = log_in_with_bell(&cluster, leader).await?;
-    check_tokens(&cluster, &ada, &rest).await?;
     let code = use_second_factor(&rest).await?;
 
     cluster.node(leader).kill_controller();
@@ -35,7 +34,6 @@ async fn login_sessions_survive_the_loss_of_the_leader() -> Result<()> {
     ensure!(who["name"] == "ada" && who["totp"] == true, "{who}");
     let again = login(&rest, "ada", PASSWORD, &code).await?;
     ensure!(again.status == 403 && again.text.contains("has been used"), "{}", again.text);
-    check_throttling(&rest).await?;
 
     cluster.bell().text(&["user", "logout", "ada"]).await?;
     ada.refused(&["vm", "list"], 7, &["bell login"]).await?;
@@ -43,6 +41,19 @@ async fn login_sessions_survive_the_loss_of_the_leader() -> Result<()> {
     ada.refused(&["whoami"], 7, &["logged out"]).await?;
     cluster.node(leader).start_controller()?;
     cluster.wait_whole().await?;
+    cluster.finish()
+}
+
+#[tokio::test]
+async fn in_process_credentials_can_be_revoked_and_logins_are_throttled() -> Result<()> {
+    let cluster = start_in_process(3).await?;
+    let leader = cluster.leader().await?;
+    let rest = Rest::new(&cluster, cluster.other_than(&[leader])?)?;
+    check_certificates(&cluster).await?;
+    let ada = log_in_with_bell(&cluster, leader).await?;
+    check_tokens(&cluster, &ada, &rest).await?;
+    use_second_factor(&rest).await?;
+    check_throttling(&rest).await?;
     cluster.finish()
 }
 

@@ -77,3 +77,18 @@ mod validate;
 #[allow(dead_code, clippy::unwrap_used)]
 #[path = "../../../crates/screen/tests/rfb/viewer.rs"]
 mod viewer;
+
+use bellwether_cluster_tests::{Cluster, Options};
+
+/// Starts controllers inside the test's process, without agents. Begin the test's name with `in_process_`, so that it
+/// runs in parallel with the others.
+async fn start_in_process(nodes: usize) -> anyhow::Result<Cluster> {
+    let options = Options {
+        agents: false,
+        in_process: Some(bellwether_controller::program::run_in_process),
+        ..Options::patient(nodes)
+    };
+    let cluster = Cluster::start(options).await?;
+    cluster.wait_for_web().await?;
+    Ok(cluster)
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::rest::Rest;
-use bellwether_cluster_tests::{Cases, Cluster, Options, wait_for};
+use bellwether_cluster_tests::{Cases, Cluster, wait_for};
 use bellwether_core::access::auth::Permission;
 use bellwether_pki::{ServerIdentity, client_config, connect_channel};
 use bellwether_proto::v1;
@@ -19,6 +19,8 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
+
+use crate::start_in_process;
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -122,8 +124,8 @@ fn every_rpc_has_a_permission() -> Result<()> {
 }
 
 #[tokio::test]
-async fn each_role_may_call_exactly_its_rpcs() -> Result<()> {
-    let cluster = Cluster::start(Options { agents: false, ..Options::patient(3) }).await?;
+async fn in_process_each_role_may_call_exactly_its_rpcs() -> Result<()> {
+    let cluster = start_in_process(3).await?;
     let follower = cluster.other_than(&[cluster.leader().await?])?;
     let web = Rest::new(&cluster, follower)?;
     let mut callers = vec![("nobody", None)];

@@ -13,6 +13,8 @@ use bellwether_proto::v1::users_client::UsersClient;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
+use crate::start_in_process;
+
 const SOON: Duration = Duration::from_secs(60);
 const NOT_FOUND: i32 = 3;
 const CONFLICT: i32 = 4;
@@ -43,10 +45,9 @@ fn names(page: &Reply) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn a_pools_user_sees_only_the_pool_and_uses_only_its_networks() -> Result<()> {
+async fn in_process_a_pools_user_sees_only_the_pool_and_uses_only_its_networks() -> Result<()> {
     // Without agents, nothing checks that files and bridges exist.
-    let cluster = Cluster::start(Options { nodes: 1, agents: false, ..Options::default() }).await?;
-    cluster.wait_for_web().await?;
+    let cluster = start_in_process(1).await?;
     let admin = cluster.bell();
     let create = "vm create --memory 64M --kernel /k --nic network=lan";
     for line in [
@@ -162,11 +163,12 @@ async fn a_pools_operator_runs_a_vm_from_an_image_within_the_quota() -> Result<(
     .await?;
     cluster.boot_image("guest").await?;
     cluster.boot_image("licensed").await?;
-    run(admin, "pool create dev --disk 100M --image guest").await?;
+    let kernel = import_kernel(&cluster).await?;
+    run(admin, "pool create dev --disk 100M --image guest,kernel").await?;
     run(admin, "disk create theirs --size 1M").await?;
     let user = &log_in(&cluster).await?;
 
-    let create = "vm create web --memory 64M --no-cloud-init --image";
+    let create = format!("vm create web --memory 64M --kernel {kernel} --no-cloud-init --image");
     refused(user, &format!("{create} licensed"), NOT_FOUND, "no image").await?;
     refused(user, &format!("{create} guest --disk-size 101M"), CONFLICT, "quota").await?;
     let created = run(user, &format!("{create} guest --disk-size 32M --start")).await?;
@@ -196,6 +198,19 @@ async fn a_pools_operator_runs_a_vm_from_an_image_within_the_quota() -> Result<(
     run(admin, "pool delete dev --yes").await?;
     refused(user, "vm list", FORBIDDEN, "").await?;
     cluster.finish()
+}
+
+/// Imports the test guest as the image `kernel`, and returns its path. A pool's user may boot a kernel only if it is
+/// one of the pool's images.
+async fn import_kernel(cluster: &Cluster) -> Result<String> {
+    let mut elf = fs::read(&cluster.binaries().guest)?;
+    // An image consists of whole sectors.
+    elf.resize(elf.len().next_multiple_of(512), 0);
+    let file = cluster.root().join("kernel.raw");
+    fs::write(&file, elf)?;
+    let import = format!("image import {} --name kernel --format raw", file.display());
+    let image = run(cluster.bell(), &import).await?;
+    Ok(image["path"].as_str().context("the image has no path")?.to_owned())
 }
 
 /// Checks that the quota also applies when a disk's path is spelled with a doubled slash.

@@ -12,6 +12,8 @@ use bellwether_proto::v1::peers_client::PeersClient;
 use serde_json::{Value, json};
 use tonic::Code;
 
+use crate::start_in_process;
+
 const SOON: Duration = Duration::from_secs(40);
 
 /// The body of a reply with this status.
@@ -33,6 +35,15 @@ async fn wait_for_status(rest: &Rest, path: &str, status: u16) -> Result<()> {
     .await
 }
 
+/// A VM that boots the test guest as its kernel, so that it also starts on the emulated KVM.
+fn runnable_vm(cluster: &Cluster, name: &str) -> Value {
+    let mut request = new_vm(name);
+    request["vm"]["spec"]["kernel"] = json!(cluster.binaries().guest);
+    request["vm"]["spec"]["cmdline"] =
+        json!("tick_ms=100 journal_ms=0 dirty_mib_s=1 verify_mib_s=0");
+    request
+}
+
 fn new_vm(name: &str) -> Value {
     let spec = json!({"name": name, "vcpus": 1, "memory_mib": 64, "disks": [{}]});
     json!({"vm": {"spec": spec}, "new_disks": [{"image": "guest"}]})
@@ -46,8 +57,8 @@ async fn vm_can_be_managed_through_the_rest_api() -> Result<()> {
     cluster.boot_image("guest").await?;
     refused(anonymous.get("/api/v1/vms").await?, 401, "unauthenticated")?;
     refused(rest.get("/api/v1/vms/web").await?, 404, "not_found")?;
-    for name in ["web", "db"] {
-        ensure!(body(rest.post("/api/v1/provision", new_vm(name)).await?, 200)?["done"] == true);
+    for request in [runnable_vm(&cluster, "web"), new_vm("db")] {
+        ensure!(body(rest.post("/api/v1/provision", request).await?, 200)?["done"] == true);
     }
     let page = body(rest.get("/api/v1/vms?page_size=1").await?, 200)?;
     ensure!(page["vms"][0]["spec"]["name"] == "db" && page["next_page_token"] != "", "{page}");
@@ -99,7 +110,7 @@ async fn one_request_does_what_bell_does(cluster: &Cluster, rest: &Rest) -> Resu
         ensure!(task["outcome"] == "done", "{task}");
         cluster.admin().vm("app").await
     };
-    let mut request = new_vm("app");
+    let mut request = runnable_vm(cluster, "app");
     request["start"] = true.into();
     let created = body(rest.post("/api/v1/provision", request).await?, 200)?;
     let started = is_done(&created["start_task"]).await?;
@@ -186,8 +197,8 @@ async fn mistakes_in_files_are_reported(rest: &Rest) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_controller_serves_the_api_and_reports_a_lost_quorum() -> Result<()> {
-    let mut cluster = Cluster::start(Options { agents: false, ..Options::default() }).await?;
+async fn in_process_every_controller_serves_the_api() -> Result<()> {
+    let mut cluster = start_in_process(3).await?;
     let token = cluster.token("script", "admin").await?;
     for number in 1..=3 {
         let rest = Rest::new(&cluster, number)?.with_token(&token);
@@ -202,12 +213,19 @@ async fn every_controller_serves_the_api_and_reports_a_lost_quorum() -> Result<(
         let internal = PeersClient::new(rest.channel()).report_web(v1::WebReport::default()).await;
         ensure!(internal.is_err_and(|status| status.code() == Code::Unimplemented));
     }
+    cluster.finish()
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_reports_a_lost_quorum() -> Result<()> {
+    let mut cluster = Cluster::start(Options { agents: false, ..Options::default() }).await?;
+    let token = cluster.token("script", "admin").await?;
     let leader = cluster.leader().await?;
+    let rest = Rest::new(&cluster, leader)?.with_token(&token);
+    body(rest.get("/readyz").await?, 200)?;
     for number in (1..=3).filter(|number| *number != leader) {
         cluster.node(number).kill_controller();
     }
-    let rest = Rest::new(&cluster, leader)?.with_token(&token);
     wait_for_status(&rest, "/readyz", 503).await?;
     refused(rest.send("PUT", "/api/v1/pools/lab", None).await?, 503, "no_quorum")?;
     body(rest.get("/healthz").await?, 200)?;
