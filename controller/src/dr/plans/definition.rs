@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use bellwether_core::State;
-use bellwether_core::dr::{Plan, Replication, ReplicationId};
+use bellwether_core::dr::{Plan, Replication, ReplicationId, Role};
 use bellwether_core::storage::catalog::check_name;
 use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
@@ -244,6 +244,14 @@ fn check_size(plan: &v1::RecoveryPlan) -> Result<(), Status> {
 /// Finds a replicated VM that a failover would take over, and its replication.
 fn find_vm<'a>(state: &'a State, given: &str) -> Result<(&'a Replication, VmId), Status> {
     let (replication, id) = state.find_replicated_vm(given).map_err(refusal)?;
+    // It is about to be missing, and a run must not depend on how far the removal has come.
+    if matches!(replication.role, Role::Removing { .. }) {
+        let text = format!(
+            "the replication of VM `{}` has ended; remove it from the plan",
+            excerpt(given)
+        );
+        return Err(Status::failed_precondition(text));
+    }
     if replication.joining.contains(&id) {
         let text =
             format!("the first copy of VM `{}` is not complete; wait for that", excerpt(given));
@@ -332,6 +340,15 @@ mod tests {
         let members = Vec::from_iter(resolved.members.iter().map(|it| (it.id, it.tier)));
         assert_eq!(members, [(id(1), 0), (id(2), 1), (id(3), 1)]);
         assert_eq!((resolved.replications.len(), resolved.tiers[1].name.as_str()), (2, "2"));
+    }
+
+    #[test]
+    fn a_replica_that_is_being_removed_holds_up_no_tier() {
+        let mut state = state();
+        state.dr.replications.get_mut("web").unwrap().role = Role::Removing { keeps_vms: false };
+        let resolved = resolve(&state, &plan(&["web", "db app"])).unwrap();
+        assert_eq!(Vec::from_iter(resolved.members.iter().map(|it| it.id)), [id(1), id(2)]);
+        assert_eq!(resolved.missing[0].0, "web");
     }
 
     #[test]
