@@ -13,6 +13,7 @@ const PROMPT: &str = "grub rescue>";
 /// The VM is saved at GRUB's prompt and restored in another VMM process. There, GRUB must still be able to read its
 /// disk, print and chainload through the firmware.
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn grub_reads_its_disk_and_chainloads_after_a_restore() {
     let directory = tempdir().unwrap();
     let disk = directory.path().join("grub.raw");

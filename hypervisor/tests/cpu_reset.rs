@@ -24,6 +24,7 @@ async fn saved_vcpus(directory: &Path, mut config: Config) -> [VcpuStateV1; 2] {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn vcpus_have_fast_strings_and_filtered_cpuid_with_kernel_or_firmware_boot() {
     let directory = tempfile::tempdir().unwrap();
     let mut firmware = Config::new().with_disk(&disk(directory.path(), "empty.raw", 1 << 20));
@@ -42,6 +43,7 @@ async fn vcpus_have_fast_strings_and_filtered_cpuid_with_kernel_or_firmware_boot
 /// A running guest may have a CPU feature that new guests do not get. The host must still report the feature, because
 /// the cluster places VMs by that report. The guest's next VMM must accept the feature too.
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn a_host_reports_and_accepts_a_feature_that_new_guests_do_not_get() {
     /// The CPU feature `kvm_async_pf_vmexit`. Every KVM supports it, but it is useful only for nested virtualisation,
     /// so new guests do not get it.

@@ -107,6 +107,7 @@ fn every_other(from: u64) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn with_manual_protection_a_page_stays_dirty_until_it_is_cleared() {
     let mut guest = Guest::new();
     let log = guest.vm.start_dirty_log().unwrap();
@@ -129,6 +130,7 @@ fn with_manual_protection_a_page_stays_dirty_until_it_is_cleared() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn a_second_log_is_refused_until_the_first_is_stopped() {
     let mut guest = Guest::new();
     let late = guest.vm.start_dirty_log_on_read().unwrap();
@@ -142,6 +144,7 @@ fn a_second_log_is_refused_until_the_first_is_stopped() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn without_manual_protection_reading_the_log_clears_it() {
     let mut guest = Guest::new();
     let log = guest.vm.start_dirty_log_on_read().unwrap();
@@ -156,6 +159,7 @@ fn without_manual_protection_reading_the_log_clears_it() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn vga_and_flash_writes_exit_and_adjacent_ram_is_logged() {
     let mut guest = Guest::pc();
     let log = guest.vm.start_dirty_log().unwrap();
@@ -169,6 +173,7 @@ fn vga_and_flash_writes_exit_and_adjacent_ram_is_logged() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn video_ram_follows_its_bar_and_loses_no_dirty_page() {
     const FIRST_PAGE: u64 = 1024;
     for start_log in [Vm::start_dirty_log, Vm::start_dirty_log_on_read] {

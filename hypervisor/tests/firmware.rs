@@ -31,6 +31,7 @@ pub async fn next_sector(console: &mut Console) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn a_disk_boots_and_its_loader_continues_after_a_restore() {
     let directory = tempdir().unwrap();
     let config = config(&bootable(directory.path()));
@@ -47,6 +48,7 @@ async fn a_disk_boots_and_its_loader_continues_after_a_restore() {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn a_vm_saved_during_firmware_startup_boots_after_a_restore() {
     let directory = tempdir().unwrap();
     let config = config(&bootable(directory.path()));
@@ -59,6 +61,7 @@ async fn a_vm_saved_during_firmware_startup_boots_after_a_restore() {
 
 /// The disk is a compressed qcow2 image, which two guests share read-only.
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn qcow2_image_boots_only_as_a_read_only_disk() {
     let directory = tempdir().unwrap();
     let raw = bootable(directory.path());

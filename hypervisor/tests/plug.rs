@@ -158,6 +158,7 @@ async fn a_failed_hotplug_is_reported_and_leaves_nothing_behind() {
 
 /// The guest here is only the firmware. It finds nothing to boot, waits forever, and never enables hotplug events.
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn devices_stay_unchanged_if_the_guest_ignores_hotplug() {
     let directory = tempdir().unwrap();
     let [first, second] =

@@ -80,6 +80,7 @@ fn client(vmm: &Vmm, arguments: &[&str]) -> Output {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn the_screen_content_and_the_keyboard_survive_a_restore() {
     let directory = tempdir().unwrap();
     let config = with_display(directory.path());

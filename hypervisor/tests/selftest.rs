@@ -66,7 +66,7 @@ fn a_host_without_kvm_still_gets_a_report() {
     let mut hidden = Command::new("unshare");
     hidden.args(["--map-root-user", "--mount", "sh", "-c"]);
     hidden.args(["mount -t tmpfs none /dev && exec \"$0\" selftest --json", PROGRAM]);
-    let output = hidden.output().unwrap();
+    let output = hidden.env_remove("LD_PRELOAD").output().unwrap();
     assert_eq!(names(&output), HOST_CHECKS);
     let (verdict, text) = finding(&output, "kvm");
     assert_eq!(verdict, "failed");

@@ -63,6 +63,7 @@ fn stands(msr: &&kvm_msr_entry) -> bool {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn saved_registers_read_back_unchanged_after_a_restore() {
     let mut states = Cpus::new().save();
     states[0].regs.rbx = 0x1234_5678_9abc_def0;
@@ -94,6 +95,7 @@ fn saved_registers_read_back_unchanged_after_a_restore() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn a_rejected_register_is_named_with_its_value() {
     let mut good = Cpus::new().save();
     // Add an MSR that this host does not know. Its value is zero, as if the guest had never used it.
@@ -126,6 +128,7 @@ fn a_rejected_register_is_named_with_its_value() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn a_host_without_sregs2_restores_a_guest_with_pae() {
     const CR0_PE_PG: u64 = 1 | 1 << 31;
     const CR4_PAE: u64 = 1 << 5;
@@ -148,6 +151,7 @@ fn a_host_without_sregs2_restores_a_guest_with_pae() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn without_tsc_scaling_the_host_frequency_must_be_near_the_boot_one() {
     let mut guest = Cpus::new();
     guest.vm.caps.tsc_control = false;
@@ -177,6 +181,7 @@ fn synchronised_tscs_are_aligned_to_the_latest_value() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
     const VECTOR: u8 = 0xec;
     /// `ISR` and `IRR` are the offsets of the bytes that hold `VECTOR`'s bit in the local APIC's in-service and
@@ -205,6 +210,7 @@ fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
 /// Tick reinjection must be off. With it, KVM would hold each PIT tick back until the guest had acknowledged the
 /// previous one.
 #[test]
+#[ignore = "needs a real KVM"]
 fn the_pit_ticks_without_acknowledgements() {
     let mut guest = Cpus::new();
     let mut states = guest.save();
@@ -255,6 +261,7 @@ fn vcpus_are_processed_in_parallel_and_results_stay_in_order() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn kvmclock_reports_every_kind_of_pause_to_the_guest() {
     const LONG: Duration = Duration::from_secs(30);
     const CODE: u32 = 0x1000;

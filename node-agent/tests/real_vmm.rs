@@ -140,6 +140,7 @@ async fn a_real_guest_boots_is_sealed_claimed_back_and_restored() {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn a_vm_without_a_kernel_starts_the_firmware_of_its_node() {
     let mut real = Real::new().await;
     let vm = real.vm.clone();

@@ -6,7 +6,9 @@ param(
     [Parameter(Mandatory)] [string] $DeadServer,
     [Parameter(Mandatory)] [string] $CaFile,
     # An image that boots.
-    [Parameter(Mandatory)] [string] $Image
+    [Parameter(Mandatory)] [string] $Image,
+    # A kernel to boot instead, where the CPU is emulated.
+    [string] $Kernel
 )
 . "$PSScriptRoot/Common.ps1"
 $scratch = [IO.Directory]::CreateTempSubdirectory('bellwether-').FullName
@@ -116,7 +118,8 @@ Test-Case 'pause, save, checkpoint and backup' {
 
 Test-Case 'the life of a VM' {
     Assert-Failure invalid_argument { New-BwVM app -Image $Image -Memory 64 }
-    $vm = New-BwVM app -Image $Image -Memory 64MB -Tag @{ tier = 'test' } -Start
+    $boot = if ($Kernel) { @{ Kernel = $Kernel } } else { @{} }
+    $vm = New-BwVM app -Image $Image @boot -Memory 64MB -Tag @{ tier = 'test' } -Start
     Assert-Equal ($vm.State, $vm.MemoryMiB, $vm.Tags.tier) 'running 64 test'
     Assert-Equal (($vm | Restart-BwVM -TurnOff -PassThru).Epoch -gt $vm.Epoch) $true
     Assert-Equal (Get-BwVM -Tag tier=test | Stop-BwVM -TurnOff -PassThru).State stopped

@@ -239,6 +239,7 @@ async fn a_standby_that_could_not_load_the_guest_never_becomes_ready() {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn a_standby_of_a_pc_continues_its_boot_loader() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let disk = directory.path().join("disk.raw");

@@ -52,6 +52,7 @@ async fn problems(vmm: &mut Vmm, disks: &[Disk]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn a_sata_disk_boots_and_is_moved_resized_and_migrated() {
     let directory = tempdir().unwrap();
     let [first, second] = ["first", "second"].map(|name| disk(directory.path(), name, 4 << 20));
@@ -79,6 +80,7 @@ async fn a_sata_disk_boots_and_is_moved_resized_and_migrated() {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn a_shared_cd_boots_and_is_swapped_and_other_images_are_refused() {
     let directory = tempdir().unwrap();
     let [first, second, blank] =

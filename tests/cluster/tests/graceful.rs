@@ -16,7 +16,6 @@ async fn routine_operations_and_service_restarts_reboot_no_guest() -> Result<()>
     let guests = Guests::start(&cluster).await?;
     let mut cases = Cases::new();
     cases.run("starts", starts(&cluster)).await;
-    cases.run("a disk that boots", disk_that_boots(&cluster)).await;
     cases.run("a change that waits", change_that_waits(&cluster)).await;
     cases.run("console", console(&cluster, &guests)).await;
     cases.run("pause and resume", pause(&cluster, &guests)).await;
@@ -79,7 +78,10 @@ async fn starts(cluster: &Cluster) -> Result<()> {
 }
 
 /// Without a kernel, the firmware boots from the disk. Both the firmware and the booted code survive a migration.
-async fn disk_that_boots(cluster: &Cluster) -> Result<()> {
+#[tokio::test]
+#[ignore = "needs a real KVM"]
+async fn a_disk_boots_and_its_loader_is_migrated() -> Result<()> {
+    let cluster = Cluster::start(Options::patient(2)).await?;
     let path = cluster.storage().join("loader.raw");
     std::fs::write(&path, loader::disk())?;
     let disk = format!("path={},format=raw", path.display());
@@ -91,7 +93,8 @@ async fn disk_that_boots(cluster: &Cluster) -> Result<()> {
     bell.text(&["vm", "migrate", "loader"]).await?;
     let seen = bell.text(&[&console[..], &[" of the disk"]].concat()).await?;
     ensure!(!seen.contains("BIOS") && !seen.contains("sector 1 of"), "it booted again: {seen}");
-    cluster.remove("loader").await
+    cluster.remove("loader").await?;
+    cluster.finish()
 }
 
 /// A hardware change to a running VM takes effect only after the VM's next stop. Migrations before that stop must not

@@ -29,6 +29,7 @@ mod dr_faults;
 mod dr_features;
 mod dr_plans;
 mod dr_recovery;
+mod emulation;
 mod encryption;
 mod graceful;
 mod guest_restarts;

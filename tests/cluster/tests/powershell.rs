@@ -35,6 +35,9 @@ async fn with_servers_the_powershell_module_manages_vms() -> Result<()> {
         .env("POWERSHELL_TELEMETRY_OPTOUT", "1")
         .env("POWERSHELL_UPDATECHECK", "Off")
         .kill_on_drop(true);
+    if cluster.is_emulated() {
+        pwsh.arg("-Kernel").arg(&cluster.binaries().guest);
+    }
     let output = tokio::time::timeout(SCRIPT_TIMEOUT, pwsh.output())
         .await
         .context("the script did not end in time")??;

@@ -52,6 +52,7 @@ fn echoed(row: impl ExactSizeIterator<Item = bool>) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs a real KVM"]
 async fn screen_accepts_key_input_and_a_viewer_follows_a_migration() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let disk = format!("path={},format=raw", echo_disk(&cluster)?.display());
