@@ -289,7 +289,8 @@ pub fn torture_dr(args: &TortureDr) -> Result<()> {
     launch("bellwether-torture-dr", Profile::Dev, &forwarded(&[], &[("step", &args.step)]))
 }
 
-pub fn soak(args: &Soak) -> Result<()> {
+/// Builds the soak test, and returns the command that runs it.
+pub fn soak(args: &Soak) -> Result<Command> {
     let flags = [
         ("keep-going", args.keep_going),
         ("no-interruptions", args.no_interruptions),
@@ -304,7 +305,7 @@ pub fn soak(args: &Soak) -> Result<()> {
         ("timeout", &args.timeout),
         ("round", &args.round),
     ];
-    launch("bellwether-soak", Profile::Dev, &forwarded(&flags, &options))
+    prepare("bellwether-soak", Profile::Dev, &forwarded(&flags, &options))
 }
 
 fn bench_dr(args: &BenchDr) -> Result<()> {
@@ -393,11 +394,16 @@ pub fn bench(which: &Bench) -> Result<()> {
 
 /// Builds the programs of a cluster, and runs one of them.
 pub fn launch(program: &str, profile: Profile, arguments: &[String]) -> Result<()> {
+    run(&mut prepare(program, profile, arguments)?)
+}
+
+fn prepare(program: &str, profile: Profile, arguments: &[String]) -> Result<Command> {
     setup::ensure_packages()?;
     build_programs(profile, &[&CLUSTER_PROGRAMS[..], &[program]].concat())?;
     let mut command = Command::new(profile.directory().join(program));
     kvm::provide(&mut command)?;
-    run(command.args(arguments))
+    command.args(arguments);
+    Ok(command)
 }
 
 pub const CLUSTER_PROGRAMS: [&str; 5] =

@@ -6,6 +6,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 
+/// Selecting this package too gives dependencies the features that they have in the whole workspace.
+pub const SAME_FEATURES: &str = "--package=bellwether-test-features";
+
 /// The workspace's directory.
 pub fn root() -> PathBuf {
     let own = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::command::{Profile, cargo, run};
+use crate::command::{Profile, SAME_FEATURES, cargo, run};
 
 /// Makes every task behave as on a machine without KVM.
 const FORCE_EMULATION: &str = "BELLWETHER_EMULATE_KVM";
@@ -36,7 +36,7 @@ pub fn require() -> Result<()> {
 pub fn provide(command: &mut Command) -> Result<()> {
     let Err(reason) = check() else { return Ok(()) };
     eprintln!("VMs run on the emulated KVM: {reason:#}");
-    run(&mut cargo(&["build", "--locked", "--package=bellwether-emulated-kvm"]))?;
+    run(&mut cargo(&["build", "--locked", "--package=bellwether-emulated-kvm", SAME_FEATURES]))?;
     let library = Profile::Dev.directory().join("libbellwether_emulated_kvm.so");
     command.env("LD_PRELOAD", library.canonicalize().context("find the emulated KVM")?);
     Ok(())

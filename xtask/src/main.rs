@@ -108,7 +108,7 @@ fn run() -> Result<()> {
         }
         Cli::Torture(cluster::Torture::Backup(args)) => cluster::torture_backup(args),
         Cli::Torture(cluster::Torture::Dr(args)) => cluster::torture_dr(args),
-        Cli::Soak(args) => cluster::soak(args),
+        Cli::Soak(args) => command::run(&mut cluster::soak(args)?),
         Cli::Sim(args) => sim::sim(&args.words()),
         Cli::MutateSim(args) => mutate::mutate(args),
         Cli::Fuzz(args) => fuzz::run_command(args),

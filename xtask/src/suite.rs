@@ -110,12 +110,14 @@ pub fn standard(lints: bool) -> Result<()> {
     }
     step(2, "Build the programs and the tests");
     build()?;
+    // Prepare this now, since clippy keeps the build directory locked.
+    let (seed, minutes) = (Some("3".into()), Some("2".into()));
+    let mut soak = cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })?;
     let foreground = || {
         step(3, "Run the tests, and the simulator in their idle time");
         runner::run_tests(&ALL_TESTS, &Scope::Standard.filter())?;
         step(4, "Run the soak test for two minutes");
-        let (seed, minutes) = (Some("3".into()), Some("2".into()));
-        cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })
+        run(&mut soak)
     };
     let background = || {
         sim::seeds_and_scenarios(2_000)?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Result;
 
-use crate::command::{cargo, output};
+use crate::command::{SAME_FEATURES, cargo, output};
 
 /// The packages that share a build under `cargo install`.
 const PROGRAMS: [&str; 6] = [
@@ -42,7 +42,7 @@ pub fn of_single_crates() -> Result<Vec<String>> {
     let workspace = resolved(&["--workspace"], "normal,build,dev")?;
     let mut problems = Vec::new();
     for program in PROGRAMS {
-        let selection = ["--package", program, "--package=bellwether-test-features"];
+        let selection = ["--package", program, SAME_FEATURES];
         for it in resolved(&selection, "normal,build,dev")?.difference(&workspace) {
             problems.push(format!(
                 "other crates need more features than {program} of {it}; add them to tests/features"

@@ -7,11 +7,8 @@ use anyhow::{Result, bail};
 
 use super::runner::{self, WITH_SERVERS};
 use crate::check_deps::{Member, members, rust_files};
-use crate::command::{Profile, build_programs, cargo, root, run};
+use crate::command::{Profile, SAME_FEATURES, build_programs, cargo, root, run};
 use crate::{cluster, web};
-
-/// Selecting this package too gives dependencies the features that they have in the whole workspace.
-const SAME_FEATURES: &str = "--package=bellwether-test-features";
 
 /// Build and run the tests of one crate.
 ///
