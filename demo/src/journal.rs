@@ -62,6 +62,17 @@ impl Journal {
         let holes = self.holes.iter().filter(|seq| **seq <= acknowledged).count() as u64;
         holes + acknowledged.saturating_sub(self.last)
     }
+
+    /// Fails if a record up to `acknowledged` is not on the disk. A retry of the test does not excuse that.
+    pub fn check(&self, acknowledged: u64) -> Result<()> {
+        let lost = self.lost(acknowledged);
+        anyhow::ensure!(
+            lost == 0,
+            "broken promise: {lost} of {acknowledged} records are lost; holes: {:?}",
+            self.holes
+        );
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -107,6 +118,8 @@ mod tests {
         assert_eq!(journal.lost(2), 0);
         assert_eq!(journal.lost(5), 1);
         assert_eq!(journal.lost(7), 3);
+        journal.check(2).unwrap();
+        assert!(journal.check(5).unwrap_err().to_string().starts_with("broken promise: 1 of 5"));
     }
 
     #[test]

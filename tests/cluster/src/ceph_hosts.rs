@@ -194,7 +194,10 @@ impl Hosts {
         self.on(1, &format!("head --bytes 4M {} >/srv/journal", self.disk_of(watch.vm_id())?))?;
         let journal = Journal::scan(&self.dir.join("1/journal"))?;
         let (bad, lost) = (journal.bad, journal.lost(watch.acknowledged()));
-        ensure!((bad, lost) == (0, 0), "{bad} records are bad, and {lost} are lost");
+        ensure!(
+            (bad, lost) == (0, 0),
+            "broken promise: {bad} records are bad, and {lost} are lost"
+        );
         // A guest that boots without an acknowledged record writes its number again.
         let mut numbers = std::collections::BTreeSet::new();
         for entry in &watch.record().lines {

@@ -81,7 +81,8 @@ async fn first_backup(site: &Site, web: &Subject) -> Result<()> {
     backup.expect("file-system", "full")?;
     let disk = site.export_from(&backup, "--repo main").await?;
     same_bytes(&disk, &expected)?;
-    ensure!(acknowledged > 0 && Journal::of(&disk).lost(acknowledged) == 0);
+    ensure!(acknowledged > 0);
+    Journal::of(&disk).check(acknowledged)?;
     ensure!(site.status("web").await?["last_at_ms"] == backup.0["at_ms"]);
     site.back_up_exactly(web).await?.expect("file-system", "tracked")
 }

@@ -166,8 +166,7 @@ async fn is_intact(site: &Site, web: &Subject) -> Result<()> {
     runs_once(&site.cluster, &web.watch, SOON).await?;
     web.writes().await?;
     let acknowledged = web.watch.acknowledged();
-    ensure!(Journal::scan(&web.disk)?.lost(acknowledged) == 0, "journal records are lost");
-    Ok(())
+    Journal::scan(&web.disk)?.check(acknowledged)
 }
 
 async fn nobody_was_evicted(site: &Site) -> Result<()> {

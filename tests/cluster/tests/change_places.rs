@@ -100,8 +100,14 @@ impl TestVm {
         let task = cluster.admin().stop(self.name).await?;
         cluster.admin().task_done(task, SOON).await?;
         let journal = Journal::scan(&self.journal)?;
-        ensure!((journal.lost(acknowledged), journal.bad) == (0, 0), "its journal has holes");
-        ensure!(std::fs::read(&self.other)? == pattern(self.name), "its other disk has changed");
+        ensure!(
+            (journal.lost(acknowledged), journal.bad) == (0, 0),
+            "broken promise: its journal has holes"
+        );
+        ensure!(
+            std::fs::read(&self.other)? == pattern(self.name),
+            "broken promise: its other disk has changed"
+        );
         Ok(())
     }
 }

@@ -95,8 +95,7 @@ async fn intact(cluster: &Cluster, watch: &Watch) -> Result<()> {
     let written = async || Ok(Some(watch.acknowledged()).filter(|now| *now > before + 2));
     let acknowledged = wait_for("records on the disk", SOON, written).await?;
     let path = disk(cluster).await?;
-    let lost = Journal::scan(&path)?.lost(acknowledged);
-    ensure!(lost == 0, "{} lacks {lost} records", path.display());
+    Journal::scan(&path)?.check(acknowledged)?;
     wait_for("the removal of the unused file", SOON, async || {
         let directories = [cluster.storage().join("disks"), cluster.root().join("fast/disks")];
         let entries = directories.iter().filter_map(|it| it.read_dir().ok()).flatten().flatten();
@@ -196,7 +195,6 @@ async fn stopped(cluster: &Cluster, watch: &Watch) -> Result<()> {
         ["vm", "disk", "move", VM, "--all", "--to", to, "--keep-source", "--bandwidth", "50M"];
     let (output, target) = (bell.text(&words).await?, disk(cluster).await?);
     ensure!(output.contains("was kept as disk") && target != source, "{output}");
-    ensure!(std::fs::read(&source)? == std::fs::read(&target)?, "the copy differs");
-    ensure!(Journal::scan(&target)?.lost(watch.acknowledged()) == 0, "records were lost");
-    Ok(())
+    ensure!(std::fs::read(&source)? == std::fs::read(&target)?, "broken promise: the copy differs");
+    Journal::scan(&target)?.check(watch.acknowledged())
 }

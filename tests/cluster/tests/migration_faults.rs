@@ -252,8 +252,6 @@ impl Matrix {
         let disk = self.guest.disk.as_ref().context("the guest has a disk")?;
         let acknowledged = watch.acknowledged();
         let journal = Journal::scan(disk)?;
-        let lost = journal.lost(acknowledged);
-        ensure!(lost == 0, "{lost} of {acknowledged} records are lost; holes: {:?}", journal.holes);
-        Ok(())
+        journal.check(acknowledged)
     }
 }

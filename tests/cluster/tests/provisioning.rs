@@ -148,7 +148,7 @@ async fn a_running_vm_is_cloned_to_another_storage_and_keeps_running() -> Result
     let journal = Journal::scan(&copied)?;
     ensure!(
         copied.starts_with(&fast) && journal.lost(before) == 0 && journal.bad == 0,
-        "{journal:?}"
+        "broken promise: {journal:?}"
     );
     ensure!(cluster.admin().vm("web").await?.checkpoints.is_empty(), "the checkpoint was left");
     watch.ticks_on(SOON).await?;

@@ -92,7 +92,7 @@ enum Command {
         shape: Shape,
         /// Files, or names as `lab scenarios` prints them.
         scenarios: Vec<String>,
-        /// The standard set, which CI runs: tests/lab/scenarios/standard.
+        /// The standard set, for a quick check: tests/lab/scenarios/standard.
         #[arg(long, conflicts_with = "scenarios")]
         standard: bool,
         /// All scenarios that work on this storage.

@@ -43,7 +43,7 @@ const PREPARATION: Duration = Duration::from_secs(300);
 /// slow.
 const LONGEST: Duration = Duration::from_secs(1800);
 /// The prefix with which tests report that a guest lost data or ran twice.
-const BROKEN_PROMISE: &str = "broken promise: ";
+pub(crate) const BROKEN_PROMISE: &str = "broken promise: ";
 
 /// The test programs for one host, and the settings of that host.
 #[derive(Clone, Debug, Deserialize)]

@@ -86,7 +86,7 @@ pub async fn lose_and_restore(
     let is_scan = |line: &Line| matches!(line, Line::Disk { .. });
     let scan =
         watch.await_line_since(0, "the guest to read its journal", STEP_TIMEOUT, is_scan).await?;
-    report.check(
+    report.promise(
         &format!(
             "the guest finds the {acknowledged} records that it had flushed before the backup"
         ),
@@ -94,5 +94,5 @@ pub async fn lose_and_restore(
     )?;
     let spec = cluster.admin().vm(VM).await?.spec.context("the VM has no specification")?;
     let restored = fs::read(&spec.disks.first().context("the VM has no disk")?.path)?;
-    report.check("the rest of its disk is intact", restored.ends_with(&data()))
+    report.promise("the rest of its disk is intact", restored.ends_with(&data()))
 }

@@ -102,7 +102,7 @@ impl Demo {
         let watch = Watch::start(west.runtime_dirs(), &copy.id);
         let last = sites::recovered(&watch, 0, TIMEOUT).await?;
         let claim = format!("the copy boots, and finds {last} intact journal records");
-        report.check(&claim, last >= acknowledged)?;
+        report.promise(&claim, last >= acknowledged)?;
         sites::caught_up(west, VM, TIMEOUT).await?;
         report.check("the VM keeps running at east", self.runs_only_at(EAST).await)?;
         west.bell().text(&["dr", "end-test", &test.name]).await?;
@@ -145,12 +145,12 @@ impl Demo {
         fs::rename(&unreachable, &storage).context("bring the storage back")?;
         self.sites[EAST].power_on().await?;
         sites::caught_up(&self.sites[EAST], VM, TIMEOUT).await?;
-        report.check("east does not start its outdated copy", self.runs_only_at(WEST).await)?;
+        report.promise("east does not start its outdated copy", self.runs_only_at(WEST).await)?;
         let kib = (self.wan.bytes() - sent) >> 10;
         report.row("resynchronisation", format!("{kib} KiB on the link"));
         let points = sites::points(&self.sites[EAST], VM).await?;
         let is_kept = points.iter().any(|point| point.kind == "unreplicated");
-        report.check("east keeps its unreplicated writes as a recovery point", is_kept)?;
+        report.promise("east keeps its unreplicated writes as a recovery point", is_kept)?;
         self.switch(&["dr", "failback", VM], EAST, report).await
     }
 

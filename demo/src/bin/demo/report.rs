@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 /// The demo's measurements and checks.
@@ -63,6 +63,11 @@ impl Report {
         eprintln!("          ✓ {claim}");
         self.checks += 1;
         Ok(())
+    }
+
+    /// Reports a check that no data was lost and no VM ran twice. A slow machine does not excuse its failure.
+    pub fn promise(&mut self, claim: &str, holds: bool) -> Result<()> {
+        self.check(claim, holds).context("broken promise")
     }
 
     /// Adds a row to the final table.

@@ -83,7 +83,7 @@ impl Demo {
         watch.ticks_on(STEP_TIMEOUT).await?;
         let node = cluster.admin().vm(VM).await?.node;
         report.check(
-            &format!("{VM} boots under KVM on {node}, chosen by automatic placement"),
+            &format!("{VM} boots on {node}, chosen by automatic placement"),
             !node.is_empty(),
         )?;
         report.row("jail", cluster.admin().node(&node).await?.jail);
@@ -182,7 +182,7 @@ impl Demo {
         let claim = format!(
             "all {acknowledged} journal records that the guest had flushed are on the disk"
         );
-        report.check(&claim, lost == 0 && acknowledged > 0)
+        report.promise(&claim, lost == 0 && acknowledged > 0)
     }
 
     async fn kill_leader(&mut self, dead: usize, report: &mut Report) -> Result<()> {
@@ -243,7 +243,7 @@ impl Demo {
             .any(|process| process.is_vmm());
         report.check("no stale VMM is left on the node", !stale)?;
         let running = self.cluster.running_instances(self.watch.vm_id()).await.len();
-        report.check(
+        report.promise(
             "exactly one instance of the VM is running",
             running == 1 && self.watch.check().is_ok(),
         )
@@ -297,7 +297,7 @@ impl Demo {
         let vm = bell.json(&["vm", "show", VM]).await?;
         report.check("the VM's state is `saved`", vm["state"] == "saved")?;
         let running = self.cluster.running_instances(self.watch.vm_id()).await.len();
-        report.check("no VMM is running the VM", running == 0)?;
+        report.promise("no VMM is running the VM", running == 0)?;
         let bytes = vm["state_file"]["bytes"].as_u64().unwrap_or(0);
         report.row("state file", format!("{} MiB", bytes >> 20));
         let boots = self.watch.record().boots();

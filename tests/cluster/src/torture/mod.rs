@@ -144,9 +144,7 @@ impl Torture {
         verifies_all(&self.cluster, &self.watch, STEP_TIMEOUT).await?;
         let disk = self.guest.disk.as_ref().context("the guest has a disk")?;
         let acknowledged = self.watch.acknowledged();
-        let lost = Journal::scan(disk)?.lost(acknowledged);
-        ensure!(lost == 0, "{lost} of {acknowledged} records are lost");
-        Ok(())
+        Journal::scan(disk)?.check(acknowledged)
     }
 
     /// Checks that a migration succeeds and leaves no state file. A second migration may be needed: files that could

@@ -54,9 +54,17 @@ impl Runner<'_> {
         let partition =
             format!("{}?offset={PARTITION_OFFSET}", path.replace(STORAGE_PATH, "/export"));
         let header = self.lab.exec_ok(STORAGE, &["dumpe2fs", "-h", &partition], TIMEOUT)?;
-        ensure!(!header.contains("needs_recovery"), "its file system was not frozen:\n{header}");
+        ensure!(
+            !header.contains("needs_recovery"),
+            "broken promise: its file system was not frozen:\n{header}"
+        );
         let check = self.lab.exec(STORAGE, &["e2fsck", "-fn", &partition], "", TIMEOUT)?;
-        ensure!(check.code == 0, "e2fsck exited with {}: {}", check.code, check.stdout.trim());
+        ensure!(
+            check.code == 0,
+            "broken promise: e2fsck exited with {}: {}",
+            check.code,
+            check.stdout.trim()
+        );
         self.lab.note(check.stdout.lines().last().unwrap_or_default());
         Ok(())
     }

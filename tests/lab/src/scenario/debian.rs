@@ -48,7 +48,7 @@ impl Runner<'_> {
         self.ensure_debian(vm)?;
         let log = self.await_log("the records of the next boot", within, Log::has_rebooted)?;
         if let Some(loss) = log.lost_at_boots() {
-            bail!(loss);
+            bail!("broken promise: {loss}");
         }
         let counts: Vec<usize> = log.connections.iter().map(|it| it.flushed.len()).collect();
         self.lab.note(&format!("no record is lost; acknowledged in each boot: {counts:?}"));

@@ -193,7 +193,7 @@ impl Runner<'_> {
             elsewhere.filter_map(|(_, it)| it.first_tick.filter(|at| Some(*at) > since));
         match first.find(|at| *at < fired) {
             Some(at) => bail!(
-                "VM {vm} ran elsewhere {:.1} s before the watchdog of {host} had fired",
+                "broken promise: VM {vm} ran elsewhere {:.1} s before the watchdog of {host} had fired",
                 (fired - at).as_secs_f64()
             ),
             None => Ok(()),
@@ -212,7 +212,7 @@ impl Runner<'_> {
         let since = self.lab.timeline.now();
         let id = self.own(vm)?.id.clone();
         let ticked = self.lab.watch.wait(&id, time, |vm| vm.last_tick_on(host) > Some(since));
-        ensure!(!ticked, "a guest of VM {vm} ran on {host}");
+        ensure!(!ticked, "broken promise: a guest of VM {vm} ran on {host}");
         Ok(())
     }
 
@@ -234,7 +234,7 @@ impl Runner<'_> {
         let journal = crate::journal::Journal::judge(&sectors, 0);
         match journal.faults.first() {
             None => Ok(()),
-            Some(fault) => bail!("the disk of VM {vm}: {fault}"),
+            Some(fault) => bail!("broken promise: the disk of VM {vm}: {fault}"),
         }
     }
 }

@@ -203,6 +203,10 @@ impl<'a> Runner<'a> {
     /// Stops the VM and checks its disk.
     fn judge(&mut self, vm: &str, reports: &mut Vec<VmReport>) -> Result<()> {
         let stopped = cluster::stop_vm(self.lab, vm);
+        // Print these first, because the check of the disk can fail before it has a report.
+        for line in &self.lab.watch.vm(&self.vms[vm].id).fatal {
+            eprintln!("broken promise: the guest of VM {vm} printed {line}");
+        }
         let DiskCheck { records, acknowledged, mut faults } = if self.is_debian(vm) {
             // The guest must have stopped first, because the check of a Debian disk replays its file system's journal
             // with e2fsck.
@@ -241,6 +245,10 @@ impl Report {
     /// Whether data was lost or damaged, or two guests wrote one disk. A slow machine never excuses that.
     pub fn broke_a_promise(&self) -> bool {
         self.vms.iter().any(|vm| !vm.faults.is_empty())
+            || self
+                .failure
+                .as_ref()
+                .is_some_and(|text| text.contains(crate::programs::BROKEN_PROMISE))
     }
 
     /// A summary for display.
