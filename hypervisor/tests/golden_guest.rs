@@ -89,7 +89,9 @@ fn vendor() -> String {
 
 /// Whether the load was refused because the saved guest uses a CPU feature that this host does not have.
 fn is_too_old_a_host(refused: &Status) -> bool {
-    let Some((_, features)) = refused.message().split_once("this host lacks ") else {
+    let Some((_, features)) =
+        refused.message().split_once("this host lacks CPU features of the guest: ")
+    else {
         return false;
     };
     let first = features.split([',', ' ']).next().unwrap();
@@ -110,7 +112,9 @@ async fn goes_on(packed: &Path, is_ours: bool, config: impl Fn(&Path) -> Config)
         return assert_refused(refused, Code::FailedPrecondition, &["CPU vendor", &vendor()]);
     }
     match vmm.load(&file).await {
-        Err(refused) if is_too_old_a_host(&refused) => return,
+        Err(refused) if is_too_old_a_host(&refused) => {
+            return eprintln!("SKIPPED {}: {}", packed.display(), refused.message());
+        }
         // The TSC frequency of the saving host is irrelevant to the file format.
         Err(refused) if refused.message().contains("this host has a TSC frequency of") => {
             let request =
@@ -130,6 +134,7 @@ async fn goes_on(packed: &Path, is_ours: bool, config: impl Fn(&Path) -> Config)
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn guests_saved_by_earlier_builds_resume() {
     in_a_network_of_its_own("guests_saved_by_earlier_builds_resume", || {
         let files = state_files();
@@ -143,6 +148,7 @@ fn guests_saved_by_earlier_builds_resume() {
 }
 
 #[test]
+#[ignore = "needs a real KVM"]
 fn guests_of_revision_2_saved_by_release_0_3_resume() {
     in_a_network_of_its_own("guests_of_revision_2_saved_by_release_0_3_resume", || {
         let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/6b261094");
