@@ -6,18 +6,24 @@ use std::path::PathBuf;
 use std::process::Command;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed=kvm/Cargo.toml");
-    println!("cargo::rerun-if-changed=kvm/src");
+    for source in ["kvm/Cargo.toml", "kvm/src", "../Cargo.toml", "../Cargo.lock"] {
+        println!("cargo::rerun-if-changed={source}");
+    }
     let target = env::var("TARGET")?;
     // The outer cargo keeps its own build directory locked.
     let output = PathBuf::from(env::var("OUT_DIR")?).join("kvm");
     // Unlike the guest, it has dependencies, so it inherits the environment, with any settings for a registry.
-    let status = Command::new(env::var("CARGO")?)
+    let mut build = Command::new(env::var("CARGO")?);
+    build
         .args(["build", "--locked", "--package=bellwether-emulated-kvm", "--profile=emulation"])
         .args(["--target", &target])
         .envs([("CARGO_TARGET_DIR", &output), ("CARGO_BUILD_BUILD_DIR", &output)])
-        .env_remove("RUSTC_WORKSPACE_WRAPPER")
-        .status()?;
+        .env_remove("RUSTC_WORKSPACE_WRAPPER");
+    // The outer cargo has fetched those, and may be offline. It need not have the index of the whole workspace, though.
+    let mut status = build.env("CARGO_NET_OFFLINE", "true").status()?;
+    if !status.success() && env::var_os("CARGO_NET_OFFLINE").is_none() {
+        status = build.env_remove("CARGO_NET_OFFLINE").status()?;
+    }
     if !status.success() {
         return Err(format!("cannot build the emulated KVM: {status}").into());
     }

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail};
 use rustix::fs::{StatVfsMountFlags, makedev};
 
 static LIBRARY: &[u8] = include_bytes!(env!("BELLWETHER_BUILT_EMULATION"));
@@ -56,16 +56,23 @@ pub fn remedy(error: &io::Error) -> &'static str {
     }
 }
 
-/// Writes the emulation into a cluster's directory, and returns its path.
-pub(crate) fn unpack_emulation(directory: &Path) -> Result<PathBuf> {
-    let flags = rustix::fs::statvfs(directory).context("inspect the cluster's directory")?.f_flag;
-    ensure!(
-        !flags.contains(StatVfsMountFlags::NOEXEC),
-        "cannot load the emulated KVM from {}, which is mounted with `noexec`; mount it without \
-         that option, or use a machine with KVM",
-        directory.display()
-    );
-    let path = directory.join("emulated-kvm.so");
-    std::fs::write(&path, LIBRARY).with_context(|| format!("write {}", path.display()))?;
-    Ok(path)
+/// Writes the emulation into a cluster's directory, and returns its path. If no code may be loaded from there, it goes
+/// into the user's runtime directory, where it stays until the logout.
+pub(crate) fn unpack_emulation(root: &Path) -> Result<PathBuf> {
+    let mut directories = vec![root.to_owned()];
+    directories.extend(std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from));
+    for directory in directories {
+        let mount = rustix::fs::statvfs(&directory);
+        if mount.is_ok_and(|mount| !mount.f_flag.contains(StatVfsMountFlags::NOEXEC)) {
+            let path =
+                directory.join(root.file_name().unwrap_or_default()).with_extension("kvm.so");
+            std::fs::write(&path, LIBRARY).with_context(|| format!("write {}", path.display()))?;
+            return Ok(path);
+        }
+    }
+    bail!(
+        "cannot load the emulated KVM from {}, which is mounted with `noexec`; set XDG_RUNTIME_DIR \
+         to a directory of yours without that option",
+        root.display()
+    )
 }

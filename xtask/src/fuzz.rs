@@ -18,7 +18,7 @@ const CORPUS_BYTES_MAX: usize = 200_000;
 /// Fuzz the parsers that guests, disks and backup repositories can feed.
 ///
 /// Runs each target under libFuzzer, and then replaces its file in tests/fuzz/corpus with a small set of inputs that
-/// has the same coverage. Needs a C++ compiler, and /dev/kvm for the devices. See docs/dev/fuzzing.md.
+/// has the same coverage. Needs a C++ compiler, and a real /dev/kvm for the devices. See docs/dev/fuzzing.md.
 #[derive(clap::Args)]
 pub struct Args {
     /// The name of a file in tests/fuzz/corpus [default: all, one after the other]

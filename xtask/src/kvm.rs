@@ -8,13 +8,16 @@ use anyhow::{Context, Result, ensure};
 
 use crate::command::{Profile, SAME_FEATURES, cargo, run};
 
-/// Makes every task behave as on a machine without KVM.
+/// With the value 1, makes every task behave as on a machine without KVM.
 const FORCE_EMULATION: &str = "BELLWETHER_EMULATE_KVM";
 const DEVICE_NUMBER: u64 = 10 << 8 | 232;
 
 /// Fails unless this user can use a real KVM.
 pub fn check() -> Result<()> {
-    ensure!(std::env::var_os(FORCE_EMULATION).is_none(), "{FORCE_EMULATION} is set");
+    ensure!(
+        std::env::var_os(FORCE_EMULATION).is_none_or(|value| value != "1"),
+        "{FORCE_EMULATION} is set"
+    );
     let device = File::options().read(true).write(true).open("/dev/kvm");
     let metadata = device.and_then(|device| device.metadata()).context("cannot open /dev/kvm")?;
     ensure!(metadata.rdev() == DEVICE_NUMBER, "/dev/kvm is not KVM's device");

@@ -148,6 +148,9 @@ fn install(scope: Scope) -> Result<()> {
     }
     if scope.needs_browser() {
         web::ensure_browser()?;
+        if !kvm::is_real() {
+            eprintln!("SKIPPED the browser test's step with a VM's screen: needs a real KVM");
+        }
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 
 use crate::command::{Profile, cargo, root, run};
-use crate::{cluster, lab, sim, suite};
+use crate::{cluster, kvm, lab, sim, suite};
 
 /// Upgrade a cluster from each earlier release, one process at a time.
 ///
@@ -105,6 +105,7 @@ fn on_this_machine(programs: &Path, filters: &[&str]) -> Result<()> {
     cluster::build_guest()?;
     run(&mut suite::build_command())?;
     let mut test = cargo(&["test", "--workspace", "--test", "cluster", "--", "upgrade::"]);
+    kvm::provide(&mut test)?;
     run(test.args(["--ignored", "--test-threads=1"]).args(filters).env(RELEASED_DIR, programs))
 }
 

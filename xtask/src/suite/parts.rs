@@ -174,7 +174,7 @@ fn run_and_record(part: &Part, record: &Record) -> Result<()> {
         NoVms => Platform::Nothing,
     };
     let before = record.clean_commit();
-    work.run(platform)?;
+    work.run(*machine)?;
     if before == record.clean_commit()
         && let Some(commit) = before
     {
@@ -188,7 +188,7 @@ fn run_and_record(part: &Part, record: &Record) -> Result<()> {
 }
 
 impl Work {
-    fn run(&self, platform: Platform) -> Result<()> {
+    fn run(&self, machine: Machine) -> Result<()> {
         match self {
             Tests(scope) => super::only(*scope),
             Simulator { seeds } => sim::seeds_and_scenarios(*seeds),
@@ -196,7 +196,8 @@ impl Work {
                 let mut result = Ok(());
                 for line in *lines {
                     let words: Vec<&str> = ["xtask"].into_iter().chain(line.split(' ')).collect();
-                    let next = if platform == Platform::Lab {
+                    // `lab tests` and `lab clusters` retry each test themselves.
+                    let next = if machine == Lab {
                         retry::run(|| command::cargo(&words)).context(*line)
                     } else {
                         command::run(&mut command::cargo(&words))

@@ -54,6 +54,18 @@ pub struct Stored {
     pub events: kvm_vcpu_events,
 }
 
+/// An XSAVE area whose header says that it holds the XMM registers, since a real KVM would otherwise discard them.
+fn xsave_at_reset() -> [u8; 4096] {
+    const X87_CONTROL: usize = 0;
+    const MXCSR: usize = 24;
+    const COMPONENTS: usize = 512;
+    let mut area = [0; 4096];
+    area[X87_CONTROL..][..2].copy_from_slice(&0x37f_u16.to_le_bytes());
+    area[MXCSR..][..2].copy_from_slice(&0x1f80_u16.to_le_bytes());
+    area[COMPONENTS] = 0b11;
+    area
+}
+
 pub struct Cpu {
     pub registers: Registers,
     pub sregs: kvm_sregs,
@@ -91,7 +103,7 @@ impl Cpu {
             apic: Apic::new(id),
             cpuid: Vec::new(),
             stored: Stored {
-                xsave: [0; 4096],
+                xsave: xsave_at_reset(),
                 xcrs,
                 debug: Default::default(),
                 events: Default::default(),
