@@ -9,7 +9,7 @@
 //!              \__ nodes and chunks are blobs, which are stored in packs; the index caches the packs' tables
 //! ```
 //!
-//! `docs/reference/formats.md` has the format, and ADR 0042 the reasons and the memory use.
+//! `docs/dev/formats.md` has the format, and ADR 0042 the reasons and the memory use.
 #![forbid(unsafe_code)]
 
 mod collect;

@@ -1,4 +1,4 @@
-//! A disk's key, and its wrapped form. `docs/reference/formats.md` has the layout.
+//! A disk's key, and its wrapped form. `docs/dev/formats.md` has the layout.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};

@@ -144,7 +144,7 @@ impl MemberConfig {
             reason: error.to_string(),
         })?;
         Ok(format!(
-            "# Written by Bellwether when this host became a member; see docs/reference/formats.md.\n{body}"
+            "# Written by Bellwether when this host became a member; see docs/reference/configuration.md.\n{body}"
         ))
     }
 

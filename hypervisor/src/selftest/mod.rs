@@ -52,7 +52,7 @@ pub struct Check {
     pub finding: Finding,
 }
 
-/// All checks. The JSON form is described in docs/reference/formats.md.
+/// All checks. The JSON form is described in docs/reference/vmm.md.
 #[derive(Debug, Serialize)]
 pub struct Report {
     /// True if no check failed.

@@ -1,6 +1,6 @@
 //! The firmware that a VM keeps on its NVRAM disk, so that it boots the same code on every host (ADR 0057).
 //!
-//! It lies in the space that the variables and the TPM's state leave free (docs/reference/formats.md). The header is
+//! It lies in the space that the variables and the TPM's state leave free (docs/dev/formats.md). The header is
 //! written last. After a crash the cluster therefore has the next boot store the firmware again.
 
 use std::io::{self, ErrorKind};

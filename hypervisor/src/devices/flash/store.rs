@@ -1,4 +1,4 @@
-//! The UEFI area of the NVRAM disk (docs/reference/formats.md): one block of header, then the content of the flash.
+//! The UEFI area of the NVRAM disk (docs/dev/formats.md): one block of header, then the content of the flash.
 
 use std::io::{self, ErrorKind};
 

@@ -1,4 +1,4 @@
-//! The TPM's permanent state on the NVRAM disk (docs/reference/formats.md, "TPM state").
+//! The TPM's permanent state on the NVRAM disk (docs/dev/formats.md, "TPM state").
 //!
 //! There are two copies. A change is written and flushed to one copy, and then to the other, so a crash leaves at most
 //! one copy half written. The guest is told that a change is complete only once both copies have it, so damage to one

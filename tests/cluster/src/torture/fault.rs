@@ -182,7 +182,7 @@ fn tear(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether a state file is sealed. Only sealing writes the second header slot (docs/reference/formats.md).
+/// Whether a state file is sealed. Only sealing writes the second header slot (docs/dev/formats.md).
 fn is_sealed(file: &File) -> Result<bool> {
     use std::os::unix::fs::FileExt;
     let mut magic = [0; 8];
