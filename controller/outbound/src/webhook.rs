@@ -1,4 +1,4 @@
-//! Posts events as JSON. The format is in `docs/howto/notifications.md`.
+//! Posts events as JSON. The format is in `docs/howto/monitoring.md`.
 
 use std::time::Duration;
 
