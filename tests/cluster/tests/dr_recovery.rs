@@ -141,6 +141,24 @@ async fn the_old_site_yields_to_a_failover_and_keeps_its_unreplicated_writes() -
 }
 
 #[tokio::test]
+async fn a_forced_disable_ends_the_replication_at_both_sites_if_they_are_connected() -> Result<()> {
+    let pair = Pair::small().await?;
+    let web = pair.protected(VM).await?;
+    pair.sites[EAST].bell("replication disable web --force --yes").await?;
+    wait_for("both sites to forget the replication", SOON, async || {
+        for site in [EAST, WEST] {
+            let listed = pair.cluster(site).bell().json(&["replication", "status"]).await?;
+            ensure!(listed == serde_json::json!([]), "{listed}");
+        }
+        Ok(Some(()))
+    })
+    .await?;
+    ensure!(pair.cluster(EAST).running_instances(web.watch.vm_id()).await.len() == 1);
+    drop(web);
+    pair.finish()
+}
+
+#[tokio::test]
 async fn a_site_that_restarts_starts_its_vms_only_if_it_still_owns_them() -> Result<()> {
     let mut pair = Pair::small().await?;
     let web = pair.protected(VM).await?;

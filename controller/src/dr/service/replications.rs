@@ -132,10 +132,16 @@ impl AdminApi {
         }
         let can_tell = matches!(replication.role, Role::Owner | Role::Disabling)
             && link::contact(controller, replication.peer).reachable;
-        if can_tell && outgoing::drop_replica(controller, replication).await.is_ok() {
-            return Ok(());
+        if can_tell {
+            let _replica_may_stay = outgoing::drop_replica(controller, replication).await;
         }
-        outgoing::remove(controller, replication).await
+        let removed = outgoing::remove(controller, replication).await;
+        // An earlier request to disable it may have ended meanwhile.
+        if controller.state().dr.replications.contains_key(&replication.id) {
+            removed
+        } else {
+            Ok(())
+        }
     }
 
     fn require_owner(&self, replication: &Replication, remedy: &str) -> Result<(), Status> {
