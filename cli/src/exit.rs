@@ -194,6 +194,7 @@ fn remedy(status: &Status, cause: &str, subject: &Subject) -> Option<String> {
     }
     // These errors have many causes, so their general advice is only a guess.
     let is_guess = status.code() == Code::FailedPrecondition
+        || (status.code() == Code::NotFound && matches!(subject, Subject::Vm(_)))
         || matches!(subject, Subject::Backup | Subject::Recovery);
     if is_guess && ends_with_remedy(cause) {
         return None;

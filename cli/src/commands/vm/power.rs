@@ -189,9 +189,13 @@ pub async fn reboot(
         session.output.note(&format!("waiting for the guest to shut down; {force}"));
     }
     let ended = session.wait(cluster, &task_ids(&reply)).await?.unwrap_or_default();
-    check_tasks(&ended).map_err(|failure| if stop { failure } else { failure.remedy(force) })?;
     // Use the ID, because another VM may have taken the name during the shutdown.
     let found = reply.vm.unwrap_or_default();
+    if let Err(failure) = check_tasks(&ended) {
+        // If the VM has stopped, its start has failed, and a reset would not help.
+        let has_stopped = get(cluster, &found.id).await.is_ok_and(|now| now.state == "stopped");
+        return Err(if stop || has_stopped { failure } else { failure.remedy(force) });
+    }
     finish(session, cluster, verbs[1].send_after(cluster, (vm, &found), ended.first()).await?).await
 }
 

@@ -60,7 +60,7 @@ impl SpaceReserve {
                 io::ErrorKind::StorageFull,
                 format!(
                     "No space left: the last {} MiB are reserved for the disks of VMs; {} MiB are \
-                     free, and up to {} are to be written",
+                     free, and up to {} MiB more are to be written",
                     self.kept >> 20,
                     left >> 20,
                     bytes.div_ceil(1 << 20)
@@ -85,7 +85,10 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
         let text = refused.to_string();
         assert!(text.starts_with("No space left: the last ") && text.contains("disks of VMs"));
-        assert!(text.ends_with(&format!("up to {} are to be written", 1u64 << 43)), "{text}");
+        assert!(
+            text.ends_with(&format!("up to {} MiB more are to be written", 1u64 << 43)),
+            "{text}"
+        );
         // Small writes add up. Free space is checked after each eighth of the reserve, and each write here is a 32nd of
         // it. So every fourth write triggers a check, which fails.
         let room = room(1 << 60);
