@@ -52,6 +52,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Write the descriptors as protox encodes them, because only that form keeps the custom options.
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
+    let bare = compiler.include_source_info(false).encode_file_descriptor_set();
+    std::fs::write(out.join("bare-descriptors.bin"), bare)?;
+    compiler.include_source_info(true);
     let secrets = [
         "InstallIdentityRequest",
         "RepositorySecrets",

@@ -31,6 +31,9 @@ pub mod v1 {
 
 /// The `FileDescriptorSet` of all `.proto` files, with their comments and options.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+/// [`DESCRIPTORS`] without the comments and source positions, which take most of the time to decode.
+pub const BARE_DESCRIPTORS: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/bare-descriptors.bin"));
 
 macro_rules! debug_without_secrets {
     ($($name:ident),*) => {$(

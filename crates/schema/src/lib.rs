@@ -39,10 +39,11 @@ pub const REMEDY_HEADER: &str = "bellwether-remedy";
 /// Metadata of a reply that was stored for an earlier request with the same idempotency key.
 pub const REPLAYED_HEADER: &str = "idempotency-replayed";
 
-/// The descriptors of all `.proto` files.
+/// The descriptors of all `.proto` files, without their comments.
 pub fn pool() -> &'static DescriptorPool {
     static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-        DescriptorPool::decode(bellwether_proto::DESCRIPTORS).expect("protox wrote the descriptors")
+        DescriptorPool::decode(bellwether_proto::BARE_DESCRIPTORS)
+            .expect("protox wrote the descriptors")
     });
     &POOL
 }

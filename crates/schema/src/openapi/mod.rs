@@ -6,7 +6,11 @@ mod schemas;
 
 use std::collections::BTreeMap;
 
+use std::sync::LazyLock;
+
+use prost::Message;
 use prost_reflect::FileDescriptor;
+use prost_reflect::prost_types::FileDescriptorSet;
 use serde_json::{Value, json};
 
 use crate::{API_PREFIX, Operation, operations};
@@ -137,7 +141,12 @@ fn undotted(text: &str) -> String {
 
 /// The comment before a definition, as one line.
 fn comment(file: &FileDescriptor, path: &[i32]) -> String {
-    let info = file.file_descriptor_proto().source_code_info.as_ref();
+    static COMMENTED: LazyLock<FileDescriptorSet> = LazyLock::new(|| {
+        FileDescriptorSet::decode(bellwether_proto::DESCRIPTORS)
+            .expect("protox wrote the descriptors")
+    });
+    let commented = COMMENTED.file.iter().find(|it| it.name() == file.name());
+    let info = commented.and_then(|file| file.source_code_info.as_ref());
     let location =
         info.and_then(|info| info.location.iter().find(|location| location.path == path));
     let text = location.map(|location| location.leading_comments()).unwrap_or_default();
