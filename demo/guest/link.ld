@@ -21,6 +21,7 @@ SECTIONS
     . = ALIGN(4096);
     .data : { *(.data.page) *(.data .data.*) } :data
     .got : { *(.got .got.*) } :data
+    ASSERT(. <= 0x180000, "the image is larger than IMAGE in demo/kvm/src/guest.rs")
     . = ALIGN(4096);
     .bss : { __bss_start = .; *(.bss .bss.*) *(COMMON) . = ALIGN(4096); __bss_end = .; } :data
     __image_end = .;

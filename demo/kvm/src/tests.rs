@@ -2,15 +2,24 @@
 //! never reaches a real KVM.
 
 use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileTypeExt;
 
-use kvm_bindings::{KVM_MEM_LOG_DIRTY_PAGES, kvm_regs, kvm_userspace_memory_region};
+use kvm_bindings::{
+    KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_DIRTY_LOG_INITIALLY_SET,
+    KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, KVM_MEM_LOG_DIRTY_PAGES, kvm_clear_dirty_log,
+    kvm_enable_cap, kvm_regs, kvm_userspace_memory_region,
+};
 use kvm_ioctls::{Kvm, VcpuExit, VcpuFd, VmFd};
 
+use crate::cpu::RUN_NS_MAX;
 use crate::guest::{IMAGE, SIGNATURE};
 use crate::sys::{self, Mapping};
 
 const RAM_BYTES: usize = 4 << 20;
+const PAGES: usize = RAM_BYTES / 4096;
+/// How long a test waits for an exit.
+const TIMEOUT_NS: u64 = 30_000_000_000;
 /// The page at which RBX, RDI and RSP point.
 const PAGE: usize = 0x200;
 const DATA: u64 = PAGE as u64 * 4096;
@@ -31,19 +40,34 @@ impl Machine {
         assert!(!File::open("/dev/kvm").unwrap().metadata().unwrap().file_type().is_char_device());
         let vm = Kvm::new().unwrap().create_vm().unwrap();
         let ram = Mapping::shared(&sys::memfd(RAM_BYTES).unwrap(), RAM_BYTES).unwrap();
-        let region = kvm_userspace_memory_region {
-            flags: KVM_MEM_LOG_DIRTY_PAGES,
-            memory_size: RAM_BYTES as u64,
-            userspace_addr: ram.start() as u64,
-            ..Default::default()
-        };
-        // SAFETY: the machine drops its memory last.
-        unsafe { vm.set_user_memory_region(region) }.unwrap();
         let vcpu = vm.create_vcpu(0).unwrap();
         let mut sregs = vcpu.get_sregs().unwrap();
         sregs.cs.l = 1;
         vcpu.set_sregs(&sregs).unwrap();
-        Self { vm, vcpu, ram }
+        let machine = Self { vm, vcpu, ram };
+        machine.set_slot(KVM_MEM_LOG_DIRTY_PAGES);
+        machine
+    }
+
+    fn set_slot(&self, flags: u32) {
+        let region = kvm_userspace_memory_region {
+            flags,
+            memory_size: RAM_BYTES as u64,
+            userspace_addr: self.ram.start() as u64,
+            ..Default::default()
+        };
+        // SAFETY: the machine drops its memory last.
+        unsafe { self.vm.set_user_memory_region(region) }.unwrap();
+    }
+
+    /// Clears the marks of the 64 pages from `first_page` on whose bits are set.
+    fn clear_log(&self, first_page: usize, mut bits: u64) {
+        const KVM_CLEAR_DIRTY_LOG: libc::c_ulong = 0xc018_aec0;
+        let mut log = kvm_clear_dirty_log { num_pages: 64, ..Default::default() };
+        log.first_page = first_page as u64;
+        log.__bindgen_anon_1.dirty_bitmap = (&raw mut bits).cast();
+        // SAFETY: the argument belongs to the code, and its bitmap has 64 bits.
+        assert_eq!(unsafe { libc::ioctl(self.vm.as_raw_fd(), KVM_CLEAR_DIRTY_LOG, &log) }, 0);
     }
 
     fn with(code: &[&[u8]]) -> Self {
@@ -61,7 +85,9 @@ impl Machine {
 
     /// Runs until the next exit that is no interruption.
     fn run(&mut self, mut handle: impl FnMut(VcpuExit<'_>)) -> kvm_regs {
+        let deadline_ns = sys::now_ns() + TIMEOUT_NS;
         loop {
+            assert!(sys::now_ns() < deadline_ns, "the guest makes no exit");
             match self.vcpu.run() {
                 Ok(exit) => break handle(exit),
                 Err(error) => assert_eq!(error.errno(), libc::EINTR),
@@ -76,7 +102,7 @@ impl Machine {
 
     fn dirty_pages(&self) -> Vec<usize> {
         let log = self.vm.get_dirty_log(0, RAM_BYTES).unwrap();
-        (0..RAM_BYTES / 4096).filter(|page| log[page / 64] & 1 << (page % 64) != 0).collect()
+        (0..PAGES).filter(|page| log[page / 64] & 1 << (page % 64) != 0).collect()
     }
 }
 
@@ -136,6 +162,25 @@ fn a_page_is_dirty_again_after_each_write() {
     }
 }
 
+/// Migrations use this mode.
+#[test]
+fn a_manual_log_begins_dirty_and_loses_only_the_pages_that_are_cleared() {
+    let mut machine = Machine::with(&[&[0x48, 0xff, 0x03]]); // inc qword [rbx]
+    machine.set_slot(0);
+    let mut manual =
+        kvm_enable_cap { cap: KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, ..Default::default() };
+    manual.args[0] = u64::from(KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE | KVM_DIRTY_LOG_INITIALLY_SET);
+    machine.vm.enable_cap(&manual).unwrap();
+    machine.set_slot(KVM_MEM_LOG_DIRTY_PAGES);
+    let all_but = |clean: &[usize]| Vec::from_iter((0..PAGES).filter(|page| !clean.contains(page)));
+    assert_eq!(machine.dirty_pages(), all_but(&[]));
+
+    machine.clear_log(PAGE, 1 | 1 << 2 | 1 << 63);
+    assert_eq!(machine.dirty_pages(), all_but(&[PAGE, PAGE + 2, PAGE + 63]));
+    machine.run_to_end();
+    assert_eq!(machine.dirty_pages(), all_but(&[PAGE + 2, PAGE + 63]));
+}
+
 #[test]
 fn flags_survive_accesses_and_the_end_of_a_budget() {
     let mut machine = Machine::with(&[
@@ -171,6 +216,27 @@ fn an_endless_loop_and_a_halt_return_to_the_vmm() {
     }
 }
 
+/// The VMM checks its lease at an interruption.
+#[test]
+fn a_guest_that_keeps_leaving_for_io_is_interrupted_too() {
+    // again: out 0x80, al; jmp again
+    let mut machine = Machine::with(&[END, &[0xeb, 0xfc]]);
+    for _ in 0..5 {
+        // The interval begins with this call.
+        if machine.vcpu.run().is_err() {
+            continue;
+        }
+        let late_ns = sys::now_ns() + RUN_NS_MAX;
+        loop {
+            let is_late = sys::now_ns() > late_ns;
+            match machine.vcpu.run() {
+                Ok(_) => assert!(!is_late, "the guest was not interrupted"),
+                Err(error) => break assert_eq!(error.errno(), libc::EINTR),
+            }
+        }
+    }
+}
+
 #[test]
 fn an_instruction_that_would_reach_the_host_ends_the_guest() {
     // syscall; int 0x80; mov rax, fs:[rbx]; bts [rbx], rax
@@ -180,6 +246,18 @@ fn an_instruction_that_would_reach_the_host_ends_the_guest() {
         let mut machine = Machine::with(&[code]);
         let registers = machine.run(|exit| assert!(matches!(exit, VcpuExit::InternalError)));
         assert_eq!(registers.rip, IMAGE.start);
+    }
+}
+
+#[test]
+fn a_restore_is_judged_by_its_registers_before_its_memory_has_arrived() {
+    for (gdt_base, is_accepted) in [(IMAGE.start, true), (0xffff_fe00_0000_1000, false)] {
+        let machine = Machine::empty();
+        let mut sregs = machine.vcpu.get_sregs().unwrap();
+        sregs.gdt.base = gdt_base;
+        sregs.gdt.limit = 63;
+        machine.vcpu.set_sregs(&sregs).unwrap();
+        assert_eq!(machine.vcpu.set_regs(&first_registers()).is_ok(), is_accepted);
     }
 }
 

@@ -30,8 +30,8 @@ use crate::translate::{Kind, Stop, Translator};
 use crate::vm::{Clock, Vm};
 
 /// KVM_RUN returns when its process is stopped, so the VMM checks its lease before the guest continues. A stop cannot
-/// be seen from here, so a call returns once it has lasted this long.
-const RUN_NS_MAX: u64 = 50_000_000;
+/// be seen from here, so the guest is interrupted this often, even if it leaves for I/O in between.
+pub const RUN_NS_MAX: u64 = 50_000_000;
 /// How long a guest runs before the timer and the irqfds are checked.
 const POLL_INTERVAL_NS: u64 = 100_000;
 /// How many turns of the run loop pass before the clock is read.
@@ -80,6 +80,8 @@ pub struct Cpu {
     /// Whether the last instruction was `sti`, which takes effect after the next one.
     is_after_sti: bool,
     polled_at_ns: u64,
+    /// When the guest must next be interrupted.
+    deadline_ns: Option<u64>,
     is_first: bool,
     vm: Arc<Mutex<Vm>>,
     memory: Arc<Memory>,
@@ -113,6 +115,7 @@ impl Cpu {
             published_clock: None,
             is_after_sti: false,
             polled_at_ns: 0,
+            deadline_ns: None,
             is_first,
             vm,
             memory: Arc::default(),
@@ -158,11 +161,15 @@ impl Cpu {
             signals.wait(&mut [], u64::MAX);
         }
         self.run_page.report(exit);
-        if matches!(exit, Exit::Interrupted) { Err(Errno(libc::EINTR)) } else { Ok(()) }
+        if matches!(exit, Exit::Interrupted) {
+            self.deadline_ns = None;
+            return Err(Errno(libc::EINTR));
+        }
+        Ok(())
     }
 
     fn run_guest(&mut self, translator: &mut Translator, signals: &BlockedSignals) -> Outcome {
-        let deadline_ns = now_ns() + RUN_NS_MAX;
+        let deadline_ns = *self.deadline_ns.get_or_insert(now_ns() + RUN_NS_MAX);
         self.memory = Arc::clone(&lock(&self.vm).memory);
         translator.set_memory(&self.memory);
         if let Some(answer) = self.run_page.take_answer() {

@@ -44,6 +44,12 @@ impl Cpu {
     pub(super) fn publish_clock(&mut self) -> Result<(), Unsupported> {
         const ENABLED: u64 = 1;
         const TSC_IS_STABLE: u64 = 1;
+        // The offsets of its fields. The version comes first.
+        const TSC_TIMESTAMP: u64 = 8;
+        const SYSTEM_TIME: u64 = 16;
+        const TSC_TO_SYSTEM_MUL: u64 = 24;
+        const TSC_SHIFT: u64 = 28;
+        const FLAGS: u64 = 29;
         let clock = lock(&self.vm).clock;
         let register = self.read_msr(KVM_SYSTEM_TIME);
         if self.published_clock == Some(clock) || register & ENABLED == 0 {
@@ -51,12 +57,12 @@ impl Cpu {
         }
         self.published_clock = Some(clock);
         let (info, now) = (register & !ENABLED, now_ns());
-        self.memory.store(info + 8, 8, self.tsc.at(now))?;
-        self.memory.store(info + 16, 8, clock.at(now))?;
+        self.memory.store(info + TSC_TIMESTAMP, 8, self.tsc.at(now))?;
+        self.memory.store(info + SYSTEM_TIME, 8, clock.at(now))?;
         // A factor of one half and a shift by one make a tick one nanosecond.
-        self.memory.store(info + 24, 4, 1 << 31)?;
-        self.memory.store(info + 28, 1, 1)?;
-        self.memory.store(info + 29, 1, TSC_IS_STABLE)?;
+        self.memory.store(info + TSC_TO_SYSTEM_MUL, 4, 1 << 31)?;
+        self.memory.store(info + TSC_SHIFT, 1, 1)?;
+        self.memory.store(info + FLAGS, 1, TSC_IS_STABLE)?;
         let version = self.memory.load(info, 4)?;
         self.memory.store(info, 4, (version | 1) + 1)
     }
