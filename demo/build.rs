@@ -9,9 +9,17 @@ fn main() -> Result<(), Box<dyn Error>> {
     for source in ["kvm/Cargo.toml", "kvm/src", "../Cargo.toml", "../Cargo.lock"] {
         println!("cargo::rerun-if-changed={source}");
     }
+    println!("cargo::rerun-if-env-changed=CLIPPY_ARGS");
     let target = env::var("TARGET")?;
     // The outer cargo keeps its own build directory locked.
     let output = PathBuf::from(env::var("OUT_DIR")?).join("kvm");
+    if env::var_os("CLIPPY_ARGS").is_some() {
+        // Clippy links nothing, so it only needs a file to include.
+        let empty = output.with_extension("empty");
+        std::fs::write(&empty, "")?;
+        println!("cargo::rustc-env=BELLWETHER_BUILT_EMULATION={}", empty.display());
+        return Ok(());
+    }
     // Unlike the guest, it has dependencies, so it inherits the environment, with any settings for a registry.
     let mut build = Command::new(env::var("CARGO")?);
     build

@@ -271,6 +271,7 @@ pub fn kill_all_of(dir: &Path) {
 
 /// Removes a cluster's directory, after unmounting any file system in it.
 pub fn remove_root(root: &Path) {
+    crate::kvm::remove_emulation(root);
     for mounted in mounts_below(root) {
         let _ = rustix::mount::unmount(&mounted, rustix::mount::UnmountFlags::DETACH);
     }

@@ -346,7 +346,7 @@ pub fn demo(args: &Demo) -> Result<()> {
     );
     build_programs(profile, &CLUSTER_PROGRAMS)?;
     eprintln!("\n[2/2] Run the demo");
-    let emulate = args.emulate || !kvm::is_real();
+    let emulate = args.emulate || kvm::is_emulation_forced();
     let flags = [("json", args.json), ("keep", args.keep), ("dr", args.dr), ("emulate", emulate)];
     run(Command::new(profile.directory().join("bellwether-demo")).args(forwarded(&flags, &[])))
 }

@@ -12,12 +12,13 @@ use crate::command::{Profile, SAME_FEATURES, cargo, run};
 const FORCE_EMULATION: &str = "BELLWETHER_EMULATE_KVM";
 const DEVICE_NUMBER: u64 = 10 << 8 | 232;
 
+pub fn is_emulation_forced() -> bool {
+    std::env::var_os(FORCE_EMULATION).is_some_and(|value| value == "1")
+}
+
 /// Fails unless this user can use a real KVM.
 pub fn check() -> Result<()> {
-    ensure!(
-        std::env::var_os(FORCE_EMULATION).is_none_or(|value| value != "1"),
-        "{FORCE_EMULATION} is set"
-    );
+    ensure!(!is_emulation_forced(), "{FORCE_EMULATION} is set");
     let device = File::options().read(true).write(true).open("/dev/kvm");
     let metadata = device.and_then(|device| device.metadata()).context("cannot open /dev/kvm")?;
     ensure!(metadata.rdev() == DEVICE_NUMBER, "/dev/kvm is not KVM's device");
