@@ -101,6 +101,7 @@ fn is_too_old_a_host(refused: &Status) -> bool {
 
 /// Asserts that the guest resumes where it was saved: its tick and record counts continue, and its devices work. On
 /// another vendor's CPU the load must be refused.
+#[allow(clippy::print_stderr, reason = "a test says what it skips")]
 async fn goes_on(packed: &Path, is_ours: bool, config: impl Fn(&Path) -> Config) {
     let directory = tempdir().unwrap();
     let (vm_id, file) = unpack(packed, directory.path());
@@ -153,9 +154,11 @@ fn guests_of_revision_2_saved_by_release_0_3_resume() {
     in_a_network_of_its_own("guests_of_revision_2_saved_by_release_0_3_resume", || {
         let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden/6b261094");
         for machine in ["virt-1", "pc-1"] {
-            let packed = release.join(format!("{machine}.2.state.zst"));
-            let is_ours = vendor() == "AuthenticAMD";
-            block_on(goes_on(&packed, is_ours, |directory| revised_config(directory, machine)));
+            for (ending, saved_by) in [("state", "AuthenticAMD"), ("intel.state", "GenuineIntel")] {
+                let packed = release.join(format!("{machine}.2.{ending}.zst"));
+                let config = |directory: &Path| revised_config(directory, machine);
+                block_on(goes_on(&packed, vendor() == saved_by, config));
+            }
         }
     });
 }

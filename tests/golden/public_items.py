@@ -3,6 +3,13 @@
 
 import json
 import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+# A value of rustdoc's JSON, whose format is unstable and has no Python types.
+Json = Any
+# The path at which an item is defined.
+Definition = tuple[str, ...]
 
 # Rustdoc names the private module that defines an item. Most items are exported by their crate's root; these are not.
 EXPORTED_BY = {
@@ -34,19 +41,19 @@ EXPORTED_BY = {
 UNSTABLE_TRAITS = {"Freeze", "StructuralPartialEq", "UnsafeUnpin"}
 # prost derives these only if every field has them, and a message may gain fields.
 TRAITS_OF_FIELDS = {"Copy", "Eq", "Hash"}
-NO_GENERICS = {"params": [], "where_predicates": []}
+NO_GENERICS: Json = {"params": [], "where_predicates": []}
 
 
-def variant(value):
+def variant(value: Json) -> tuple[str, Json]:
     """Splits a JSON enum into its tag and its content."""
     return (value, None) if isinstance(value, str) else next(iter(value.items()))
 
 
-def angled(parts):
+def angled(parts: Sequence[str]) -> str:
     return f"<{', '.join(parts)}>" if parts else ""
 
 
-def foreign_path(parts):
+def foreign_path(parts: Definition) -> str:
     for length in range(len(parts) - 1, 0, -1):
         if module := EXPORTED_BY.get("::".join(parts[:length])):
             return f"{module}::{parts[-1]}"
@@ -56,23 +63,23 @@ def foreign_path(parts):
 
 
 class Crate:
-    def __init__(self, file, public_paths):
+    def __init__(self, file: str, public_paths: dict[Definition, str]) -> None:
         with open(file) as source:
             self.json = json.load(source)
         self.public_paths = public_paths
-        self.self_type = None
+        self.self_type = ""
         root = self.item(self.json["root"])
         self.exports = list(self.walk(root, root["name"]))
         for path, item_id in self.exports:
             public_paths.setdefault(self.definition(item_id), path)
 
-    def item(self, item_id):
+    def item(self, item_id: int | None) -> Json:
         return self.json["index"].get(str(item_id))
 
-    def definition(self, item_id):
+    def definition(self, item_id: int) -> Definition:
         return tuple(self.json["paths"][str(item_id)]["path"])
 
-    def walk(self, module, prefix):
+    def walk(self, module: Json, prefix: str) -> Iterator[tuple[str, int]]:
         for item in map(self.item, module["inner"]["module"]["items"]):
             kind, inner = variant(item["inner"])
             if kind == "module":
@@ -84,7 +91,7 @@ class Crate:
             else:
                 yield f"{prefix}::{inner['name']}", inner["id"]
 
-    def path(self, path, constraints=()):
+    def path(self, path: Json, constraints: Sequence[str] = ()) -> str:
         parts = self.definition(path["id"])
         name = self.public_paths.get(parts) or foreign_path(parts)
         kind, args = variant(path["args"] or {"angle_bracketed": {"args": [], "constraints": []}})
@@ -95,19 +102,19 @@ class Crate:
             listed.append(f"{it['name']} = {self.type(it['binding']['equality']['type'])}")
         return name + angled([*listed, *constraints])
 
-    def argument(self, argument):
+    def argument(self, argument: Json) -> str:
         kind, inner = variant(argument)
         if kind == "const":
-            return inner["expr"]
-        return self.type(inner) if kind == "type" else inner
+            return str(inner["expr"])
+        return self.type(inner) if kind == "type" else str(inner)
 
-    def type(self, value):
+    def type(self, value: Json) -> str:
         kind, inner = variant(value or {"tuple": []})
         match kind:
             case "resolved_path":
                 return self.path(inner)
             case "primitive" | "generic":
-                return self.self_type if inner == "Self" else inner
+                return self.self_type if inner == "Self" else str(inner)
             case "tuple":
                 return "(" + "".join(f"{self.type(it)}," for it in inner) + ")"
             case "slice":
@@ -131,7 +138,7 @@ class Crate:
                 return f"{owner}::{inner['name']}"
         raise ValueError(f"unknown type {value}")
 
-    def bounds(self, bounds):
+    def bounds(self, bounds: Json) -> str:
         parts = []
         for kind, inner in map(variant, bounds):
             if kind == "trait_bound":
@@ -140,7 +147,14 @@ class Crate:
                 parts.append(inner)
         return " + ".join(parts)
 
-    def emit(self, body, arguments=(), scopes=(), qualifier="", extra=()):
+    def emit(
+        self,
+        body: str,
+        arguments: Sequence[str] = (),
+        scopes: Sequence[Json] = (),
+        qualifier: str = "",
+        extra: Sequence[str] = (),
+    ) -> None:
         """Prints a function that has the generic parameters and the bounds of `scopes`."""
         lifetimes, params, predicates = [], list(extra), []
         for scope in scopes:
@@ -160,7 +174,7 @@ class Crate:
         head = f"{qualifier}fn f{angled(lifetimes + params)}({', '.join(arguments)})"
         print(f"const _: () = {{ {head} where {', '.join(predicates)} {{ {body} }} }};")
 
-    def use_function(self, path, function, scope=NO_GENERICS, extra=()):
+    def use_function(self, path: str, function: Json, scope: Json = NO_GENERICS, extra: Sequence[str] = ()) -> None:
         inputs = {f"a{n}": self.type(it) for n, (_, it) in enumerate(function["sig"]["inputs"])}
         call, qualifier = f"{path}({', '.join(inputs)})", ""
         if function["header"]["is_async"]:
@@ -175,7 +189,7 @@ class Crate:
         body = f"std::mem::forget::<{output}>({call});"
         self.emit(body, arguments, [scope, function["generics"]], qualifier, extra)
 
-    def pattern(self, path, item, shape, may_grow):
+    def pattern(self, path: str, item: Json, shape: Json, may_grow: bool) -> str:
         """A match arm that checks the type of each field of a struct or a variant."""
         kind, inner = variant(shape)
         if inner is None:
@@ -190,7 +204,7 @@ class Crate:
             names += ".."
         return f"{path} {{ {names} }} => {{ {checks}}}"
 
-    def use_type(self, path, item):
+    def use_type(self, path: str, item: Json) -> None:
         kind, inner = variant(item["inner"])
         is_generated = "::v1::" in path
         self.self_type = path + angled([it["name"] for it in inner["generics"]["params"]])
@@ -220,7 +234,7 @@ class Crate:
             # The compiler proves the bounds of a function without generic parameters.
             print(f"const _: () = {{ fn f() where {own_type}: {' + '.join(traits)} {{}} }};")
 
-    def promised_bound(self, block, is_generated):
+    def promised_bound(self, block: Json, is_generated: bool) -> str | None:
         name = self.definition(block["trait"]["id"])[-1]
         if name in UNSTABLE_TRAITS or is_generated and name in TRAITS_OF_FIELDS:
             return None
@@ -236,13 +250,13 @@ class Crate:
             return "for<'r> " + bound.replace("& ", "&'r ")
         return bound
 
-    def use_bound(self, owner, bound, generics):
+    def use_bound(self, owner: str, bound: str, generics: Json) -> None:
         names = angled([it["name"] for it in generics["params"]])
         types = [it["name"] for it in generics["params"] if "type" in it["kind"]]
         body = f"fn g{names}(_: impl {bound}) {{}} g::<{', '.join(types)}>(it);"
         self.emit(body, [f"it: {owner}"], [generics])
 
-    def use_members(self, block, extra=()):
+    def use_members(self, block: Json, extra: Sequence[str] = ()) -> None:
         for member in map(self.item, block["items"]):
             kind, inner = variant(member["inner"])
             path = f"<{self.self_type}>::r#{member['name']}"
@@ -251,7 +265,7 @@ class Crate:
             elif kind == "assoc_const":
                 self.emit(f"let _: {self.type(inner['type'])} = {path};", [], [block["generics"]], "", extra)
 
-    def use_all(self):
+    def use_all(self) -> None:
         for path, item_id in self.exports:
             item = self.item(item_id)
             if not item or self.public_paths[self.definition(item_id)] != path:
@@ -275,6 +289,6 @@ class Crate:
 
 
 if __name__ == "__main__":
-    public_paths = {}
+    public_paths: dict[Definition, str] = {}
     for crate in [Crate(file, public_paths) for file in sys.argv[1:]]:
         crate.use_all()

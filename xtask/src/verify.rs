@@ -46,7 +46,7 @@ fn check_python() -> Result<()> {
         let mut check = Command::new(web::ensure_python_tool(program, requirement)?.join(program));
         run(check
             .args(arguments.split(' '))
-            .args(["node-agent/src", "ansible_collections"])
+            .args(["node-agent/src", "ansible_collections", "tests/golden/public_items.py"])
             .current_dir(root()))?;
     }
     Ok(())

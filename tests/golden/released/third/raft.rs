@@ -6,12 +6,14 @@ use bellwether_core::command::Change;
 use bellwether_core::{Command, Outcome, State, version};
 use bellwether_encoding::{Convert, Encoding, pb};
 use bellwether_raft::{DATABASE_FILE, pack_state, unpack_state};
-use bellwether_schema::prost_reflect::{DescriptorPool, DynamicMessage, Value};
+use bellwether_schema::prost_reflect::{
+    DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Value,
+};
 use prost::Message;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::Stored;
-use crate::{Facts, assert_kept, assert_same_state, decompress};
+use crate::{Facts, assert_kept, assert_same_state, decompress, unpack};
 
 const CLUSTERS: [&str; 4] = ["east", "west", "ceph", "generated"];
 /// A record begins with its encoding and a checksum.
@@ -141,6 +143,32 @@ fn replaying_each_log_passes_through_the_states_that_the_release_saved() {
         }
         assert_eq!(compared, states.read_dir().unwrap().count(), "{cluster}");
     }
+}
+
+/// Adds the full names of the fields of a message, and of all messages in it.
+fn add_field_names(message: &MessageDescriptor, names: &mut Facts) {
+    for field in message.fields() {
+        let is_new = message.is_map_entry() || names.insert(field.full_name().to_owned());
+        if is_new && let Kind::Message(inner) = field.kind() {
+            add_field_names(&inner, names);
+        }
+    }
+}
+
+#[test]
+fn each_field_of_the_state_is_in_a_snapshot_and_is_kept() {
+    let (states, pool) = (unpack("6b261094/states.tar.xz"), descriptors("6b261094"));
+    let mut seen = Facts::new();
+    for entry in states.path().read_dir().unwrap() {
+        let packed = fs::read(entry.unwrap().path()).unwrap();
+        let released = contents(&pool, "State", &packed[1..]);
+        let ours = pack_state(&unpack_state(&packed).unwrap());
+        assert_kept(&released, &contents(&pool, "State", &ours[1..]));
+        seen.extend(released);
+    }
+    let mut all = Facts::new();
+    add_field_names(&pool.get_message_by_name("bellwether.replicated.State").unwrap(), &mut all);
+    assert_kept(&all, &seen);
 }
 
 #[test]
