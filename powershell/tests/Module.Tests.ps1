@@ -149,10 +149,16 @@ Test-Case 'a VM is exported and imported' {
     Assert-Equal (Invoke-BwApi /volumes -Query @{ kind = 'export' } -List volumes) ''
     Assert-Failure already_exists { Export-BwVM later $scratch }
     Assert-Failure already_exists { $file | Import-BwVM }
-    $vm = $file | Import-BwVM -Name copy -Memory 128MB -Start
-    Assert-Equal ($vm.Name, $vm.State, $vm.MemoryMiB) 'copy running 128'
-    Assert-Equal (Restart-BwVM copy -TurnOff -NoWait | Wait-BwTask).Operation reboot
-    Stop-BwVM copy -TurnOff
+    if ($Kernel) {
+        # An imported VM boots through firmware, which the emulated KVM cannot run.
+        $vm = $file | Import-BwVM -Name copy -Memory 128MB
+        Assert-Equal ($vm.Name, $vm.State, $vm.MemoryMiB) 'copy stopped 128'
+    } else {
+        $vm = $file | Import-BwVM -Name copy -Memory 128MB -Start
+        Assert-Equal ($vm.Name, $vm.State, $vm.MemoryMiB) 'copy running 128'
+        Assert-Equal (Restart-BwVM copy -TurnOff -NoWait | Wait-BwTask).Operation reboot
+        Stop-BwVM copy -TurnOff
+    }
     Remove-BwVM later, copy -DeleteDisks -Confirm:$false
     Assert-Equal (Get-BwVM).Name 'web-1 web-2'
 }

@@ -202,7 +202,10 @@ impl Hosts {
         let mut numbers = std::collections::BTreeSet::new();
         for entry in &watch.record().lines {
             if let Line::Journal(number) = entry.line {
-                ensure!(numbers.insert(number), "record {number} was written twice");
+                ensure!(
+                    numbers.insert(number),
+                    "broken promise: record {number} was written twice"
+                );
             }
         }
         watch.check()

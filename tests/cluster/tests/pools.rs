@@ -168,7 +168,9 @@ async fn a_pools_operator_runs_a_vm_from_an_image_within_the_quota() -> Result<(
     run(admin, "disk create theirs --size 1M").await?;
     let user = &log_in(&cluster).await?;
 
-    let create = format!("vm create web --memory 64M --kernel {kernel} --no-cloud-init --image");
+    // The emulated KVM cannot boot the image's firmware.
+    let boot = if cluster.is_emulated() { format!(" --kernel {kernel}") } else { String::new() };
+    let create = format!("vm create web --memory 64M{boot} --no-cloud-init --image");
     refused(user, &format!("{create} licensed"), NOT_FOUND, "no image").await?;
     refused(user, &format!("{create} guest --disk-size 101M"), CONFLICT, "quota").await?;
     let created = run(user, &format!("{create} guest --disk-size 32M --start")).await?;

@@ -35,12 +35,14 @@ async fn wait_for_status(rest: &Rest, path: &str, status: u16) -> Result<()> {
     .await
 }
 
-/// A VM that boots the test guest as its kernel, so that it also starts on the emulated KVM.
+/// A VM that can start. The emulated KVM cannot boot the image's firmware, so there the test guest is its kernel.
 fn runnable_vm(cluster: &Cluster, name: &str) -> Value {
     let mut request = new_vm(name);
-    request["vm"]["spec"]["kernel"] = json!(cluster.binaries().guest);
-    request["vm"]["spec"]["cmdline"] =
-        json!("tick_ms=100 journal_ms=0 dirty_mib_s=1 verify_mib_s=0");
+    if cluster.is_emulated() {
+        request["vm"]["spec"]["kernel"] = json!(cluster.binaries().guest);
+        request["vm"]["spec"]["cmdline"] =
+            json!("tick_ms=100 journal_ms=0 dirty_mib_s=1 verify_mib_s=0");
+    }
     request
 }
 

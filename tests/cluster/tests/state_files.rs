@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// Offsets in a state file's header, from docs/reference/formats.md. They locate the header slot that sealing writes,
+/// Offsets in a state file's header, from docs/dev/formats.md. They locate the header slot that sealing writes,
 /// that slot's version and checksum, and the field that holds the memory's offset.
 const SEALED_SLOT: u64 = 4096;
 const SLOT_BYTES: usize = 4096;
@@ -118,7 +118,8 @@ impl<'a> Saved<'a> {
         std::fs::copy(&self.good, &self.file).context("lay the consumed file there again")?;
         let again = self.cluster.bell().run(&["vm", "restore", "alpha"]).await?;
         let running = self.cluster.running_instances(self.watch.vm_id()).await.len();
-        ensure!(running == 1, "restored twice: {running} run; bell printed {again:?}");
+        ensure!(running <= 1, "broken promise: restored twice; bell printed {again:?}");
+        ensure!(running == 1, "the VM has stopped; bell printed {again:?}");
         self.watch.check()
     }
 }

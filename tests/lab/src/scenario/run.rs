@@ -204,6 +204,7 @@ impl<'a> Runner<'a> {
     fn judge(&mut self, vm: &str, reports: &mut Vec<VmReport>) -> Result<()> {
         let stopped = cluster::stop_vm(self.lab, vm);
         // Print these first, because the check of the disk can fail before it has a report.
+        #[allow(clippy::print_stderr, reason = "xtask reads this, and then does not retry")]
         for line in &self.lab.watch.vm(&self.vms[vm].id).fatal {
             eprintln!("broken promise: the guest of VM {vm} printed {line}");
         }
