@@ -17,5 +17,5 @@ runs:
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
         micromamba create --yes --quiet --channel conda-forge --prefix /opt/nextest cargo-nextest
         ln -s /opt/nextest/bin/cargo-nextest /usr/local/bin/
-        # Without KVM, the tests that need it would be skipped, and the job would pass.
+        # Without KVM, the tests that need it would be skipped, and the others would run on the emulation.
         test -w /dev/kvm

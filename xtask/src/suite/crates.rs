@@ -104,11 +104,11 @@ fn build_started_programs(member: &Member, filter: &str) -> Result<()> {
             cluster::build_guest()?;
             build(&["--example=stand_in_vmm", "--bin=bellwether-vmm"])
         }
-        "bellwether-cluster-tests" | "bellwether-scale" => {
+        "bellwether-cluster-tests" | "bellwether-golden-tests" | "bellwether-scale" => {
             if filter.contains("browser") {
                 web::ensure_browser()?;
             }
-            let others = ["bellwether-fencer", "terraform-provider-bellwether"];
+            let others = ["bellwether-fencer", "bellwether-power", "terraform-provider-bellwether"];
             build_programs(Profile::Dev, &[&cluster::CLUSTER_PROGRAMS[..], &others].concat())
         }
         _ => Ok(()),
@@ -118,15 +118,26 @@ fn build_started_programs(member: &Member, filter: &str) -> Result<()> {
 /// Runs rustdoc only on the crates that have examples, since it takes seconds to find none.
 pub fn documentation_tests() -> Result<()> {
     let mut test = cargo(&["test", "--quiet", "--doc", SAME_FEATURES]);
+    for name in libraries_with_examples()? {
+        test.args(["--package", &name]);
+    }
+    run(&mut test)
+}
+
+fn libraries_with_examples() -> Result<Vec<String>> {
+    let mut names = Vec::new();
     for member in members()? {
+        if !member.directory.join("src/lib.rs").exists() {
+            continue;
+        }
         for file in rust_files(&member.directory.join("src"))? {
             if has_example(&fs::read_to_string(file)?) {
-                test.args(["--package", &member.name]);
+                names.push(member.name);
                 break;
             }
         }
     }
-    run(&mut test)
+    Ok(names)
 }
 
 fn has_example(source: &str) -> bool {
@@ -159,6 +170,12 @@ mod tests {
         assert_eq!(targets(&vmm, "boot_loaders::grub").unwrap(), "--test=*");
         assert_eq!(targets(&vmm, "boot::").unwrap(), "--tests");
         assert_eq!(targets(&vmm, "").unwrap(), "--tests");
+    }
+
+    #[test]
+    fn only_some_libraries_have_examples() {
+        let names = libraries_with_examples().unwrap();
+        assert!((1..10).contains(&names.len()), "{names:?}");
     }
 
     #[test]
