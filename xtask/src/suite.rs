@@ -5,6 +5,7 @@ mod parts;
 mod record;
 mod retry;
 mod runner;
+mod tested;
 
 use std::process::Command;
 use std::time::Instant;

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 
+use super::tested;
 use crate::command::output;
 
 pub const FILE: &str = "tests/passed.txt";
@@ -56,9 +57,10 @@ impl Record {
         }
     }
 
-    /// The commit that is checked out, unless a file other than the record differs from it.
+    /// The commit that is checked out, unless a file other than the record and its page differs from it.
     pub fn clean_commit(&self) -> Option<String> {
-        let mut status = self.git(&["status", "--porcelain", "--", ".", &format!(":!{FILE}")]);
+        let mut status = self.git(&["status", "--porcelain", "--", "."]);
+        status.args([format!(":!{FILE}"), format!(":!{}", tested::PAGE)]);
         if !output(&mut status).ok()?.is_empty() {
             return None;
         }
@@ -84,6 +86,7 @@ impl Record {
     pub fn add(&self, part: &str, pass: Pass) -> Result<()> {
         let mut passes = self.read()?;
         passes.insert(part.to_owned(), pass);
+        tested::write(&self.checkout, &passes)?;
         let mut text = HEADER.to_owned();
         for (part, Pass { commit, platform }) in passes {
             let platform = platform.to_possible_value().context("a platform has no name")?;
@@ -125,6 +128,7 @@ mod tests {
     fn checkout() -> (tempfile::TempDir, Record) {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("tests")).unwrap();
+        fs::create_dir_all(directory.path().join("docs/reference")).unwrap();
         fs::write(directory.path().join(FILE), HEADER).unwrap();
         let record = Record::of(directory.path());
         output(&mut record.git(&["init", "--quiet"])).unwrap();
