@@ -162,6 +162,8 @@ fn without_manual_protection_reading_the_log_clears_it() {
 #[ignore = "needs a real KVM"]
 fn vga_and_flash_writes_exit_and_adjacent_ram_is_logged() {
     let mut guest = Guest::pc();
+    // With nested paging, KVM also logs a page that is first mapped for a read, so the code's page is mapped before.
+    guest.write_from(256);
     let log = guest.vm.start_dirty_log().unwrap();
     guest.take_dirty(&log);
     assert_eq!([guest.write_from(0x90), guest.write_from(0xb0)], [8, 8]);
