@@ -64,7 +64,7 @@ const PARTS: &[Part] = &[
     Part("lab-vms-2", LabWithoutKvm, Xtask(&["lab --profile dev tests --share 2/4"])),
     Part("lab-vms-3", LabWithoutKvm, Xtask(&["lab --profile dev tests --share 3/4"])),
     Part("lab-vms-4", LabWithoutKvm, Xtask(&["lab --profile dev tests --share 4/4"])),
-    Part("lab-clusters", LabWithoutKvm, Xtask(&["lab clusters --real-kvm"])),
+    Part("lab-clusters", LabWithoutKvm, Xtask(&["lab --profile dev clusters --real-kvm"])),
     Part("upgrade-0.1", Lab, Xtask(&["upgrade-test --from 0.1"])),
     Part("upgrade-0.2", Here, Xtask(&["upgrade-test --from 0.2"])),
     Part("upgrade-0.3", Here, Xtask(&["upgrade-test --from 0.3"])),
