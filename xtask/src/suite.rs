@@ -103,7 +103,7 @@ pub fn standard(lints: bool) -> Result<()> {
             started.elapsed().as_secs_f64() / 60.0
         );
     };
-    eprintln!("On two cores, the first run takes 25 to 45 minutes, and later ones 15 to 25.");
+    eprintln!("On two cores, the first run takes 25 to 50 minutes, and later ones 15 to 30.");
     step(1, "Install what is missing");
     install(Scope::Standard)?;
     if lints {
