@@ -26,6 +26,7 @@ const BEGUN: &str = "task.begun";
 enum Kind {
     KillClient,
     CancelWork,
+    ShutDown,
     KillAgents,
     KillLeader,
 }
@@ -70,8 +71,14 @@ impl Fault {
     }
 
     pub fn choose(soak: &mut Soak) -> Option<Self> {
-        let all = [Kind::KillClient, Kind::CancelWork, Kind::KillAgents, Kind::KillLeader];
-        let kind = soak.rng.one_of(all.into_iter().take(if soak.may_kill { 4 } else { 2 })).ok()?;
+        let all = [
+            Kind::KillClient,
+            Kind::CancelWork,
+            Kind::ShutDown,
+            Kind::KillAgents,
+            Kind::KillLeader,
+        ];
+        let kind = soak.rng.one_of(all.into_iter().take(if soak.may_kill { 5 } else { 3 })).ok()?;
         let delay_ms = DELAY_MS_MIN + soak.rng.below(DELAY_MS_MAX - DELAY_MS_MIN);
         let is_remote = soak.rng.one_in(3) && soak.scope.has_both_sites();
         let fault =
@@ -128,6 +135,7 @@ impl Soak {
             // A held task cannot end, so do not wait for it.
             Kind::CancelWork if is_held => self.cancel_work(victim, "--no-wait").await?,
             Kind::CancelWork => self.cancel_work(victim, "").await?,
+            Kind::ShutDown => self.shut_down_and_start(victim).await?,
             Kind::KillAgents => self.kill_agents(victim)?,
             Kind::KillLeader => self.kill_controller(victim, leader)?,
         }
@@ -190,6 +198,12 @@ impl Soak {
             self.bell(site, &line).await?;
         }
         Ok(())
+    }
+
+    /// Shuts a site down and starts it again. Its guests are saved, so the model does not change.
+    pub async fn shut_down_and_start(&mut self, site: usize) -> Result<()> {
+        self.command(site, "cluster shutdown --mode save --yes").await?;
+        self.command(site, "cluster start").await.map(drop)
     }
 
     /// Kills and restarts all agents, because any of them may be doing the work.

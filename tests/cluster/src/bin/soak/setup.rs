@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use bellwether_cluster_tests::Options;
 use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
 use bellwether_cluster_tests::file_server::serve;
 use bellwether_cluster_tests::torture::Rng;
 use bellwether_cluster_tests::wan::Shape;
+use bellwether_cluster_tests::{Options, StorageKind};
 
 use crate::Cli;
 use crate::driver::{Scope, Soak};
@@ -17,6 +17,8 @@ use crate::model::{BLOCK_BYTES, Contents, MIB, Model};
 use crate::release::{Release, V0_3};
 
 pub const STORAGES: [&str; 2] = ["default", "fast"];
+/// The size of a default storage that the soak can fill.
+pub const STORAGE_MIB: u64 = 8 << 10;
 /// The images that both sites always have.
 pub const BASE_IMAGE: &str = "base";
 pub const CD_IMAGE: &str = "cd";
@@ -30,7 +32,14 @@ impl Soak {
     /// Starts both sites. East has three hosts. West has one, so that losing its leader means losing its whole control
     /// plane.
     pub async fn start(cli: &Cli, release: Release, has_bridge: bool) -> Result<Self> {
+        let mut storage = StorageKind::Directory;
+        // A soak that could create the bridge has a mount namespace too.
+        if has_bridge {
+            storage = StorageKind::Tmpfs { mib: STORAGE_MIB };
+        }
         let options = |nodes| Options {
+            storage: storage.clone(),
+            wall_clocks: true,
             manage_networks: false,
             direct_replication: true,
             ..Options::patient(nodes)

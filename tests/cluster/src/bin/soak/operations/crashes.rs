@@ -87,12 +87,16 @@ async fn confirm_host_down(soak: &mut Soak) -> Result<()> {
     lose_host(soak, true).await
 }
 
-/// Powers off a host, and powers it on again only when its VMs run elsewhere. If `is_suspended` is set, automatic
-/// failover is off, so an operator has to confirm that the host is down.
 async fn lose_host(soak: &mut Soak, is_suspended: bool) -> Result<()> {
     require(soak.may_kill && soak.model.vms_at(EAST).all(Vm::recovers_from_crash))?;
     let vm = soak.vm(|vm| vm.site == EAST && vm.is_running())?;
-    let number = home(soak, &vm).await?;
+    lose_host_of(soak, &vm, is_suspended).await
+}
+
+/// Powers off a VM's host, and powers it on again only when its VMs run elsewhere. If `is_suspended` is set, automatic
+/// failover is off, so an operator has to confirm that the host is down.
+pub async fn lose_host_of(soak: &mut Soak, vm: &Vm, is_suspended: bool) -> Result<()> {
+    let number = home(soak, vm).await?;
     for vm in Vec::from_iter(soak.model.vms_at(EAST).filter(|vm| vm.is_running()).cloned()) {
         if home(soak, &vm).await? == number {
             soak.model.vm(vm.key).boot();
@@ -109,7 +113,7 @@ async fn lose_host(soak: &mut Soak, is_suspended: bool) -> Result<()> {
         soak.command(EAST, &format!("node confirm-down node{number} --confirm node{number}"))
             .await?;
     }
-    let has_moved = async || Ok(home(soak, &vm).await.ok().filter(|now| *now != number));
+    let has_moved = async || Ok(home(soak, vm).await.ok().filter(|now| *now != number));
     wait_for("the failover", soak.timeout, has_moved).await?;
     soak.check_guests(|vm| vm.site == EAST).await?;
     if is_suspended {

@@ -188,9 +188,13 @@ async fn move_all(soak: &mut Soak) -> Result<()> {
 async fn encrypt(soak: &mut Soak) -> Result<()> {
     let (vm, disk) = attached(soak, Vm::is_running_or_stopped)?;
     require(!disk.is_encrypted)?;
+    encrypt_disk(soak, &vm, &disk).await
+}
+
+pub async fn encrypt_disk(soak: &mut Soak, vm: &Vm, disk: &Disk) -> Result<()> {
     let line = format!("vm disk move {} {} --encrypt", vm.name, disk.name());
     let key = disk.key;
-    let encrypted = Disk { path: None, is_encrypted: true, ..disk };
+    let encrypted = Disk { path: None, is_encrypted: true, ..disk.clone() };
     soak.step(vm.site, line).changes(|model| *model.disk(key) = encrypted).await
 }
 

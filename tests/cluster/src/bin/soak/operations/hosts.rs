@@ -6,8 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use bellwether_cluster_tests::dr::{EAST, WEST};
-use bellwether_cluster_tests::encryption::RECOVERY_KEY;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::Operation;
 use super::crashes::recover;
@@ -24,7 +23,6 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("node drain and resume", 2, drain),
     operation!("node remove and join", 1, replace_host),
     operation!("node set-address", 1, change_address),
-    operation!("cluster restore", 1, restore_controller),
     operation!("storage move", 2, move_storage),
 ];
 
@@ -91,30 +89,6 @@ async fn change_address(soak: &mut Soak) -> Result<()> {
     recover(soak, EAST).await
 }
 
-/// West loses its only controller, and restores it from an up-to-date backup of the cluster's configuration.
-async fn restore_controller(soak: &mut Soak) -> Result<()> {
-    require(soak.may_kill)?;
-    let backup = soak.new_directory(WEST, "controller-backup")?.join("west.bwconfig");
-    soak.command(WEST, &format!("cluster backup --to {}", backup.display())).await?;
-    soak.log(WEST, "# the controller and its data are lost");
-    let key = soak.file(WEST, RECOVERY_KEY);
-    let node = soak.cluster(WEST).node(1);
-    node.kill_controller();
-    fs::remove_dir_all(node.controller_dir())?;
-    let line = format!(
-        "cluster restore {} --yes --name node1 --data-dir {} --key-file {} --address {}",
-        backup.display(),
-        node.controller_dir().display(),
-        key.display(),
-        node.address,
-    );
-    soak.command(WEST, &line).await?;
-    soak.cluster(WEST).ensure_running()?;
-    let has_ended = |it: Value| same("recovering", &json!(false), &it["recovery"]["recovering"]);
-    soak.until(WEST, "cluster status", has_ended).await?;
-    recover(soak, WEST).await
-}
-
 /// Moves West's default storage to another directory. Then moves it back, because the leak check looks in the original
 /// directory.
 async fn move_storage(soak: &mut Soak) -> Result<()> {
@@ -133,9 +107,16 @@ async fn move_storage(soak: &mut Soak) -> Result<()> {
     soak.verify(WEST, SCOPE).await
 }
 
+/// Creates or empties a directory, which may be a mount point.
 fn empty(directory: &Path) -> std::io::Result<()> {
-    if directory.exists() {
-        fs::remove_dir_all(directory)?;
+    fs::create_dir_all(directory)?;
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            fs::remove_dir_all(path)?;
+        } else {
+            fs::remove_file(path)?;
+        }
     }
-    fs::create_dir(directory)
+    Ok(())
 }

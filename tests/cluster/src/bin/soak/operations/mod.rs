@@ -17,17 +17,22 @@ macro_rules! operation {
 mod backups;
 mod checkpoints;
 mod cluster;
+mod configuration;
 mod crashes;
+mod damage;
 mod disks;
 mod hosts;
 mod images;
 mod nics;
 pub mod power;
+mod readiness;
 mod recovery;
 mod refusals;
 pub mod replication;
 mod restores;
+mod shared_repository;
 mod sites;
+mod surroundings;
 mod vms;
 
 use anyhow::{Context, Result};
@@ -37,7 +42,7 @@ use futures::future::LocalBoxFuture;
 use crate::driver::{Scope, Soak};
 use crate::release::Release;
 
-const SUBJECTS: [&[Operation]; 15] = [
+const SUBJECTS: [&[Operation]; 19] = [
     vms::OPERATIONS,
     power::OPERATIONS,
     disks::OPERATIONS,
@@ -53,6 +58,10 @@ const SUBJECTS: [&[Operation]; 15] = [
     hosts::OPERATIONS,
     crashes::OPERATIONS,
     refusals::OPERATIONS,
+    configuration::OPERATIONS,
+    damage::OPERATIONS,
+    surroundings::OPERATIONS,
+    shared_repository::OPERATIONS,
 ];
 
 pub struct Operation {
@@ -69,6 +78,8 @@ enum Need {
     Release(Release),
     Program(&'static str),
     Bridge,
+    /// The soak must have namespaces of its own, in which it may mount.
+    Namespaces,
 }
 
 /// The operations that can run here, and that are not to be skipped.
@@ -80,7 +91,7 @@ pub fn available(skip: &[String], release: Release, has_bridge: bool) -> Vec<&'s
             let is_met = match need {
                 Need::Release(first) => release >= *first,
                 Need::Program(name) => tool(name).is_ok(),
-                Need::Bridge => has_bridge,
+                Need::Bridge | Need::Namespaces => has_bridge,
             };
             if !is_met {
                 eprintln!("SKIPPED `{}`: it needs {need:?}", operation.name);

@@ -103,8 +103,12 @@ async fn switch_plan_over(soak: &mut Soak) -> Result<()> {
 
 async fn fail_over(soak: &mut Soak) -> Result<()> {
     let vms = group(soak, |_| true)?;
+    fail_group_over(soak, &vms).await
+}
+
+pub async fn fail_group_over(soak: &mut Soak, vms: &[Vm]) -> Result<()> {
     let line = format!("dr failover {} --yes", vms[0].replication_name());
-    cut_and_fail_over(soak, &vms, &line, Vm::is_running).await
+    cut_and_fail_over(soak, vms, &line, Vm::is_running).await
 }
 
 async fn fail_over_to_earlier_point(soak: &mut Soak) -> Result<()> {

@@ -42,7 +42,7 @@ pub async fn catch_up(soak: &Soak, vm: &Vm) -> Result<()> {
     bellwether_cluster_tests::wait_for("the replica to catch up", soak.timeout, has_point).await
 }
 
-async fn enable_for(soak: &mut Soak, vms: &[Vm], group: Option<&str>) -> Result<()> {
+pub async fn enable_for(soak: &mut Soak, vms: &[Vm], group: Option<&str>) -> Result<()> {
     let (site, to) = (vms[0].site, SITE_NAMES[vms[0].other_site()]);
     let names = Vec::from_iter(vms.iter().map(|vm| vm.name.as_str())).join(" ");
     let option = group.map(|name| format!("--group {name}")).unwrap_or_default();

@@ -1,0 +1,140 @@
+//! Faults in what surrounds a cluster: its storage is full, its clocks are wrong, or its power is about to fail.
+
+use std::ffi::CString;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use bellwether_cluster_tests::dr::EAST;
+use bellwether_cluster_tests::wait_for;
+use rustix::mount::{MountFlags, mount_remount};
+
+use super::readiness::{self, Protection};
+use super::{Need, Operation, crashes, recovery};
+use crate::choice::{Choose, require};
+use crate::compare::items;
+use crate::driver::{Scope, Soak};
+use crate::model::{Backup, MIB, Power, Vm};
+use crate::release::V0_3;
+use crate::setup::STORAGE_MIB;
+
+const SCOPE: Scope = Scope::BothSites;
+const DAY_S: i64 = 24 * 60 * 60;
+
+pub const OPERATIONS: &[Operation] = &[
+    operation!("a full storage", 1, fill_storage, Need::Release(V0_3), Need::Namespaces),
+    operation!(
+        "a full recovery site",
+        1,
+        fill_recovery_site,
+        Need::Release(V0_3),
+        Need::Namespaces
+    ),
+    operation!("a clock that jumps", 1, jump_clocks, Need::Release(V0_3)),
+    operation!("cluster shutdown in a backup test", 1, shut_down_in_test, Need::Release(V0_3)),
+];
+
+fn resize(storage: &Path, bytes: u64) -> Result<()> {
+    let options = CString::new(format!("size={bytes}"))?;
+    mount_remount(storage, MountFlags::empty(), options.as_c_str()).context("resize the storage")
+}
+
+/// Shrinks a site's default storage to the size of its files.
+async fn fill(soak: &mut Soak, site: usize) -> Result<()> {
+    soak.log(site, "# the default storage is full");
+    let storage = soak.pair.cluster(site).storage();
+    // The kernel refuses the size if a file has grown meanwhile.
+    wait_for("the storage to be full", soak.timeout, async || {
+        let space = rustix::fs::statvfs(storage)?;
+        resize(storage, (space.f_blocks - space.f_bfree) * space.f_frsize).map(Some)
+    })
+    .await
+}
+
+fn make_room(soak: &mut Soak, site: usize) -> Result<()> {
+    soak.log(site, "# the default storage has room again");
+    resize(soak.pair.cluster(site).storage(), STORAGE_MIB * MIB)
+}
+
+async fn fill_storage(soak: &mut Soak) -> Result<()> {
+    require(soak.may_kill && soak.model.vms_at(EAST).all(Vm::recovers_from_crash))?;
+    let is_on_default = |vm: &Vm| vm.disks[0].storage.as_deref() == Some("default");
+    let vm = soak.vm(|vm| vm.site == EAST && vm.is_running() && is_on_default(vm))?;
+    fill(soak, EAST).await?;
+    readiness::becomes_not_ready(soak, &vm, Protection::Failover).await?;
+    make_room(soak, EAST)?;
+    readiness::becomes_ready(soak, &vm, Protection::Failover).await?;
+    crashes::lose_host_of(soak, &vm, false).await
+}
+
+async fn fill_recovery_site(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(|vm| vm.is_replicated() && vm.is_running())?;
+    let group = soak.model.group_of(&vm);
+    require(group.iter().all(|vm| vm.can_run() && vm.power != Power::Paused))?;
+    fill(soak, vm.other_site()).await?;
+    readiness::becomes_not_ready(soak, &vm, Protection::Replication).await?;
+    make_room(soak, vm.other_site())?;
+    readiness::becomes_ready(soak, &vm, Protection::Replication).await?;
+    recovery::fail_group_over(soak, &group).await
+}
+
+fn set_clocks(soak: &mut Soak, site: usize, offset_s: i64) -> Result<()> {
+    soak.log(site, &format!("# the clocks are off by {} days", offset_s / DAY_S));
+    for node in soak.pair.cluster(site).nodes() {
+        node.set_clock(offset_s)?;
+    }
+    Ok(())
+}
+
+/// A policy that keeps one backup runs while the site's clocks are ahead, and again when they are right. It must keep
+/// the second backup.
+async fn jump_clocks(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(Vm::is_running)?;
+    let (site, days) = (vm.site, soak.rng.one_of([1, 30])?);
+    readiness::delete_backups(soak, site, |it| it.vm.key == vm.key).await?;
+    if soak.model.sites[site].policy.take().is_some() {
+        soak.command(site, "backup policy delete nightly").await?;
+    }
+    // The leap day may fall into the jump. The policy would then run once more, and still keep one backup.
+    let options = format!("--schedule 0~0~29~2~* --keep-last 1 --vm {}", vm.name);
+    soak.command(site, &format!("backup policy set nightly {options}")).await?;
+    set_clocks(soak, site, days * DAY_S)?;
+    soak.command(site, "backup policy run nightly").await?;
+    set_clocks(soak, site, 0)?;
+    soak.write(&vm).await?;
+    soak.command(site, "backup policy run nightly").await?;
+    let taken = Backup::of(soak.model.vm(vm.key).clone());
+    soak.model.sites[site].backups.push(taken);
+    soak.model.sites[site].policy = Some([vm.key].into());
+    readiness::is_ready_and_restores(soak, &vm).await?;
+    soak.step(site, "backup policy delete nightly")
+        .changes(|model| model.sites[site].policy = None)
+        .await
+}
+
+/// The test VM must be gone afterwards, and the backup must not be blamed.
+async fn shut_down_in_test(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(|_| true)?;
+    let site = vm.site;
+    let backup = readiness::back_up(soak, &vm).await?;
+    let vms = items(&soak.query(site, "vm list").await?).len();
+    let line = format!("backup test {} --latest", vm.name);
+    soak.log(site, &format!("bell {line} &"));
+    let test = soak.pair.sites[site].spawn(&line).answer();
+    tokio::pin!(test);
+    let has_test_vm = async || {
+        let listed = soak.json(site, "vm list").await?;
+        Ok((items(&listed).len() > vms).then_some(()))
+    };
+    let has_ended = tokio::select! {
+        answer = &mut test => answer.map(|_| true)?,
+        found = wait_for("the test VM", soak.timeout, has_test_vm) => found.map(|()| false)?,
+    };
+    soak.shut_down_and_start(site).await?;
+    if !has_ended {
+        test.await?;
+    }
+    soak.check_guests(|it| it.site == site).await?;
+    soak.verify(site, SCOPE).await?;
+    readiness::is_ready_and_restores(soak, &vm).await?;
+    readiness::delete_backups(soak, site, |it| it.id == backup.id).await
+}
