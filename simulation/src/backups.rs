@@ -53,8 +53,11 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
             )
         }
         6 => {
+            let at = rng.next();
+            let is_raised = state.version >= bellwether_core::version::BACKUP_ORDER && at % 2 == 0;
+            let raised_order = is_raised.then_some(at | 1);
             let backup =
-                LastBackup { id: BACKUP.into(), at: rng.next(), consistency: "crash".into() };
+                LastBackup { id: BACKUP.into(), at, consistency: "crash".into(), raised_order };
             ("back-up", BackupChange::NoteBackup { vm: vm?.id, repository: name, backup })
         }
         7 => prune(state, vm?, name)?,

@@ -18,10 +18,15 @@ pub fn backups(backups: &[v1::Backup]) -> Table {
     let header = ["ID", "VM", "TAKEN", "CONSISTENCY", "SIZE", "ADDED", "POLICY", "REPOSITORY"];
     let mut table = Table::new(&header);
     for backup in backups {
+        let mut taken =
+            local_exact(backup.at_ms, per_second[&(vm_name(backup), backup.at_ms / 1000)] > 1);
+        if backup.is_in_future {
+            taken.push_str(" (in the future)");
+        }
         table.row(vec![
             backup.id.clone(),
             vm_name(backup).clone(),
-            local_exact(backup.at_ms, per_second[&(vm_name(backup), backup.at_ms / 1000)] > 1),
+            taken,
             if backup.is_damaged { "DAMAGED".into() } else { backup.consistency.clone() },
             describe(backup.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum))),
             describe(backup.stored_bytes),

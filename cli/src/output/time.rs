@@ -11,8 +11,12 @@ pub fn now_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Formats a past time as `12 s ago` or `3 min ago`. A time in the future, due to clock skew, is shown as `now`.
+/// Formats a past time as `12 s ago` or `3 min ago`. A time that clock skew puts slightly ahead is shown as `now`.
 pub fn ago(at_ms: u64, now_ms: u64) -> String {
+    const SKEW_MS_MAX: u64 = 600_000;
+    if at_ms.saturating_sub(now_ms) > SKEW_MS_MAX {
+        return "in the future".to_owned();
+    }
     match now_ms.saturating_sub(at_ms) {
         0..1000 => "now".to_owned(),
         passed => format!("{} ago", coarse(passed)),
@@ -81,6 +85,7 @@ mod tests {
     fn times_are_formatted_compactly() {
         assert_eq!(ago(5_000, 5_400), "now");
         assert_eq!(ago(9_000, 5_000), "now");
+        assert_eq!(ago(86_400_000, 5_000), "in the future");
         assert_eq!(ago(0, 12_345), "12 s ago");
         assert_eq!(ago(0, 200_000), "3 min ago");
         assert_eq!(coarse(9_000_000), "2 h");

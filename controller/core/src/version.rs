@@ -79,6 +79,8 @@ pub const BACKUP_RECOVERY: u32 = 3;
 pub const ENCRYPTION: u32 = 3;
 /// From this version on, checkpoints can be thin, and disks can be filled from images.
 pub const THIN: u32 = 3;
+/// From this version on, the record of a VM's last good backup has that backup's order.
+pub const BACKUP_ORDER: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -136,7 +136,7 @@ message!(Retention => Retention { last, hourly, daily, weekly, monthly });
 enumeration!(PolicyJob { Backup, Verify, Test });
 message!(Runs => Runs { handled_until, is_running, is_owed, is_making_up, last_at, last_error });
 oneof!(RunStep => RunStep in run_step { Begin, End { error }, Miss, Interrupt, Rewind });
-message!(LastBackup => LastBackup { id, at, consistency });
+message!(LastBackup => LastBackup { id, at, consistency, raised_order });
 message!(Correction => Correction { vm, from, to });
 message!(Restoring => Restoring { repository, backup, files, error });
 message!(Replacement => Replacement {

@@ -11,6 +11,7 @@ use tonic::Status;
 
 use super::mover::Access;
 use super::repository;
+use crate::base::clock::is_in_future;
 use crate::base::controller::Controller;
 
 /// How a requested name or ID matches the VM of a backup. Later variants are preferred to earlier ones.
@@ -38,13 +39,20 @@ pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
 }
 
 /// Fills in what only the cluster knows about a backup: its VM's latest name, whether that VM exists, and whether the
-/// backup is damaged.
+/// backup is damaged or dated in the future.
 pub fn describe(state: &State, backup: &mut v1::Backup) {
     let id = backup.vm_id.parse::<VmId>().ok();
     backup.vm_name = id.and_then(|id| state.last_name(id)).unwrap_or(&backup.vm).to_owned();
     backup.vm_exists = id.is_some_and(|id| state.vms.contains_key(&id));
+    backup.order = order(backup);
+    backup.is_in_future = is_in_future(backup.at_ms);
     let repository = state.backups.repositories.get(&backup.repository);
     backup.is_damaged = repository.is_some_and(|it| it.damaged.contains(&backup.id));
+}
+
+/// The backup's order, also if the data mover of an earlier release has reported none.
+pub fn order(backup: &v1::Backup) -> u64 {
+    backup.order.max(backup.at_ms)
 }
 
 /// Resolves a VM name to a VM ID, considering only backups taken up to `at_ms` (0 for any time). Also returns a note if
@@ -66,7 +74,9 @@ pub async fn resolve(
         has_unreadable |= !backup.problem.is_empty();
         let is_in_time = at_ms == 0 || backup.at_ms <= at_ms;
         let matched = matches(&controller.state(), vm, &backup).filter(|_| is_in_time);
-        found.extend(matched.map(|it| (it, backup.at_ms, backup.vm_id)));
+        // Only their dates compare the backups of different VMs, and one in the future is wrong.
+        let at_ms = Some(backup.at_ms).filter(|at_ms| !is_in_future(*at_ms));
+        found.extend(matched.map(|it| (it, at_ms, backup.vm_id)));
     };
     repository::list(controller, access, note).await?;
     let Some((best, _, id)) = found.iter().max().cloned() else {

@@ -79,7 +79,7 @@ fn newly_covered(state: &State, copy: &v1::Backup) -> Option<VmId> {
     vm.profile
         .last_backups
         .get(&copy.repository)
-        .is_none_or(|it| it.at < copy.at_ms)
+        .is_none_or(|it| it.order() < super::choice::order(copy))
         .then_some(vm.id)
 }
 

@@ -101,7 +101,8 @@ pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Status>
         let repository = plan.access.name.clone();
         let outcome_change = match result.as_ref().map(|done| done.backups.get(index)) {
             Ok(Some(backup)) => {
-                BackupChange::NoteBackup { vm, repository, backup: repository::last_backup(backup) }
+                let backup = repository::last_backup(controller.state().version, backup);
+                BackupChange::NoteBackup { vm, repository, backup }
             }
             Ok(None) => continue,
             Err(status) => {
@@ -327,6 +328,7 @@ impl Part {
                 vm: Some(record::of(&state, vm)),
                 sources: record::sources(&state, vm),
                 storage: agents::storage(&state),
+                after_order: vm.highest_backup_order(),
                 ..settings
             };
             (job, vm.place.runner().and_then(|runner| state.nodes.get(&runner.node)).cloned())

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bellwether_core::backup::{BackupChange, Policy, PolicyJob, Repository};
+use bellwether_core::backup::{BackupChange, LastBackup, Policy, PolicyJob, Repository};
 use bellwether_core::version::BY_ID;
 use bellwether_core::{Node, State, Vm, readiness};
 use bellwether_proto::v1;
@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use super::mover::{self, Access, Job, Mover, Output};
 use super::schedule::due_at;
 use crate::backup::Activity;
-use crate::base::clock::wall_ms;
+use crate::base::clock::{is_in_future, wall_ms};
 use crate::base::controller::Controller;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -97,6 +97,10 @@ enum Unrestorable {
     Missing { repository: String },
     #[error("its newest backup in repository {repository} is damaged; back it up again")]
     Damaged { repository: String },
+    #[error(
+        "its newest backup in repository {repository} is dated in the future, so its age is unknown; correct the controllers' clocks, and back it up again"
+    )]
+    InFuture { repository: String },
     #[error(
         "a verification of repository {repository} failed: {error}; fix the cause, then run `bell backup verify --repo {repository}`"
     )]
@@ -205,7 +209,7 @@ impl Probes {
             known.is_some_and(|it| self.check_repository(name, it, vm, restorer(state, vm)).is_ok())
         };
         let newest =
-            vm.profile.last_backups.iter().max_by_key(|(name, it)| (it.at, is_sound(name)));
+            vm.profile.last_backups.iter().max_by_key(|(name, it)| (it.order(), is_sound(name)));
         let newest = newest.map(|(repository, _)| repository);
         let is_relied_on = |name: &String, repository: &Repository| {
             newest == Some(name)
@@ -255,6 +259,9 @@ impl Probes {
             Health::VerificationFailed(error) => {
                 Unrestorable::VerificationFailed { repository, error }
             }
+            _ if last.is_some_and(|it| is_in_future(it.at)) => {
+                Unrestorable::InFuture { repository }
+            }
             Health::Ok | Health::Damaged(_) => return Ok(()),
         })
     }
@@ -262,24 +269,27 @@ impl Probes {
 
 fn check_copies_and_test(policies: &[(&String, &Policy)], vm: &Vm) -> Result<(), Unrestorable> {
     let (last, test) = (&vm.profile.last_backups, vm.profile.restore_test.as_ref());
-    let last_in = |repository: &String| last.get(repository).map_or(0, |it| it.at);
+    let order_in = |repository: &String| last.get(repository).map_or(0, LastBackup::order);
     for (name, policy @ Policy { settings, backups: runs, .. }) in policies {
-        if let Some(copied_at) = settings.copy.as_ref().map(|it| last_in(&it.repository)) {
-            let has_failed = runs.last_error.is_some() && copied_at < last_in(&settings.repository);
+        if let Some(copy) = &settings.copy {
+            let is_behind = order_in(&copy.repository) < order_in(&settings.repository);
+            let has_failed = runs.last_error.is_some() && is_behind;
             let is_pending = runs.is_running && !is_overdue(policy) && !has_failed;
-            if copied_at < runs.last_at && !is_pending {
+            if predates(last.get(&copy.repository), runs.last_at) && !is_pending {
                 return Err(Unrestorable::NotCopied { policy: (*name).clone() });
             }
         }
         let tests = policy.runs(PolicyJob::Test);
         let has_failed = !settings.test_schedule.is_empty() && tests.last_error.is_some();
-        if has_failed && test.is_none_or(|it| it.at < tests.last_at && it.error.is_none()) {
+        let is_earlier = |at: u64| at < tests.last_at || is_in_future(at);
+        if has_failed && test.is_none_or(|it| is_earlier(it.at) && it.error.is_none()) {
             return Err(Unrestorable::NotTested { policy: (*name).clone() });
         }
     }
     // Unless a policy repeats the test, a failure counts only until the next backup.
     let is_repeated = policies.iter().any(|(_, it)| !it.settings.test_schedule.is_empty());
-    let test = test.filter(|test| is_repeated || last.values().all(|it| it.at <= test.backup_at));
+    let test =
+        test.filter(|test| is_repeated || last.values().all(|it| it.order() <= test.backup_at));
     test.and_then(|it| it.error.clone())
         .map_or(Ok(()), |error| Err(Unrestorable::TestFailed { error }))
 }
@@ -294,9 +304,19 @@ pub fn is_overdue(policy: &Policy) -> bool {
 /// is true only if the policy is overdue or the VM's last backup attempt has failed.
 fn has_left_out(policy: &Policy, vm: &Vm) -> bool {
     let Policy { settings, backups: runs, .. } = policy;
-    let last_at = vm.profile.last_backups.get(&settings.repository).map_or(0, |backup| backup.at);
+    let last = vm.profile.last_backups.get(&settings.repository);
     let is_pending = runs.is_running && vm.profile.backup_error.is_none();
-    last_at < runs.last_at && (!is_pending || is_overdue(policy))
+    predates(last, runs.last_at) && (!is_pending || is_overdue(policy))
+}
+
+/// Whether no backup was taken since the run that began at `run_at`.
+fn predates(last: Option<&LastBackup>, run_at: u64) -> bool {
+    match last {
+        None => run_at > 0,
+        // The run had a clock that was ahead. Later backups have earlier dates, but are ordered after its own.
+        Some(last) if is_in_future(run_at) => last.order() < run_at,
+        Some(last) => last.at < run_at,
+    }
 }
 
 pub async fn probe_regularly(controller: Arc<Controller>) {
@@ -441,7 +461,7 @@ pub async fn note_verification(controller: &Controller, access: &Access, failure
 
 #[cfg(test)]
 mod tests {
-    use bellwether_core::backup::{LastBackup, PolicySettings, RestoreTest, Runs, SecondCopy};
+    use bellwether_core::backup::{PolicySettings, RestoreTest, Runs, SecondCopy};
 
     use super::super::choice::tests::{cluster, id};
     use super::*;
@@ -464,7 +484,8 @@ mod tests {
         let policy =
             Policy { settings, backups: runs.clone(), tests: Some(runs), ..Default::default() };
         let found = |vm: &Vm| check_copies_and_test(&[(&name, &policy)], vm);
-        let last = LastBackup { id: "b".into(), at: 10, consistency: String::new() };
+        let last =
+            LastBackup { id: "b".into(), at: 10, consistency: String::new(), raised_order: None };
         vm.profile.last_backups.insert("nas".into(), last.clone());
         assert_eq!(found(&vm), Err(Unrestorable::NotCopied { policy: name.clone() }));
         vm.profile.last_backups.insert("vault".into(), last);
@@ -475,6 +496,35 @@ mod tests {
                 Some(RestoreTest { backup: "b".into(), backup_at: 10, at, error: None });
             assert_eq!(found(&vm), expected);
         }
+    }
+
+    #[test]
+    fn a_backup_from_the_future_is_not_ready_until_another_follows() {
+        let (mut state, probes) = (cluster(&[(1, "db")]), Probes::default());
+        let (now, ahead) = (wall_ms(), wall_ms() + 30 * 86_400_000);
+        state.backups.repositories.insert("nas".into(), Repository::default());
+        probes.note_reachable(&Repository::default());
+        let found = |run_at, at, raised_order| {
+            let mut state = state.clone();
+            let settings = PolicySettings {
+                repository: "nas".into(),
+                vm_ids: [id(1)].into(),
+                ..Default::default()
+            };
+            let backups = Runs { last_at: run_at, ..Default::default() };
+            let policy = Policy { settings, backups, ..Default::default() };
+            state.backups.policies.insert("nightly".into(), policy);
+            let last = LastBackup { id: "b".into(), at, consistency: String::new(), raised_order };
+            state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert("nas".into(), last);
+            probes.restorable(&state, &state.vms[&id(1)])
+        };
+        assert_eq!(
+            found(now, ahead, None),
+            Err(Unrestorable::InFuture { repository: "nas".into() })
+        );
+        assert_eq!(found(ahead, now, Some(ahead + 1)), Ok(()));
+        let overdue = Err(Unrestorable::Overdue { policy: "nightly".into() });
+        assert_eq!(found(now + 1, now, Some(ahead + 1)), overdue, "a later run has failed");
     }
 
     #[test]
@@ -495,7 +545,8 @@ mod tests {
         state.backups.policies.insert("nightly".into(), policy.clone());
         assert_eq!(found(&state), Err(Unrestorable::NoBackup));
 
-        let last = LastBackup { id: "b".into(), at: 10, consistency: String::new() };
+        let last =
+            LastBackup { id: "b".into(), at: 10, consistency: String::new(), raised_order: None };
         state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert(repository(), last);
         assert_eq!(found(&state), Err(Unrestorable::NotProbed { repository: repository() }));
         probes.note_probe(&nas, Err("gone".into()));

@@ -7,6 +7,7 @@ use bellwether_core::backup::{BackupChange, Correction, LastBackup, Retention};
 use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::tasks::exclusion::with_remedy;
 use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_core::version::BACKUP_ORDER;
 use bellwether_proto::v1;
 use bellwether_types::{TaskId, VmId};
 use tokio::sync::OwnedMutexGuard;
@@ -57,6 +58,12 @@ pub async fn open(
             let (state, backup) = (controller.state(), data.backup.get_or_insert_default());
             choice::check_named(&state, access, &wanted.vm, backup)?;
             choice::describe(&state, backup);
+            if backup.is_in_future {
+                let id = &backup.id;
+                data.notes.push(format!(
+                    "backup {id} is dated in the future, so a clock is or was wrong; see `bell backup list`"
+                ));
+            }
             data.notes.extend(note);
             return Ok((mover, data));
         }
@@ -225,6 +232,9 @@ struct Corrections {
     /// Maps a backup ID to the VMs whose last good backup it is. A restored VM's last good backup may have been taken
     /// of another VM.
     holders: BTreeMap<String, Vec<VmId>>,
+    /// The order of each VM's `Correction::to`, which that record lacks in an earlier cluster version.
+    orders: BTreeMap<VmId, u64>,
+    version: u32,
 }
 
 impl Corrections {
@@ -237,7 +247,7 @@ impl Corrections {
             }
             by_vm.insert(vm.id, Correction { vm: vm.id, from, to: None });
         }
-        Self { by_vm, holders }
+        Self { by_vm, holders, orders: BTreeMap::new(), version: state.version }
     }
 
     /// Makes this undamaged backup the last good backup of the VM that it was taken of, and of each VM that already
@@ -246,9 +256,10 @@ impl Corrections {
         let holders = self.holders.get(&backup.id).into_iter().flatten().copied();
         for vm in holders.chain(backup.vm_id.parse::<VmId>().ok()) {
             if let Some(Correction { to, .. }) = self.by_vm.get_mut(&vm)
-                && to.as_ref().is_none_or(|newest| newest.at <= backup.at_ms)
+                && self.orders.get(&vm).is_none_or(|newest| *newest <= choice::order(backup))
             {
-                *to = Some(last_backup(backup));
+                self.orders.insert(vm, choice::order(backup));
+                *to = Some(last_backup(self.version, backup));
             }
         }
     }
@@ -258,8 +269,15 @@ impl Corrections {
     }
 }
 
-pub fn last_backup(backup: &v1::Backup) -> LastBackup {
-    LastBackup { id: backup.id.clone(), at: backup.at_ms, consistency: backup.consistency.clone() }
+/// The record of a backup, as a cluster of this version stores it.
+pub fn last_backup(version: u32, backup: &v1::Backup) -> LastBackup {
+    let is_raised = version >= BACKUP_ORDER && backup.order > backup.at_ms;
+    LastBackup {
+        id: backup.id.clone(),
+        at: backup.at_ms,
+        consistency: backup.consistency.clone(),
+        raised_order: is_raised.then_some(backup.order),
+    }
 }
 
 pub fn retention_to_wire(keep: Retention) -> v1::Retention {
@@ -288,8 +306,8 @@ mod tests {
         let (name, kernel) = ("web".into(), "/k".into());
         let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
         let mut vm = Vm::new(new, spec.try_into().unwrap(), VmRules::default(), 0);
-        vm.profile.last_backups.insert("nas".into(), last_backup(&source));
-        let mut state = State::default();
+        vm.profile.last_backups.insert("nas".into(), last_backup(BACKUP_ORDER, &source));
+        let mut state = State { version: BACKUP_ORDER, ..State::default() };
         state.vms.insert(new, vm);
         let changes = |listing: &[&v1::Backup]| {
             let mut corrections = Corrections::new(&state, "nas");
@@ -298,6 +316,8 @@ mod tests {
         };
         assert_eq!(changes(&[&source, &sibling]), []);
         assert_eq!(changes(&[&sibling]), [None]);
-        assert_eq!(changes(&[&source, &own]), [Some(last_backup(&own))]);
+        assert_eq!(changes(&[&source, &own]), [Some(last_backup(BACKUP_ORDER, &own))]);
+        let behind = v1::Backup { id: "behind".into(), at_ms: 5, order: 31, ..own.clone() };
+        assert_eq!(changes(&[&behind, &own]), [Some(last_backup(BACKUP_ORDER, &behind))]);
     }
 }

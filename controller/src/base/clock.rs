@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bellwether_core::backup::CLOCK_LEAD_MS_MAX;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
@@ -18,6 +19,11 @@ pub struct Clock {
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX / 2)
+}
+
+/// Whether a stored time is so far ahead of the system clock that one of the two must be wrong.
+pub fn is_in_future(at_ms: u64) -> bool {
+    at_ms.saturating_sub(wall_ms()) > CLOCK_LEAD_MS_MAX
 }
 
 /// Milliseconds since the host booted. Unlike [`Clock`], it also counts the time for which the host was suspended.

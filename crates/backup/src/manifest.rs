@@ -56,9 +56,25 @@ pub struct Manifest {
     /// In a copy, the ID of the backup that was read, which may be a copy too.
     #[prost(string, tag = "17")]
     pub source_id: String,
+    /// Set if an earlier backup of the VM is dated later, because a clock was wrong. See [`Self::order`].
+    #[prost(uint64, optional, tag = "30")]
+    pub raised_order: Option<u64>,
 }
 
 impl Manifest {
+    /// Of two backups of a VM, the one that was taken later has the higher order, whatever the clocks showed. While
+    /// they are right, the order is the backup's time.
+    pub fn order(&self) -> u64 {
+        self.raised_order.unwrap_or(self.at_ms)
+    }
+
+    /// Gives the backup a higher order than `earlier`, if its time does not.
+    pub fn place_after(&mut self, earlier: u64) {
+        if self.order() <= earlier {
+            self.raised_order = Some(earlier.saturating_add(1));
+        }
+    }
+
     /// The ID that a backup shares with all its copies.
     pub fn origin(&self) -> &str {
         if self.copy_of.is_empty() { &self.id } else { &self.copy_of }
@@ -140,7 +156,7 @@ impl Repository {
             Ok(())
         })?;
         let mut listing = into_inner(listing);
-        listing.backups.sort_by(|a, b| (a.at_ms, &a.id).cmp(&(b.at_ms, &b.id)));
+        listing.backups.sort_by(|a, b| (a.order(), &a.id).cmp(&(b.order(), &b.id)));
         listing.unreadable.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(listing)
     }

@@ -35,12 +35,12 @@ impl Retention {
         }
         let mut expired = Vec::new();
         for mut backups in by_vm.into_values() {
-            backups.sort_by_key(|backup| Reverse((backup.at_ms, &backup.id)));
+            backups.sort_by_key(|backup| Reverse((backup.order(), &backup.id)));
             let times: Vec<Zoned> = backups.iter().map(|it| local_time(it.at_ms, zone)).collect();
             let kept = self.kept(&times);
             expired.extend((0..backups.len()).filter(|n| !kept.contains(n)).map(|n| backups[n]));
         }
-        expired.sort_by_key(|backup| (backup.at_ms, &backup.id));
+        expired.sort_by_key(|backup| (backup.order(), &backup.id));
         expired
     }
 
@@ -58,13 +58,32 @@ impl Retention {
         ];
         let mut kept: BTreeSet<usize> = (0..times.len()).take(self.last as usize).collect();
         for (count, period) in rules {
-            let mut seen = BTreeSet::new();
-            kept.extend(
-                (0..times.len()).filter(|n| seen.insert(period(&times[*n]))).take(count as usize),
-            );
+            kept.extend(newest_of_periods(times, period, count as usize));
         }
         kept
     }
+}
+
+/// The position of the newest backup in each of the last `count` periods.
+///
+/// If a backup is dated later than a newer one, one of the two dates is wrong, and nothing shows which. Its period is
+/// then kept but not counted, so that a wrong date displaces no other period.
+fn newest_of_periods(times: &[Zoned], period: Period, count: usize) -> Vec<usize> {
+    let (mut kept, mut counted) = (Vec::new(), BTreeSet::new());
+    let mut earliest = Timestamp::MAX;
+    for (position, time) in times.iter().enumerate() {
+        if counted.len() >= count {
+            break;
+        }
+        if position == 0 || period(time) != period(&times[position - 1]) {
+            kept.push(position);
+        }
+        if time.timestamp() <= earliest {
+            earliest = time.timestamp();
+            counted.insert(period(time));
+        }
+    }
+    kept
 }
 
 fn local_time(at_ms: u64, zone: &TimeZone) -> Zoned {

@@ -37,6 +37,7 @@ pub fn run(
     // the new backup may reuse.
     let mut writer = catalog.repository.writer(job.bytes_per_s)?;
     let previous = catalog.repository.list()?.backups.into_iter().rfind(|it| it.vm_id == job.vm_id);
+    let previous_order = previous.as_ref().map_or(0, Manifest::order);
     let (mut live, mut at_rest) = (Vec::new(), Vec::new());
     for source in &job.sources {
         let file = File::new(source, previous.as_ref(), &writer, job.compare)?;
@@ -55,6 +56,7 @@ pub fn run(
     run.reach(BackupStage::Uploaded, "mover-uploaded")?;
 
     let mut manifest = run.manifest;
+    manifest.place_after(job.after_order.max(previous_order));
     let notes = uploads.iter().filter_map(|it| it.missed_changes(&writer, &job.vm_name)).collect();
     manifest.read_bytes = uploads.iter().map(Upload::read_bytes).sum();
     manifest.files = uploads.into_iter().map(|it| it.record).collect();

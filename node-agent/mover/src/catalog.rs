@@ -56,6 +56,10 @@ impl Catalog {
         let is_in_time = |it: &Manifest| choice.at_ms == 0 || it.at_ms <= choice.at_ms;
         let mut listing = self.repository.list()?;
         listing.backups.retain(|it| is_of(it, vm) && is_in_time(it));
+        if choice.at_ms != 0 {
+            // The caller asks for a date. A newer backup from a clock that was behind must not stand in for it.
+            listing.backups.sort_by_key(|it| it.at_ms);
+        }
         let Some(newest) = listing.backups.pop() else {
             let when = if choice.at_ms == 0 { "" } else { " from that time or earlier" };
             return self.lacks(&format!("of VM {}{when}", excerpt(vm)));
@@ -209,6 +213,7 @@ impl Catalog {
             method_note: file.method_note,
         };
         v1::Backup {
+            order: backup.order(),
             id: backup.id,
             vm: backup.vm,
             vm_id: backup.vm_id,
@@ -271,7 +276,7 @@ pub fn expired(backups: &[Manifest], job: &v1::PruneJob) -> Result<Vec<Manifest>
     let good: Vec<_> = backups.iter().filter(|it| is_good(it)).cloned().collect();
     let mut expired = keep.expired(&good, &zone);
     expired.extend(keep.expired(backups, &zone).into_iter().filter(|it| !is_good(it)));
-    expired.sort_by_key(|backup| backup.at_ms);
+    expired.sort_by_key(|backup| backup.order());
     Ok(expired.into_iter().cloned().collect())
 }
 

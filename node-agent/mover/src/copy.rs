@@ -24,7 +24,7 @@ pub fn run(target: &Catalog, job: &v1::CopyJob, link: &Link) -> Result<v1::Backu
         link.meter.begin(format!("copying {} to {}", backup.vm, target.name), total_bytes);
         let of_vm = present.iter().filter(|it| it.vm_id == backup.vm_id);
         let shared = of_vm.filter_map(|it| Some((*originals.get(&it.source_id)?, it)));
-        let nearest = shared.min_by_key(|(it, _)| it.at_ms.abs_diff(backup.at_ms));
+        let nearest = shared.min_by_key(|(it, _)| it.order().abs_diff(backup.order()));
         let from = (&source.repository, backup);
         match target.repository.copy(from, nearest, job.bytes_per_s, &link.meter.counted) {
             Ok((writer, manifest)) => {
@@ -70,6 +70,6 @@ fn missing(
     // Otherwise each run would copy again what the target's retention has deleted.
     let unwanted = BTreeSet::from_iter(expired(&all, selection)?.into_iter().map(|it| it.id));
     all.retain(|it| is_new(it) && !unwanted.contains(&it.id));
-    all.sort_by_key(|it| it.at_ms);
+    all.sort_by_key(Manifest::order);
     Ok(all)
 }

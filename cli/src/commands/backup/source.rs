@@ -77,7 +77,8 @@ impl Source {
                     Err(first) => failure = Some(first),
                 }
             }
-            backups.sort_by_key(|backup| backup.at_ms);
+            // An earlier release reports no order.
+            backups.sort_by_key(|backup| backup.order.max(backup.at_ms));
             Ok((backups, failure))
         })
         .await

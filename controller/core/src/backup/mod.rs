@@ -20,8 +20,8 @@ use bellwether_types::text::excerpt;
 use bellwether_types::vm::{DiskSpec, Hardware};
 
 pub use self::policy::{
-    LATENESS_MS_MAX, Policy, PolicyJob, PolicySettings, Retention, RunStep, Runs, SELECTORS_MAX,
-    SecondCopy, check_test_wait,
+    CLOCK_LEAD_MS_MAX, LATENESS_MS_MAX, Policy, PolicyJob, PolicySettings, Retention, RunStep,
+    Runs, SELECTORS_MAX, SecondCopy, check_test_wait,
 };
 use crate::command::Rejection;
 use crate::state::{State, Vm};
@@ -111,7 +111,7 @@ impl fmt::Debug for Secrets {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RestoreTest {
     pub backup: String,
-    /// The instant that the backup shows.
+    /// The backup's [`LastBackup::order`].
     pub backup_at: u64,
     pub at: u64,
     pub error: Option<String>,
@@ -124,6 +124,15 @@ pub struct LastBackup {
     pub id: String,
     pub at: u64,
     pub consistency: String,
+    /// Set if an earlier backup of the VM is dated later, because a clock was wrong.
+    pub raised_order: Option<u64>,
+}
+
+impl LastBackup {
+    /// Of two backups of a VM, the one that was taken later has the higher order, whatever the clocks showed.
+    pub fn order(&self) -> u64 {
+        self.raised_order.unwrap_or(self.at)
+    }
 }
 
 /// Replaces the record of a VM's last good backup, provided that the record still matches `from`.
@@ -381,7 +390,13 @@ impl State {
 impl Vm {
     /// The VM's newest good backup, with the name of its repository.
     pub fn last_backup(&self) -> Option<(&String, &LastBackup)> {
-        self.profile.last_backups.iter().max_by_key(|(_, backup)| backup.at)
+        self.profile.last_backups.iter().max_by_key(|(_, backup)| backup.order())
+    }
+
+    /// The highest order of the VM's backups that the cluster remembers; 0 if there is none.
+    pub fn highest_backup_order(&self) -> u64 {
+        let tested = self.profile.restore_test.as_ref().map_or(0, |test| test.backup_at);
+        self.last_backup().map_or(0, |(_, backup)| backup.order()).max(tested)
     }
 
     /// Refuses an `action`, such as "clone", that would read or change disks whose restore is unfinished.

@@ -25,7 +25,7 @@ pub const SELECTORS_MAX: usize = 256;
 /// A run that begins more than this long after its scheduled time counts as missed.
 pub const LATENESS_MS_MAX: u64 = 30_000;
 /// A stored time that is further in the future than this must have come from a wrong clock.
-const CLOCK_LEAD_MS_MAX: u64 = 600_000;
+pub const CLOCK_LEAD_MS_MAX: u64 = 600_000;
 const TEST_WAIT_S_MAX: u32 = 86_400;
 const RETAINED_MAX: u32 = 100_000;
 

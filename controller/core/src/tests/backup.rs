@@ -58,7 +58,7 @@ fn settings(schedule: &str) -> PolicySettings {
 }
 
 fn backup(at: u64) -> LastBackup {
-    LastBackup { id: format!("{at:016x}"), at, consistency: "crash".into() }
+    LastBackup { id: format!("{at:016x}"), at, consistency: "crash".into(), raised_order: None }
 }
 
 fn note_backup(model: &mut Model, vm: VmId, repository: &str, at: u64) {

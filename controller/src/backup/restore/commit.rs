@@ -182,7 +182,9 @@ impl AdminApi {
         let (state, id) = (self.controller.state(), &backup.id);
         let known = state.backups.repositories.get(&access.name);
         let good = known.filter(|it| !it.damaged.contains(id) && !it.deleting.contains(id));
-        BTreeMap::from_iter(good.map(|_| (access.name.clone(), repository::last_backup(backup))))
+        BTreeMap::from_iter(
+            good.map(|_| (access.name.clone(), repository::last_backup(state.version, backup))),
+        )
     }
 }
 

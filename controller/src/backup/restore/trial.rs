@@ -237,9 +237,10 @@ impl Trial<'_> {
         };
         let text = error.clone().unwrap_or_default();
         let step = Step::new(RECORDED_STEP, &text);
+        let version = self.own.controller.state().version;
         let test = RestoreTest {
             backup: self.backup.id.clone(),
-            backup_at: self.backup.at_ms,
+            backup_at: repository::last_backup(version, &self.backup).order(),
             at: wall_ms(),
             error,
         };

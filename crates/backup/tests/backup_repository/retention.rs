@@ -15,7 +15,12 @@ fn berlin() -> TimeZone {
 
 /// The positions of the backups that `keep` retains, among backups made at these UTC times.
 fn kept(keep: Retention, zone: &TimeZone, times: &[&str]) -> Vec<usize> {
-    let backups: Vec<Manifest> = times.iter().map(|time| backup("web", time)).collect();
+    let mut backups: Vec<Manifest> = Vec::new();
+    for time in times {
+        let mut new = backup("web", time);
+        new.place_after(backups.last().map_or(0, Manifest::order));
+        backups.push(new);
+    }
     let expired = keep.expired(&backups, zone);
     (0..times.len()).filter(|n| !expired.contains(&&backups[*n])).collect()
 }
@@ -59,6 +64,23 @@ fn days_and_hours_follow_daylight_saving_time() {
     // 29 March has 23 hours.
     let spring = ["2026-03-28T22:30", "2026-03-28T23:30", "2026-03-29T21:30", "2026-03-29T22:30"];
     assert_eq!(kept(daily, &berlin(), &spring), [0, 2, 3]);
+}
+
+#[test]
+fn a_date_in_the_future_displaces_no_backup() {
+    let times = ["2027-01-01T02:00", "2027-01-02T02:00", "2027-02-02T02:00", "2027-01-04T02:00"];
+    let kept = |keep| kept(keep, &TimeZone::UTC, &times);
+    assert_eq!(kept(Retention { last: 1, ..NONE }), [3]);
+    assert_eq!(kept(Retention { daily: 1, ..NONE }), [3]);
+    assert_eq!(kept(Retention { daily: 2, ..NONE }), [1, 2, 3]);
+}
+
+#[test]
+fn a_date_in_the_past_takes_no_period_from_an_older_backup() {
+    let times = ["2026-12-04T01:00", "2027-01-02T02:00", "2027-01-03T02:00", "2026-12-04T02:00"];
+    let kept = |keep| kept(keep, &TimeZone::UTC, &times);
+    assert_eq!(kept(Retention { last: 1, ..NONE }), [3]);
+    assert_eq!(kept(Retention { daily: 4, ..NONE }), [0, 1, 2, 3]);
 }
 
 #[test]

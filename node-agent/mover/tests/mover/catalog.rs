@@ -84,3 +84,20 @@ async fn verify_detects_damage_and_the_next_backup_compares_the_whole_disk() {
     let next = site.back_up_by("compared").await;
     assert!(next.files[0].method_note.contains("damaged"), "{next:?}");
 }
+
+#[tokio::test]
+async fn a_backup_from_a_clock_that_was_ahead_does_not_outlive_newer_ones() {
+    let site = Site::new().await;
+    let job = v1::BackupJob { begun_ms: 720 * HOUR_MS, ..site.backup_job() };
+    let ahead = site.run(Job::Backup(job)).await.unwrap().backups.remove(0);
+    let newer = site.back_up().await;
+    assert!(newer.at_ms < ahead.at_ms && newer.order > ahead.order);
+    assert_eq!(site.run(Job::Prune(keep_last(1))).await.unwrap().backups, [ahead]);
+    let newest = site.back_up().await;
+    assert_eq!(site.run(Job::Prune(keep_last(1))).await.unwrap().backups, [newer]);
+    assert_eq!(site.list(VM_ID).await, [newest]);
+
+    // The leader knows of a backup in another repository.
+    let job = v1::BackupJob { after_order: 900 * HOUR_MS, ..site.backup_job() };
+    assert_eq!(site.run(Job::Backup(job)).await.unwrap().backups[0].order, 900 * HOUR_MS + 1);
+}

@@ -153,4 +153,9 @@ async fn a_backup_is_chosen_by_time_or_by_id() {
     let by_id = |vm: &str| v1::BackupChoice { vm: vm.into(), id: older.id.clone(), ..web(0) };
     assert_eq!(chosen(by_id("")).await.unwrap(), older);
     assert_fails(chosen(by_id("db")).await, Code::NotFound, "of VM db");
+
+    let job = v1::BackupJob { begun_ms: 1, ..site.backup_job() };
+    let behind = site.run(Job::Backup(job)).await.unwrap().backups.remove(0);
+    assert_eq!(chosen(web(0)).await.unwrap(), behind);
+    assert_eq!(chosen(web(older.at_ms)).await.unwrap(), older);
 }

@@ -112,6 +112,7 @@ export function BackupTable({ rows, onDeleted }: { rows: Backup[]; onDeleted: (i
               <>
                 <span class="strong">{it.vm_name}</span>
                 {it.is_damaged && <Badge tone="error">Damaged</Badge>}
+                {it.is_in_future && <Badge tone="warn">Dated in the future</Badge>}
                 {it.locked_until_ms > Date.now() && <small>Locked until {dateTime(it.locked_until_ms)}</small>}
                 {!it.vm_exists && <small>Not in this cluster</small>}
                 {it.vm !== it.vm_name && <small>Backed up as {it.vm}</small>}

@@ -67,7 +67,7 @@ def newest(run: Run, vm: str) -> Json:
         for it in sound
         if it["consistency"] != "crash" or not run.options["require_freeze"]
     )
-    return max(accepted, key=lambda it: it["at_ms"], default={})
+    return max(accepted, key=lambda it: it.get("order") or it["at_ms"], default={})
 
 
 def work(run: Run) -> None:
@@ -78,6 +78,7 @@ def work(run: Run) -> None:
     if run.result["changed"] and run.result["diff"]["before"]["backup"] != last.get("id"):
         return  # An interrupted attempt has succeeded.
     is_recent = max_age_s > 0 and last and last["at_ms"] / 1000 > STARTED - max_age_s
+    is_recent = is_recent and not last.get("is_in_future")
     if not is_recent and run.changes(
         {"backup": last.get("id")}, {"backup": "a new one"}
     ):
