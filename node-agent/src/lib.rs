@@ -61,6 +61,7 @@ pub mod program;
 mod recovery;
 pub mod registry;
 pub mod renewal;
+mod reply_timeout;
 pub mod runtime_dir;
 pub mod service;
 pub mod session;

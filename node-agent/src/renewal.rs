@@ -35,6 +35,7 @@ use crate::capacity::Capacity;
 use crate::ceph::Ceph;
 use crate::config::AgentConfig;
 use crate::node::Node;
+use crate::reply_timeout::{ReplyTimeout, answered};
 use crate::wire;
 
 /// The lower and upper bound of the timeout for a request to one controller. Within them, the timeout is a sixth of the
@@ -43,8 +44,8 @@ use crate::wire;
 /// The pause before a renewal is another sixth, and a node is marked unknown after half a lease. So after one timeout
 /// the next controller still has time to answer, and one dead controller never makes a healthy node look lost.
 ///
-/// The timeout must cover two round trips: forwarding to the leader, and the leader's quorum check. It need not cover
-/// an election, because the next controller may know the new leader.
+/// The timeout must cover forwarding to the leader, and the leader's quorum check, so [`ReplyTimeout`] doubles it while
+/// those are slow. It need not cover an election, because the next controller may know the new leader.
 const ANSWER_MIN: Duration = Duration::from_millis(500);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
@@ -78,6 +79,7 @@ pub struct Renewal {
     reported: watch::Receiver<Vec<KnownController>>,
     /// The client, with the TLS configuration that was current when it was created.
     client: Option<(Channel, Arc<ClientConfig>)>,
+    reply_timeout: ReplyTimeout,
     lease_ms: u64,
     /// The boot ID that the cluster has recorded for this node. A registration must name it.
     replaces: String,
@@ -113,6 +115,7 @@ impl Renewal {
             rotation,
             reported: watch::channel(Vec::new()).1,
             client: None,
+            reply_timeout: ReplyTimeout::default(),
             lease_ms: 0,
             replaces: String::new(),
             in_touch: false,
@@ -190,7 +193,9 @@ impl Renewal {
         let (address, tls) = (home.api_addr(), self.tls.current());
         let client = connect(home, &tls);
         let at_most = self.answer_max() / PROBE_TIMEOUT_DIVISOR;
-        let (stamped, reply) = self.ask_for_renewal(client.clone(), at_most).await?;
+        let (stamped, request) = self.renewal_request();
+        let reply = answered(at_most, NodesClient::new(client.clone()).renew(request)).await?;
+        self.refuse_replaced_cluster(&reply)?;
         if reply.register {
             return Err(Status::failed_precondition("it asks for a registration"));
         }
@@ -318,7 +323,8 @@ impl Renewal {
             nonce: self.node.session.request().nonce,
             capabilities: self.capabilities(),
         };
-        let reply = answered(self.answer_max(), client.register(request)).await?;
+        let call = async move { client.register(request).await };
+        let reply = self.reply_timeout.wait(self.answer_max(), call).await?;
         if !reply.known_boot_id.is_empty() {
             self.replaces = reply.known_boot_id;
             return Ok(false);
@@ -338,16 +344,15 @@ impl Renewal {
 
     /// Renews the lease; true when the controller wants a registration.
     async fn renew(&mut self) -> Result<bool, Status> {
-        let client = self.client()?;
-        let (stamped, reply) = self.ask_for_renewal(client, self.answer_max()).await?;
+        let mut client = NodesClient::new(self.client()?);
+        let (stamped, request) = self.renewal_request();
+        let call = async move { client.renew(request).await };
+        let reply = self.reply_timeout.wait(self.answer_max(), call).await?;
+        self.refuse_replaced_cluster(&reply)?;
         self.accept_renewal(stamped, reply)
     }
 
-    async fn ask_for_renewal(
-        &self,
-        client: Channel,
-        at_most: Duration,
-    ) -> Result<(LeaseRequest, v1::RenewReply), Status> {
+    fn renewal_request(&self) -> (LeaseRequest, v1::RenewRequest) {
         let vms = self.observations();
         let stamped = self.node.session.request();
         let mut request = v1::RenewRequest {
@@ -364,11 +369,14 @@ impl Renewal {
             capabilities: self.capabilities(),
         };
         self.ceph.report(&mut request);
-        let reply = answered(at_most, NodesClient::new(client).renew(request)).await?;
+        (stamped, request)
+    }
+
+    fn refuse_replaced_cluster(&self, reply: &v1::RenewReply) -> Result<(), Status> {
         if reply.term < self.node.terms.recovery_term() {
             return Err(Status::failed_precondition(crate::recovery::notice::REPLACED));
         }
-        Ok((stamped, reply))
+        Ok(())
     }
 
     /// Applies the reply to a renewal. Returns true if the node must register again.
@@ -444,16 +452,6 @@ impl Renewal {
         if let Err(error) = saved {
             tracing::warn!(node_id = %self.node.id, %error, "cannot save the list of controllers");
         }
-    }
-}
-
-async fn answered<T>(
-    at_most: Duration,
-    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-) -> Result<T, Status> {
-    match tokio::time::timeout(at_most, call).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded("request timed out")),
     }
 }
 

@@ -42,8 +42,8 @@ impl RaftConfig {
     pub(crate) fn openraft(&self) -> Result<openraft::Config, StartError> {
         let config = openraft::Config {
             cluster_name: self.cluster_name.clone(),
-            heartbeat_interval: millis(self.timers.heartbeat_interval),
-            heartbeat_min_interval: Some(millis(self.timers.heartbeat_suppression())),
+            heartbeat_interval: millis(self.timers.heartbeat_period()),
+            quorum_loss_probe_interval: Some(millis(self.timers.heartbeat_pause())),
             election_timeout_min: millis(self.timers.election_timeout_min),
             election_timeout_max: millis(self.timers.election_timeout_max),
             install_snapshot_timeout: millis(self.timers.snapshot_timeout),
@@ -74,7 +74,7 @@ pub struct Timers {
     pub heartbeat_interval: Duration,
     pub election_timeout_min: Duration,
     pub election_timeout_max: Duration,
-    /// The timeout for an `AppendEntries` call that carries entries. It includes the peer's disk write.
+    /// The timeout for an `AppendEntries` call that is not a heartbeat. It includes the peer's disk write.
     pub append_timeout: Duration,
     /// How long connecting may take. An RPC may time out earlier without cancelling the attempt.
     pub connect_timeout: Duration,
@@ -93,14 +93,27 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// How long periodic heartbeats are suppressed after a follower has answered another message. Lease renewals cause
-    /// such messages several times a second.
-    ///
-    /// Suppression can double the time between two messages. It is disabled if the doubled time would come close to
-    /// half of the election timeout.
-    fn heartbeat_suppression(&self) -> Duration {
+    /// The time between periodic heartbeats, which openraft also uses as their timeout. To tolerate distant voters, it is
+    /// twice the configured interval, unless that would come close to half of the election timeout. Lease renewals
+    /// cause further heartbeats several times a second.
+    fn heartbeat_period(&self) -> Duration {
         let has_room = self.heartbeat_interval.saturating_mul(5) <= self.election_timeout_min;
-        if has_room { self.heartbeat_interval } else { Duration::ZERO }
+        if has_room { self.heartbeat_interval.saturating_mul(2) } else { self.heartbeat_interval }
+    }
+
+    /// The longest supported round trip between voters. A heartbeat is abandoned after three quarters of its period,
+    /// and an eighth is left for the peer's work and for jitter.
+    pub fn round_trip_max(&self) -> Duration {
+        self.heartbeat_period().saturating_mul(5) / 8
+    }
+
+    /// How long a leader that has lost its quorum sends no heartbeats, before it tries again for as long.
+    ///
+    /// A voter that hears a leader neither votes nor stands for election, so a leader that reaches only a minority could
+    /// block the majority forever. The pause covers such a voter's lease on the leader and its election timeout, each
+    /// at most `election_timeout_max`, and the election itself.
+    fn heartbeat_pause(&self) -> Duration {
+        self.election_timeout_max.saturating_mul(2).saturating_add(self.election_timeout_min)
     }
 }
 
@@ -173,11 +186,11 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_are_suppressed_only_if_the_election_timeout_is_long_enough() {
+    fn the_heartbeat_period_is_doubled_only_if_the_election_timeout_is_long_enough() {
         let mut config = RaftConfig::new(1, "/nowhere");
-        assert_eq!(config.openraft().unwrap().heartbeat_min_interval, Some(200));
+        assert_eq!(config.openraft().unwrap().heartbeat_interval, 400);
         config.timers.heartbeat_interval = Duration::from_millis(600);
-        assert_eq!(config.openraft().unwrap().heartbeat_min_interval, Some(0));
+        assert_eq!(config.openraft().unwrap().heartbeat_interval, 600);
     }
 
     #[test]

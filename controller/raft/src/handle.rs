@@ -48,6 +48,7 @@ pub struct RaftHandle {
     view: watch::Receiver<StateView>,
     is_snapshot_requested: Arc<AtomicBool>,
     succession: Arc<Succession>,
+    network: NetworkFactory,
     pub(crate) config: Arc<RaftConfig>,
 }
 
@@ -89,7 +90,8 @@ impl RaftHandle {
         let network = NetworkFactory::new(id, connector, timers, limits, store.versions());
         let (directory, succession) = (network.directory(), network.succession());
         let started =
-            openraft::Raft::new(config.node_id, openraft, network, store.clone(), machine).await;
+            openraft::Raft::new(config.node_id, openraft, network.clone(), store.clone(), machine)
+                .await;
         match started {
             Ok(raft) => {
                 directory.get_or_init(|| raft.metrics());
@@ -99,6 +101,7 @@ impl RaftHandle {
                     view,
                     is_snapshot_requested,
                     succession,
+                    network,
                     config: Arc::new(config),
                 })
             }
@@ -234,6 +237,17 @@ impl RaftHandle {
             }
             _ => 0,
         }
+    }
+
+    /// Measures the round trip to a voter. `None` if it does not answer, or is not a voter.
+    pub async fn round_trip(&self, voter: u64) -> Option<Duration> {
+        let node = self.status().voters.remove(&voter)?;
+        self.network.round_trip(voter, &node).await
+    }
+
+    /// The longest round trip between voters that this controller's timers support.
+    pub fn round_trip_max(&self) -> Duration {
+        self.config.timers.round_trip_max()
     }
 
     /// The last leader that this controller knew before the present one.

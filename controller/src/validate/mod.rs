@@ -6,6 +6,7 @@
 
 pub mod bundle;
 mod ceph;
+mod controllers;
 mod hosts;
 mod journal;
 pub mod live;
@@ -82,10 +83,7 @@ impl Subject {
 impl Validation {
     async fn run(self) {
         let subject = Subject::of(&self.controller);
-        for controller in &subject.controllers {
-            let name = controller.member.as_ref().map_or("", |member| &member.name);
-            self.report(name, "controller", check_reachable(controller)).await;
-        }
+        self.check_controllers(&subject.controllers).await;
         let health = self.controller.part::<Loops>().health().into_iter();
         let health = Vec::from_iter(health.map(|(name, it)| (name, it.is_running, it.failures)));
         self.report("", "leader", loops(&health)).await;
@@ -246,23 +244,6 @@ fn off(text: &str) -> CheckResult {
     Err(Fault::Off(text.to_owned()))
 }
 
-/// Checks that the leader can reach a controller. Otherwise a failed controller goes unnoticed until the next one
-/// fails.
-fn check_reachable(controller: &v1::ControllerStatus) -> CheckResult {
-    match (controller.silent, controller.heard_ms_ago) {
-        (false, _) if controller.leader => Ok("leader".to_owned()),
-        (false, _) => Ok("reachable from the leader".to_owned()),
-        (true, heard_ms_ago) => {
-            let since = heard_ms_ago
-                .map_or("since the last election".to_owned(), |ms| format!("for {} s", ms / 1000));
-            failed(&format!(
-                "unreachable from the leader {since}: start bellwether-controller on that host, \
-                 or fix its network"
-            ))
-        }
-    }
-}
-
 /// Judges the leader's background loops, given each one's name, whether it is running, and how often it has failed.
 fn loops(all: &[(&str, bool, u64)]) -> CheckResult {
     let broken = all.iter().filter(|(.., failures)| *failures > 0);
@@ -302,25 +283,6 @@ fn clocks(offsets: &[(String, i128)]) -> Vec<(String, CheckResult)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_unreachable_controller_is_a_fault() {
-        let silent = |heard_ms_ago| v1::ControllerStatus {
-            silent: true,
-            heard_ms_ago,
-            ..Default::default()
-        };
-        let text = |verdict| match verdict {
-            Err(Fault::Failed(text)) => text,
-            other => panic!("{other:?}"),
-        };
-        assert!(
-            text(check_reachable(&silent(Some(12_345))))
-                .contains("unreachable from the leader for 12 s")
-        );
-        assert!(text(check_reachable(&silent(None))).contains("since the last election"));
-        assert!(check_reachable(&v1::ControllerStatus::default()).is_ok());
-    }
 
     #[test]
     fn a_failed_loop_is_reported() {

@@ -34,6 +34,8 @@ use crate::versions::Versions;
 
 /// A generous upper bound on the overhead, in bytes, of protobuf and HTTP/2 for one payload.
 const FRAME_BYTES: usize = 4096;
+/// A round trip is the shortest of this many probes, because one may include connecting or a busy moment.
+const ROUND_TRIP_PROBES: usize = 3;
 
 /// A class of traffic to a peer. Each lane has its own TCP connection, so that entries never wait behind a snapshot,
 /// and heartbeats never wait behind either.
@@ -78,6 +80,7 @@ impl Links {
 }
 
 /// Creates the network clients for openraft. The clients share their connections.
+#[derive(Clone)]
 pub(crate) struct NetworkFactory {
     id: u64,
     links: Arc<Links>,
@@ -112,6 +115,27 @@ impl NetworkFactory {
 
     pub fn succession(&self) -> Arc<Succession> {
         Arc::clone(&self.links.succession)
+    }
+
+    /// Measures the round trip to a controller; `None` if it does not answer. The probe is a pre-vote for term 0, which
+    /// every release refuses without changing anything or writing to its disk.
+    pub async fn round_trip(&self, target: u64, node: &ControllerNode) -> Option<Duration> {
+        let network = self.network(target, node, Lane::Replication);
+        let probe = VoteRequest::<TypeConfig>::new(Vote::new(0, self.id), None);
+        let mut times = Vec::new();
+        for _ in 0..ROUND_TRIP_PROBES {
+            let sent = tokio::time::Instant::now();
+            let (payload, ttl) = (network.encode(&probe), self.timers.append_timeout);
+            if network
+                .call::<VoteResponse<TypeConfig>>(Method::PreVote, payload, ttl)
+                .await
+                .is_err()
+            {
+                break;
+            }
+            times.push(sent.elapsed());
+        }
+        times.into_iter().min()
     }
 
     fn network(&self, target: u64, node: &ControllerNode, lane: Lane) -> Network {
@@ -301,9 +325,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let wanted = request.entries.len();
         let payload = self.fit(&mut request)?;
-        // Allow more time for entries: openraft's timeout is one heartbeat interval, and the peer's disk write alone
-        // may take that long.
-        let ttl = if wanted == 0 { option.soft_ttl() } else { self.timers.append_timeout };
+        // Allow more time for replication: openraft's timeout is one heartbeat period, and the peer's disk write alone
+        // may take that long. Also, a request that arrives but times out is repeated even while heartbeats are paused,
+        // which would keep the peer from voting.
+        let is_heartbeat = self.lane == Lane::Heartbeat;
+        let ttl = if is_heartbeat { option.soft_ttl() } else { self.timers.append_timeout };
         let answer = self.call(Method::AppendEntries, payload, ttl).await?;
         match (answer, request.entries.last()) {
             (AppendEntriesResponse::Success, Some(last)) if request.entries.len() < wanted => {

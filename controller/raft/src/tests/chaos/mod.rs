@@ -10,6 +10,7 @@
 
 mod history;
 mod net;
+mod partitions;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -347,17 +348,16 @@ struct RunStats {
 /// Runs one seed: `seconds` of virtual time with faults, then heals everything and checks that no acknowledged write
 /// was lost.
 fn run(seed: u64, seconds: u64) -> RunStats {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    runtime.block_on(live(seed, Duration::from_secs(seconds)))
+    paused_runtime().block_on(live(seed, Duration::from_secs(seconds)))
+}
+
+fn paused_runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
 }
 
 async fn live(seed: u64, time: Duration) -> RunStats {
     let group = Group::new(seed);
-    found(&group).await;
+    found(&group, FOUNDERS).await;
     let mut tasks = Vec::new();
     for lane in 0..WRITERS {
         tasks.push(tokio::spawn(write(group.clone(), Rng::of(seed, 10 + lane))));
@@ -387,14 +387,14 @@ async fn while_time_passes<T: Send + 'static>(
     panic!("{what} did not happen within a minute of virtual time");
 }
 
-async fn found(group: &Group) {
+async fn found(group: &Group, voters: u64) {
     let there = group.clone();
     let founding = async move {
         there.start(1, Vec::new()).await;
         let first = there.any(&mut Rng(1)).unwrap().1;
         first.initialize_single(node(1)).await.unwrap();
         first.watch_status().wait_for(|status| status.is_leader()).await.unwrap();
-        for id in 2..=FOUNDERS {
+        for id in 2..=voters {
             there.start(id, Vec::new()).await;
             first.add_voter(id, node(id)).await.unwrap();
         }

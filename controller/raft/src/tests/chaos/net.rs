@@ -8,6 +8,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
@@ -23,6 +24,10 @@ struct Inner {
     /// For each controller, a number that identifies its current run. A connection to an earlier run is dead.
     lives: BTreeMap<u64, u64>,
     cut: BTreeSet<(u64, u64)>,
+    /// The directions in which a firewall drops connections. Those in the opposite direction work.
+    blocked: BTreeSet<(u64, u64)>,
+    /// The time that a packet takes to or from a distant controller.
+    latencies: BTreeMap<u64, Duration>,
     delay_ms_max: u64,
     rng: Rng,
 }
@@ -32,9 +37,17 @@ pub struct Net(Arc<Mutex<Inner>>);
 
 impl Net {
     pub fn new(seed: u64) -> Self {
-        let (inboxes, lives, cut) = Default::default();
+        let (inboxes, lives, cut, blocked, latencies) = Default::default();
         let rng = Rng::of(seed, 1);
-        Self(Arc::new(Mutex::new(Inner { inboxes, lives, cut, delay_ms_max: 2, rng })))
+        Self(Arc::new(Mutex::new(Inner {
+            inboxes,
+            lives,
+            cut,
+            blocked,
+            latencies,
+            delay_ms_max: 2,
+            rng,
+        })))
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -62,6 +75,15 @@ impl Net {
         self.inner().cut.insert((from, to));
     }
 
+    /// Drops the packets of all connections that `from` has opened to `to`, or will open.
+    pub fn block_connections(&self, from: u64, to: u64) {
+        self.inner().blocked.insert((from, to));
+    }
+
+    pub fn set_latency(&self, id: u64, one_way: Duration) {
+        self.inner().latencies.insert(id, one_way);
+    }
+
     pub fn set_delay_ms_max(&self, delay_ms_max: u64) {
         self.inner().delay_ms_max = delay_ms_max;
     }
@@ -69,6 +91,7 @@ impl Net {
     pub fn heal(&self) {
         let mut inner = self.inner();
         inner.cut.clear();
+        inner.blocked.clear();
         inner.delay_ms_max = 2;
     }
 
@@ -76,15 +99,20 @@ impl Net {
         self.inner().cut.contains(&(from, to))
     }
 
+    fn is_blocked(&self, [from, to]: [u64; 2]) -> bool {
+        self.inner().blocked.contains(&(from, to))
+    }
+
     fn lives(&self, ends: [u64; 2]) -> [u64; 2] {
         let inner = self.inner();
         ends.map(|id| inner.lives.get(&id).copied().unwrap_or(0))
     }
 
-    fn delay(&self) -> Duration {
+    fn delay(&self, ends: [u64; 2]) -> Duration {
         let mut inner = self.inner();
         let most = inner.delay_ms_max * 1_000;
-        Duration::from_micros(inner.rng.below(most.max(1)))
+        let latency: Duration = ends.iter().filter_map(|id| inner.latencies.get(id)).sum();
+        latency + Duration::from_micros(inner.rng.below(most.max(1)))
     }
 
     /// A gRPC channel from one controller to another.
@@ -97,7 +125,7 @@ impl Net {
     }
 
     async fn dial(&self, from: u64, to: u64) -> io::Result<DuplexStream> {
-        while self.is_cut(from, to) || self.is_cut(to, from) {
+        while self.is_cut(from, to) || self.is_cut(to, from) || self.is_blocked([from, to]) {
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }
         let inbox = self.inner().inboxes.get(&to).cloned();
@@ -128,20 +156,38 @@ impl Net {
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
     ) {
-        let mut buffer = vec![0; 16 << 10];
-        while let Ok(length @ 1..) = reader.read(&mut buffer).await {
-            tokio::time::sleep(self.delay()).await;
-            while self.is_cut(from, to) {
-                // A connection that stays partitioned eventually breaks.
-                if self.inner().rng.below(100) == 0 {
+        // Packets travel at the same time, so their delays do not add up.
+        let (sender, mut in_flight) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
+        let send = async move {
+            let mut buffer = vec![0; 16 << 10];
+            while let Ok(length @ 1..) = reader.read(&mut buffer).await {
+                let due = Instant::now() + self.delay(ends);
+                if sender.send((due, buffer[..length].to_vec())).is_err() {
+                    break;
+                }
+            }
+            drop(sender);
+            std::future::pending::<()>().await;
+        };
+        let deliver = async move {
+            while let Some((due, bytes)) = in_flight.recv().await {
+                tokio::time::sleep_until(due).await;
+                while self.is_cut(from, to) || self.is_blocked(ends) {
+                    // A connection that stays partitioned eventually breaks.
+                    if self.inner().rng.below(100) == 0 {
+                        return;
+                    }
+                    tokio::time::sleep(RECHECK_INTERVAL).await;
+                }
+                let gone = self.lives(ends) != lives;
+                if gone || writer.write_all(&bytes).await.is_err() {
                     return;
                 }
-                tokio::time::sleep(RECHECK_INTERVAL).await;
             }
-            let gone = self.lives(ends) != lives;
-            if gone || writer.write_all(&buffer[..length]).await.is_err() {
-                return;
-            }
+        };
+        tokio::select! {
+            () = send => {}
+            () = deliver => {}
         }
     }
 }
