@@ -2,6 +2,7 @@
 //! one tar archive, an OVA, or in one directory.
 
 mod archive;
+mod boot;
 mod description;
 mod export;
 mod hardware;
@@ -78,7 +79,7 @@ pub fn pack(job: &Job, image: Image, configuration: Option<&str>) -> Result<Sour
 pub struct Appliance {
     pub machine: Machine,
     pub configurations: Configurations,
-    /// One warning for each image of the appliance that is not imported.
+    /// One warning for each image or boot setting of the appliance that is not imported.
     pub warnings: Vec<String>,
     disks: Vec<ovf::Disk>,
     cd: Option<Image>,
@@ -101,7 +102,8 @@ impl Appliance {
                 ((name, descriptor), files)
             }
         };
-        let Descriptor { machine, configurations, disks, cds, unused, .. } = descriptor;
+        let Descriptor { machine, configurations, disks, cds, unused, mut warnings, .. } =
+            descriptor;
         let manifests = files.iter().filter(|it| has_extension(Path::new(&it.name), "mf"));
         let manifests: Vec<_> = manifests.map(|it| it.name.clone()).collect();
         let members = Members { package, files: Companions::of(package, files) };
@@ -113,7 +115,8 @@ impl Appliance {
         }
         let left_out = |href: &str, why| format!("`{}` is left out: {why}", excerpt(href));
         let unused = unused.iter().map(|href| left_out(href, "it is in no disk or CD drive"));
-        let (mut warnings, mut cd) = (Vec::from_iter(unused), None);
+        warnings.extend(unused);
+        let mut cd = None;
         for file in cds {
             if members.find(&file.href).is_none() {
                 warnings.push(left_out(&file.href, "the file is missing"));
@@ -132,8 +135,9 @@ impl Appliance {
         self.disks.len()
     }
 
-    /// Returns the contents and the virtual size of the disk at `index`. Disks are ordered by the disk controller to
-    /// which they are attached. The size exceeds that of the contents if the descriptor declares a larger disk.
+    /// Returns the contents and the virtual size of the disk at `index`. The boot disk comes first, and the
+    /// others in the order of their disk controllers. The size exceeds that of the contents if the descriptor declares
+    /// a larger disk.
     pub fn disk(&self, job: &Job, index: usize) -> Result<(Source, u64), Error> {
         let ovf::Disk { file, format, bytes } = &self.disks[index];
         let Some(file) = file else {
@@ -251,7 +255,11 @@ fn verify(job: &Job, manifest: &Image, members: &Members) -> Result<(), Error> {
         let (file, checksum) = parsed.ok_or_else(|| {
             Error::invalid(name, format!("has an invalid line: {}", excerpt(line)))
         })?;
-        checksum.verify(job, file, &members.require(name, file)?.file)?;
+        let member = members.require(name, file)?;
+        // A script that hashes a whole directory also lists the manifest, which cannot hold its own checksum.
+        if member.name != *name {
+            checksum.verify(job, file, &member.file)?;
+        }
     }
     Ok(())
 }

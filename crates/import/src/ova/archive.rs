@@ -14,6 +14,7 @@ use crate::extents::PIECE_BYTES;
 use crate::job::length;
 use crate::{Error, Image, Job};
 
+const BLOCK_BYTES: u64 = 512;
 /// The most bytes in an extended tar header.
 const EXTENSION_BYTES_MAX: u64 = 64 << 10;
 
@@ -28,46 +29,94 @@ pub(super) enum Wanted {
 pub(super) fn extract(job: &Job, archive: &Image, wanted: Wanted) -> Result<Vec<Image>, Error> {
     let step = format!("extracting {}", archive.name);
     let failed = Error::during(&step);
-    let mut tar = tar::Archive::new(job.read(&step, &archive.file)?);
-    let (mut members, mut extended) = (Vec::<Image>::new(), Extended::default());
-    // Use raw entries, because the library would otherwise read an extended header of any size into memory.
-    for entry in tar.entries().map_err(&failed)?.raw(true) {
-        let mut entry = entry.map_err(&failed)?;
-        let kind = entry.header().entry_type();
-        if extended.read(kind, &mut entry).map_err(&failed)? {
-            continue;
-        }
-        let Extended { name, bytes } = std::mem::take(&mut extended);
-        let name = name.unwrap_or_else(|| String::from_utf8_lossy(&entry.path_bytes()).into());
-        let name = name.trim_start_matches("./");
-        let refuse = |why| archive.invalid(format!("has the member `{}`, {why}", excerpt(name)));
-        match name {
-            "" | "." if kind.is_dir() => continue,
-            // The tar of macOS stores each file's extended attributes under such a name.
-            _ if name.starts_with("._") => continue,
-            _ if !kind.is_file() || name.contains('/') || matches!(name, "" | "." | "..") => {
-                return Err(refuse("which is not a regular file at the top level"));
+    let mut input = job.read(&step, &archive.file)?;
+    let mut members = Vec::<Image>::new();
+    while let Some(entry) = Entry::next(&mut input).map_err(&failed)? {
+        let mut data = input.by_ref().take(entry.bytes);
+        let is_taken = entry.is_member(&members).map_err(|why| {
+            archive.invalid(format!("has the member `{}`, {why}", excerpt(&entry.name)))
+        })?;
+        if is_taken && (wanted == Wanted::All || has_extension(Path::new(&entry.name), "ovf")) {
+            let file = job.store(&step, &mut data)?;
+            if length(&file).map_err(&failed)? != entry.bytes {
+                return Err(failed(ErrorKind::UnexpectedEof.into()));
             }
-            _ if members.iter().any(|it| it.name == name) => return Err(refuse("twice")),
-            _ if members.len() == MEMBERS_MAX => return Err(refuse("beyond the limit of 256")),
-            _ if bytes.is_some_and(|bytes| bytes != entry.size()) => {
-                return Err(refuse(
-                    "whose size is only in a pax header; repack it with `tar -H gnu`",
-                ));
+            members.push(Image::unnamed(file, entry.name));
+            if wanted == Wanted::Descriptor {
+                break;
             }
-            _ if wanted == Wanted::Descriptor && !has_extension(Path::new(name), "ovf") => continue,
-            _ => {}
         }
-        let file = job.store(&step, &mut entry)?;
-        if length(&file).map_err(&failed)? != entry.size() {
-            return Err(failed(ErrorKind::UnexpectedEof.into()));
-        }
-        members.push(Image::unnamed(file, name.to_owned()));
-        if wanted == Wanted::Descriptor {
-            break;
-        }
+        finish(data, entry.bytes).map_err(&failed)?;
     }
     Ok(members)
+}
+
+/// The header of a file in the archive, with the values of its extended headers.
+struct Entry {
+    name: String,
+    kind: EntryType,
+    bytes: u64,
+}
+
+impl Entry {
+    /// Reads up to the data of the next file. Returns `None` at the end of the archive.
+    fn next(input: &mut impl Read) -> io::Result<Option<Self>> {
+        let mut extended = Extended::default();
+        while let Some(header) = read_header(input)? {
+            let (kind, bytes) = (header.entry_type(), header.entry_size()?);
+            let mut data = input.by_ref().take(bytes);
+            if extended.read(kind, &mut data)? {
+                finish(data, bytes)?;
+                continue;
+            }
+            let name = extended
+                .name
+                .unwrap_or_else(|| String::from_utf8_lossy(&header.path_bytes()).into_owned());
+            let name = name.trim_start_matches("./").to_owned();
+            // A plain header cannot hold a size of 8 GiB or more.
+            return Ok(Some(Self { name, kind, bytes: extended.bytes.unwrap_or(bytes) }));
+        }
+        Ok(None)
+    }
+
+    /// Whether this belongs to the appliance, or is to be skipped. An error says why it is refused.
+    fn is_member(&self, earlier: &[Image]) -> Result<bool, &'static str> {
+        let is_repeated = earlier.iter().any(|it| it.name == self.name);
+        match self.name.as_str() {
+            "" | "." if self.kind.is_dir() => Ok(false),
+            // The tar of macOS stores each file's extended attributes under such a name.
+            name if name.starts_with("._") => Ok(false),
+            name if !self.kind.is_file()
+                || name.contains('/')
+                || matches!(name, "" | "." | "..") =>
+            {
+                Err("which is not a regular file at the top level")
+            }
+            // oVirt aligns each disk with a member of this name.
+            "pad" if is_repeated => Ok(false),
+            _ if is_repeated => Err("twice"),
+            _ if earlier.len() == MEMBERS_MAX => Err("beyond the limit of 256"),
+            _ => Ok(true),
+        }
+    }
+}
+
+/// Reads one header, and nothing after it. The library cannot read the rest: it would hold an extended header of any
+/// size in memory, and ignores the size in such a header if it is asked for raw entries.
+fn read_header(input: &mut impl Read) -> io::Result<Option<tar::Header>> {
+    let mut tar = tar::Archive::new(input);
+    let entry = tar.entries()?.raw(true).next().transpose()?;
+    Ok(entry.map(|it| it.header().clone()))
+}
+
+/// Skips the rest of an entry's data, which has `bytes` in all, and its padding.
+fn finish(data: io::Take<impl Read>, bytes: u64) -> io::Result<()> {
+    let padding = (BLOCK_BYTES - bytes % BLOCK_BYTES) % BLOCK_BYTES;
+    let rest = data.limit().saturating_add(padding);
+    if io::copy(&mut data.into_inner().take(rest), &mut io::sink())? < rest {
+        return Err(ErrorKind::UnexpectedEof.into());
+    }
+    Ok(())
 }
 
 /// Writes the members in this order into an empty file.
@@ -119,7 +168,9 @@ impl Extended {
         for record in tar::PaxExtensions::new(&data).flatten() {
             match (record.key(), record.value()) {
                 (Ok("path"), Ok(name)) => self.name = Some(name.to_owned()),
-                (Ok("size"), Ok(bytes)) => self.bytes = bytes.parse().ok(),
+                (Ok("size"), Ok(bytes)) if kind == EntryType::XHeader => {
+                    self.bytes = bytes.parse().ok()
+                }
                 _ => {}
             }
         }

@@ -23,7 +23,7 @@ pub fn describe(
         }
     };
     let described = description(&found.machine, &found.configurations, found.disks.len());
-    Ok(v1::Appliance { has_cd: !found.cds.is_empty(), ..described })
+    Ok(v1::Appliance { has_cd: !found.cds.is_empty(), warnings: found.warnings, ..described })
 }
 
 impl Appliance {

@@ -5,8 +5,9 @@ use bellwether_types::vm::{
 };
 use roxmltree::Node;
 
+use super::boot;
 use super::items::Item;
-use super::ovf::{DISK_DRIVE, LOGICAL_DISK, NIC, all, attribute, field, of_types, resource};
+use super::ovf::{NIC, all, attribute, disk_drives, field, of_types};
 
 /// Values of `ResourceType`.
 const SCSI_CONTROLLER: u64 = 6;
@@ -68,18 +69,17 @@ impl Devices {
         // usually has AHCI, for its CD drive or built into the kernel.
         let fits_virtio = |it: &Item<'_>| {
             let is_scsi = it.resource_type() == Some(SCSI_CONTROLLER);
-            has_subtype(it, "virtio") || (is_scsi && is_linux && !is_host_only)
+            it.has_subtype("virtio") || (is_scsi && is_linux && !is_host_only)
         };
-        let needs_sata = of_types(items, &[DISK_DRIVE, LOGICAL_DISK]).any(|drive| {
+        let needs_sata = disk_drives(system.document().root(), items).into_iter().any(|drive| {
             !drive.parent(items).is_some_and(|place| fits_virtio(&items[place]))
                 && !is_on_ovirt_virtio(system, drive)
         });
         let needs_e1000 =
-            !is_linux && of_types(items, &[NIC]).any(|nic| !has_subtype(nic, "virtio"));
-        let is_uefi = system.descendants().any(selects_uefi);
+            !is_linux && of_types(items, &[NIC]).any(|nic| !nic.has_subtype("virtio"));
         let hardware = Hardware {
-            firmware: if is_uefi { Firmware::Uefi } else { Firmware::Bios },
-            tpm: items.iter().any(|it| has_subtype(it, "vtpm")) || has_virtualbox_tpm(system),
+            firmware: if boot::has_uefi(system) { Firmware::Uefi } else { Firmware::Bios },
+            tpm: boot::has_tpm(system, items),
             hyperv: os.contains("windows") || os.starts_with("win"),
             ..Hardware::default()
         };
@@ -89,6 +89,7 @@ impl Devices {
             nic_model: if needs_e1000 { NicModel::E1000 } else { NicModel::Virtio },
         };
         let had_screen = of_types(items, &[GRAPHICS_CONTROLLER]).next().is_some()
+            || items.iter().any(|it| it.field("Type") == Some("video"))
             || all(system, "Display").next().is_some();
         if had_screen || devices != Self::default() {
             devices.hardware.display = Display::Vga;
@@ -144,27 +145,8 @@ fn operating_system(system: Node<'_, '_>) -> String {
 /// Whether oVirt attached this disk by virtio. oVirt gives a disk's bus as an attribute, and lists no controller for
 /// it.
 fn is_on_ovirt_virtio(system: Node<'_, '_>, drive: &Item<'_>) -> bool {
-    let disk = drive.field("HostResource").and_then(|it| resource(system.document().root(), it));
+    let disk = drive.medium(system.document().root());
     disk.and_then(|it| attribute(it, "disk-interface")).is_some_and(|it| it.starts_with("VirtIO"))
-}
-
-fn has_subtype(item: &Item<'_>, part: &str) -> bool {
-    item.field("ResourceSubType").is_some_and(|name| name.to_ascii_lowercase().contains(part))
-}
-
-/// Whether this is VMware's or VirtualBox's setting for UEFI.
-fn selects_uefi(node: Node<'_, '_>) -> bool {
-    let firmware = match node.tag_name().name() {
-        "Config" if attribute(node, "key") == Some("firmware") => attribute(node, "value"),
-        "Firmware" => attribute(node, "type"),
-        _ => None,
-    };
-    firmware.is_some_and(|name| name.to_ascii_lowercase().contains("efi"))
-}
-
-fn has_virtualbox_tpm(system: Node<'_, '_>) -> bool {
-    let mut types = all(system, "TrustedPlatformModule").filter_map(|it| attribute(it, "type"));
-    types.any(|name| name != "None")
 }
 
 #[cfg(test)]

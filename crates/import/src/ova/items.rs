@@ -3,7 +3,7 @@
 use bellwether_types::text::excerpt;
 use roxmltree::Node;
 
-use super::ovf::{CPU, MEMORY, all, attribute, field};
+use super::ovf::{CPU, MEMORY, all, attribute, field, resource};
 
 /// The configurations that an appliance offers, such as `small` and `large`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -95,6 +95,15 @@ impl<'a> Item<'a> {
 
     pub fn resource_type(&self) -> Option<u64> {
         self.number("ResourceType")
+    }
+
+    pub fn has_subtype(&self, part: &str) -> bool {
+        self.field("ResourceSubType").is_some_and(|name| name.to_ascii_lowercase().contains(part))
+    }
+
+    /// The `Disk` or `File` in this drive. A drive may also be empty, or name a device of the host.
+    pub fn medium<'b>(&self, root: Node<'b, 'b>) -> Option<Node<'b, 'b>> {
+        resource(root, self.field("HostResource")?)
     }
 
     /// The position in `items` of this device's controller.

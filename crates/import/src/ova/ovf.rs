@@ -4,9 +4,9 @@ use bellwether_types::text::excerpt;
 use bellwether_types::{DISKS_MAX, NICS_MAX};
 use roxmltree::{Document, Node};
 
-use super::Devices;
 use super::hardware::NAMESPACE;
 use super::items::{Configurations, Item};
+use super::{Devices, boot};
 use crate::{BYTES_MAX, Format};
 
 /// Values of `ResourceType` (CIM_ResourceAllocationSettingData).
@@ -14,10 +14,11 @@ pub(super) const CPU: u64 = 3;
 pub(super) const MEMORY: u64 = 4;
 pub(super) const NIC: u64 = 10;
 const FLOPPY_DRIVE: u64 = 14;
-const CD_DRIVE: u64 = 15;
-const DVD_DRIVE: u64 = 16;
-pub(super) const DISK_DRIVE: u64 = 17;
-pub(super) const LOGICAL_DISK: u64 = 31;
+pub(super) const CD_DRIVE: u64 = 15;
+pub(super) const DVD_DRIVE: u64 = 16;
+const DISK_DRIVE: u64 = 17;
+const STORAGE_EXTENT: u64 = 19;
+const LOGICAL_DISK: u64 = 31;
 
 /// The virtual hardware of an appliance, except for its disks.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -63,6 +64,8 @@ pub(super) struct Descriptor {
     pub unused: Vec<String>,
     /// All files that the descriptor lists.
     pub hrefs: Vec<String>,
+    /// One warning for each boot setting that is not imported.
+    pub warnings: Vec<String>,
 }
 
 /// Parses a descriptor. An error is a sentence without its subject, such as "is not valid XML".
@@ -71,21 +74,27 @@ pub(super) fn parse(xml: &str, configuration: Option<&str>) -> Result<Descriptor
         Document::parse(xml.trim_start()).map_err(|error| format!("is not valid XML: {error}"))?;
     let root = document.root();
     let system = only_system(root)?;
+    if all(root, "SecuritySection").any(|it| all(it, "EncryptedData").next().is_some()) {
+        return Err(
+            "has disks that XenCenter has encrypted; export the VM without encryption".into()
+        );
+    }
     let configurations = Configurations::choose(root, configuration)?;
     let items = configurations.items(system);
     let machine = machine(system, &items)?;
-    let mut drives = Vec::from_iter(of_types(&items, &[DISK_DRIVE, LOGICAL_DISK]));
+    let mut drives = disk_drives(root, &items);
     if drives.len() > DISKS_MAX || machine.networks.len() > NICS_MAX {
         return Err(format!("has more than the {DISKS_MAX} disks or {NICS_MAX} NICs of a VM"));
     }
     drives.sort_by_key(|drive| (controller_rank(&items, drive), drive.number("AddressOnParent")));
+    // The firmware tries the first disk first. The sort is stable, so the other disks keep their order.
+    drives.sort_by_key(|drive| !boot::is_boot_drive(system, drive));
     let disks = drives.into_iter().map(|drive| disk(root, &configurations, drive));
     let disks = disks.collect::<Result<Vec<_>, _>>()?;
     let mut cd_drives = Vec::from_iter(of_types(&items, &[CD_DRIVE, DVD_DRIVE]));
     cd_drives
         .sort_by_key(|drive| matches!(drive.field("AutomaticAllocation"), Some("false" | "0")));
-    // A drive may also be empty, or name a device of the host.
-    let medium = |drive: &Item<'_>| resource(root, drive.field("HostResource")?);
+    let medium = |drive: &Item<'_>| drive.medium(root);
     let cds = cd_drives.into_iter().filter_map(medium).map(|it| file_of(root, it));
     let cds: Vec<_> = cds.filter_map(Result::transpose).collect::<Result<_, _>>()?;
     let used = Vec::from_iter(disks.iter().filter_map(|disk| disk.file.as_ref()).chain(&cds));
@@ -94,7 +103,25 @@ pub(super) fn parse(xml: &str, configuration: Option<&str>) -> Result<Descriptor
     let unused = unused.map(|file| file.href).collect();
     let files = all(root, "References").flat_map(|it| all(it, "File"));
     let hrefs = files.filter_map(|it| attribute(it, "href")).map(str::to_owned).collect();
-    Ok(Descriptor { machine, configurations, disks, cds, unused, hrefs })
+    let warnings = boot::warnings(system, &items, !cds.is_empty());
+    Ok(Descriptor { machine, configurations, disks, cds, unused, hrefs, warnings })
+}
+
+/// The items that stand for hard disks, in the descriptor's order.
+pub(super) fn disk_drives<'a, 'b>(root: Node<'_, '_>, items: &'b [Item<'a>]) -> Vec<&'b Item<'a>> {
+    let mut drives = Vec::new();
+    for item in of_types(items, &[DISK_DRIVE, STORAGE_EXTENT, LOGICAL_DISK]) {
+        // XenCenter lists a disk as a storage extent, without a drive. An extent can also be the medium of a drive.
+        if item.resource_type() == Some(STORAGE_EXTENT) {
+            let medium = item.medium(root);
+            let mut others = of_types(items, &[CD_DRIVE, DVD_DRIVE, DISK_DRIVE, LOGICAL_DISK]);
+            if medium.is_none() || others.any(|other| other.medium(root) == medium) {
+                continue;
+            }
+        }
+        drives.push(item);
+    }
+    drives
 }
 
 fn only_system<'a>(root: Node<'a, 'a>) -> Result<Node<'a, 'a>, String> {

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use bellwether_import::{Appliance, Devices, Error, Export, Format, Image, Machine};
+use bellwether_import::{Appliance, Devices, Error, Export, Format, Image, Machine, describe};
 use bellwether_types::vm::{
     BootDevice, DiskBus, Display, Firmware, Hardware, MachineType, NicModel,
 };
@@ -125,6 +125,115 @@ fn the_dialects_of_other_exporters_are_imported() {
         assert!(bench.contents(&appliance.disk(&bench.job, 0).unwrap().0) == bench.disk);
         assert!(appliance.warnings.is_empty(), "{:?}", appliance.warnings);
     }
+}
+
+/// A descriptor with the disks `data` and `disk.raw`, in this order. `mark` holds further attributes of `disk.raw`.
+fn two_disks(bench: &Bench, resource_type: &str, mark: &str, hardware: &str, system: &str) {
+    let drive = |id: &str, address: &str| {
+        let disk = format!("ovf:/disk/{id}");
+        let fields = [
+            ("InstanceID", id),
+            ("AddressOnParent", address),
+            ("HostResource", disk.as_str()),
+            ("ResourceType", resource_type),
+        ];
+        item("", &fields)
+    };
+    let memory = item("", &[("ResourceType", "4"), ("VirtualQuantity", "512")]);
+    let (data, root) = (drive("data", "0"), drive("root", "1"));
+    let text = format!(
+        "<Envelope xmlns:r='urn:r'>
+           <References><File id='a' href='data'/><File id='b' href='disk.raw'/></References>
+           <DiskSection><Disk diskId='data' fileRef='a'/><Disk diskId='root' fileRef='b' {mark}/></DiskSection>
+           <VirtualSystem id='vm'>
+             <VirtualHardwareSection>{memory}{data}{root}{hardware}</VirtualHardwareSection>{system}
+           </VirtualSystem>
+         </Envelope>"
+    );
+    std::fs::write(bench.path("a.ovf"), text).unwrap();
+    // oVirt puts a member `pad` before each disk.
+    bench.sh("head -c 4096 disk.raw > data; head -c 1024 /dev/zero > pad
+        tar -cf x a.ovf pad data; tar -rf x pad disk.raw");
+}
+
+fn xen(name: &str, value: &str) -> String {
+    let element = "VirtualSystemOtherConfigurationData";
+    format!("<{element} Name='{name}'><Value>{value}</Value></{element}>")
+}
+
+#[test]
+fn each_exporter_gives_uefi_the_tpm_secure_boot_and_the_boot_disk() {
+    let bench = Bench::new();
+    let xencenter = xen("HVM_boot_params", "order=cd;firmware=uefi")
+        + &xen("platform", "nx=true;secureboot=true;vtpm=true");
+    let ovirt = "<Item><r:ResourceType>0</r:ResourceType><Device>tpm</Device></Item>";
+    let vmware = "<Config key='firmware' value='efi'/><Config key='bootOptions.efiSecureBootEnabled' value='true'/>
+        <Item><r:ResourceType>1</r:ResourceType><r:ResourceSubType>vmware.vtpm</r:ResourceSubType></Item>";
+    for (resource_type, mark, hardware, system) in [
+        ("19", "isBootable='true'", xencenter.as_str(), ""),
+        ("17", "boot='true'", ovirt, "<BiosType>3</BiosType>"),
+        ("17", "", vmware, "<BootOrderSection instanceId='root' type='disk'/>"),
+    ] {
+        two_disks(&bench, resource_type, mark, hardware, system);
+        let appliance = open(&bench).unwrap();
+        let chosen = &appliance.machine.devices.hardware;
+        assert_eq!((chosen.firmware, chosen.tpm), (Firmware::Uefi, true), "{hardware}");
+        assert_eq!(appliance.disk_count(), 2);
+        assert!(bench.contents(&appliance.disk(&bench.job, 0).unwrap().0) == bench.disk);
+        let [warning] = &appliance.warnings[..] else { panic!("{:?}", appliance.warnings) };
+        assert!(warning.contains("--secure-boot=on"), "{warning}");
+        let image = Image::open(&bench.path("x")).unwrap();
+        assert_eq!(describe(&bench.job, &image, None).unwrap().warnings, appliance.warnings);
+    }
+    for (bios_type, firmware) in [(1, Firmware::Bios), (2, Firmware::Uefi)] {
+        two_disks(&bench, "17", "boot='false'", "", &format!("<BiosType>{bios_type}</BiosType>"));
+        let appliance = open(&bench).unwrap();
+        assert_eq!(appliance.machine.devices.hardware.firmware, firmware);
+        assert_eq!(appliance.disk(&bench.job, 0).unwrap().1, 4096);
+        assert!(appliance.warnings.is_empty(), "{:?}", appliance.warnings);
+    }
+}
+
+#[test]
+fn boot_settings_that_are_not_imported_are_named() {
+    let bench = Bench::new();
+    let variables = xen("HVM_boot_params", "firmware=uefi") + &xen("NVRAM", "EFI-variables=AA==");
+    let from_network = "--boot-order network,disk";
+    for (hardware, expected) in [
+        (variables.as_str(), "UEFI variables"),
+        ("<Firmware type='EFI32'/>", "32-bit"),
+        ("<System><VirtualSystemType>xen-3.0-x64</VirtualSystemType></System>", "paravirtual"),
+        (xen("HVM_boot_params", "order=nc").as_str(), from_network),
+        ("<Boot><Order device='Floppy'/><Order device='Network'/></Boot>", from_network),
+        ("<Item><r:ResourceType>10</r:ResourceType><BootOrder>1</BootOrder></Item>", from_network),
+    ] {
+        two_disks(&bench, "17", "", hardware, "");
+        let warnings = open(&bench).unwrap().warnings;
+        assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
+    }
+    two_disks(&bench, "19", "", "", "<SecuritySection><EncryptedData/></SecuritySection>");
+    assert_refused(open(&bench), "without encryption");
+}
+
+#[test]
+fn a_size_may_be_only_in_a_pax_header_and_a_manifest_may_list_itself() {
+    let bench = Bench::new();
+    rewrite(&bench, &[("disk.vmdk.gz", "disk.raw")]);
+    bench
+        .sh("sha256sum --tag a.ovf disk.raw > a.mf; sha256sum --tag a.mf > line; cat line >> a.mf");
+    let mut tar = tar::Builder::new(File::create(bench.path("x")).unwrap());
+    for name in ["disk.raw", "a.ovf", "a.mf"] {
+        let data = std::fs::read(bench.path(name)).unwrap();
+        tar.append_pax_extensions([("size", data.len().to_string().as_bytes())]).unwrap();
+        let mut header = tar::Header::new_ustar();
+        header.set_entry_type(tar::EntryType::Regular);
+        header.set_size(0);
+        tar.append_data(&mut header, name, &data[..]).unwrap();
+    }
+    tar.into_inner().unwrap();
+    assert!(bench.contents(&open(&bench).unwrap().disk(&bench.job, 0).unwrap().0) == bench.disk);
+    let image = Image::open(&bench.path("x")).unwrap();
+    assert_eq!(describe(&bench.job, &image, None).unwrap().disk_count, 2);
 }
 
 #[test]
