@@ -83,6 +83,8 @@ const LOOPS: &[Loop] = &[
     ("backup-policies", |it| Box::pin(backup::policies::run_policies(it))),
     ("last-backups", |it| Box::pin(backup::policies::correct_last_backups(it))),
     ("repository-probes", |it| Box::pin(backup::health::probe_regularly(it))),
+    ("backup-damage", |it| Box::pin(backup::damage::record_findings(it))),
+    ("damaged-repositories", |it| Box::pin(backup::damage::verify_after_damage(it))),
     ("instant-restores", |it| Box::pin(backup::restore::feeds::supervise_feeds(it))),
     ("disaster-recovery", |it| Box::pin(dr::run_loops(it))),
     ("expiry", |it| Box::pin(identity::expire_credentials(it))),

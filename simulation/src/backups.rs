@@ -84,6 +84,9 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
             ),
             None => verify(state, name)?,
         },
+        12 if state.version >= version::READ_DAMAGE && rng.below(2) == 0 => {
+            damage(state, vm?, name)?
+        }
         13 if can_recover => recovery(vm?, name, rng),
         _ => restore(vm?, name, path?, is_by_id),
     };
@@ -120,6 +123,17 @@ fn recovery(vm: &Vm, name: String, rng: &mut Rng) -> (&'static str, BackupChange
             ("tested", BackupChange::NoteTest { vm: vm.id, test })
         }
     }
+}
+
+/// Generates damage that a read has found, or the verification that disproves it.
+fn damage(state: &State, vm: &Vm, repository: String) -> Option<(&'static str, BackupChange)> {
+    let backups = [BACKUP.to_owned()].into();
+    let change = if state.repository(&repository).ok()?.1.damaged.is_empty() {
+        BackupChange::NoteDamage { repository, backups }
+    } else {
+        BackupChange::ClearDamage { repository, backups, vms: [vm.id].into() }
+    };
+    Some(("damage", change))
 }
 
 /// Generates the result of a verification. Failures and successes alternate.

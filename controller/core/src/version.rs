@@ -81,6 +81,8 @@ pub const ENCRYPTION: u32 = 3;
 pub const THIN: u32 = 3;
 /// From this version on, the record of a VM's last good backup has that backup's order.
 pub const BACKUP_ORDER: u32 = 4;
+/// From this version on, damage that a read of a backup finds leads to a verification of its repository.
+pub const READ_DAMAGE: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -135,6 +137,9 @@ impl Change {
             Self::NoteCapabilities { .. } | Self::Topology(_) => 2,
             Self::Catalog(CatalogChange::RenameDisk { .. }) => BY_ID,
             Self::Catalog(CatalogChange::SetEncryption { .. }) => ENCRYPTION,
+            Self::Backup(BackupChange::NoteDamage { .. } | BackupChange::ClearDamage { .. }) => {
+                READ_DAMAGE
+            }
             Self::Backup(change) if change.is_for_recovery() => BACKUP_RECOVERY,
             Self::Backup(change) if change.is_by_id() => BY_ID,
             Self::Notification(NotificationChange::Set { settings, .. })

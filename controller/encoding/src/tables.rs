@@ -122,6 +122,7 @@ message!(Backups => Backups { repositories, policies, deleted_vms });
 message!(DeletedVm => DeletedVm { id, name, quarantine, heir });
 message!(Repository => Repository {
     id, location, secrets, damaged, revision, checked_revision, deleting, newest_damaged, verification_error,
+    needs_verification,
 });
 message!(Location => Location { path, s3_url, s3_region, s3_ca_pem, lock_s });
 message!(Secrets => Secrets { key, s3_access_key_id, s3_secret_access_key });
@@ -152,6 +153,8 @@ oneof!(BackupChange => BackupChange in backup_change {
     CorrectLast { repository, revision, corrections, deleted },
     NoteVerified { repository, count, damaged, is_complete },
     NoteVerificationFailure { repository, error },
+    NoteDamage { repository, backups },
+    ClearDamage { repository, backups, vms },
     SetPolicy { name, settings, now },
     DeletePolicy { name },
     AdvanceRun { policy, job, step, now },

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::mover::{Access, Job, Mover, Output};
 use super::service::{Reports, with_names};
-use super::{Activity, change, record, repository, require_recovery};
+use super::{Activity, change, damage, record, repository, require_recovery};
 use crate::scope::handler::AdminApi;
 use crate::tasks::{self, Begin, Task, job};
 
@@ -66,7 +66,9 @@ impl Route {
         };
         let result = task.unless_cancelled(copy).await;
         change(controller, BackupChange::NoteCopied { repository: name.clone(), vms }).await?;
-        if result.is_ok() {
+        if let Ok(result) = &result {
+            let damaged = result.damaged.iter().map(|it| it.id.clone()).collect();
+            damage::record(controller, &self.from.repository.id, damaged).await?;
             let _left_to_the_leader = repository::correct_last(controller, name).await;
         }
         result

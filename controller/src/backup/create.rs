@@ -328,6 +328,7 @@ impl Part {
                 vm: Some(record::of(&state, vm)),
                 sources: record::sources(&state, vm),
                 storage: agents::storage(&state),
+                verify_earlier: access.renewed(controller).repository.needs_verification,
                 after_order: vm.highest_backup_order(),
                 ..settings
             };

@@ -1,7 +1,7 @@
 //! Whether each repository can be read, and whether each VM could be restored.
 //!
-//! The leader probes the repositories, and keeps the results in its memory. A probe checks that the repository is
-//! there, and still has each VM's last good backup. Only a verification reads the data.
+//! The leader probes the repositories, and keeps the results in its memory. A probe checks that the cluster's key
+//! opens the repository, and that it still has each VM's last good backup. It reads no data; see [`super::damage`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -101,6 +101,10 @@ enum Unrestorable {
         "its newest backup in repository {repository} is dated in the future, so its age is unknown; correct the controllers' clocks, and back it up again"
     )]
     InFuture { repository: String },
+    #[error(
+        "repository {repository} has damage that its backup may share; wait for the verification, or run `bell backup verify --repo {repository}`"
+    )]
+    NotVerified { repository: String },
     #[error(
         "a verification of repository {repository} failed: {error}; fix the cause, then run `bell backup verify --repo {repository}`"
     )]
@@ -262,6 +266,7 @@ impl Probes {
             _ if last.is_some_and(|it| is_in_future(it.at)) => {
                 Unrestorable::InFuture { repository }
             }
+            _ if known.needs_verification => Unrestorable::NotVerified { repository },
             Health::Ok | Health::Damaged(_) => return Ok(()),
         })
     }
@@ -396,6 +401,12 @@ async fn probe(controller: &Controller, access: &Access) {
         Err(status) if is_inconclusive(&status) => return,
         result => result.map_err(|status| status.message().to_owned()),
     };
+    // This cluster may have removed the probe's key meanwhile.
+    if missing.is_err()
+        && access.renewed(controller).repository.secrets != access.repository.secrets
+    {
+        return;
+    }
     let was_unreachable =
         matches!(of_repository(controller, &access.repository), Health::Unreachable(_));
     if let (Err(error), false) = (&missing, was_unreachable) {
@@ -574,6 +585,9 @@ mod tests {
         let failed = Repository { verification_error: Some("bad index".into()), ..nas.clone() };
         state.backups.repositories.insert(repository(), failed);
         assert!(matches!(found(&state), Err(Unrestorable::VerificationFailed { .. })));
+        let doubted = Repository { needs_verification: true, ..nas.clone() };
+        state.backups.repositories.insert(repository(), doubted);
+        assert_eq!(found(&state), Err(Unrestorable::NotVerified { repository: repository() }));
         nas.newest_damaged.insert(id(1));
         state.backups.repositories.insert(repository(), nas);
         assert_eq!(found(&state), Err(Unrestorable::Damaged { repository: repository() }));

@@ -5,6 +5,7 @@ mod activity;
 pub mod choice;
 pub mod copy;
 pub mod create;
+pub mod damage;
 pub mod health;
 pub mod mover;
 pub mod policies;

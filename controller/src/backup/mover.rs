@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
+use super::damage::Unrecorded;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::files::{NODES_TRIED_MAX, Worker, no_worker};
@@ -97,11 +98,14 @@ pub fn location(location: &Location) -> v1::RepositoryLocation {
 
 /// A running data mover job. Dropping this handle ends the job.
 ///
-/// Its errors name the node. ABORTED means that a new attempt may succeed.
+/// Its errors name the node. ABORTED means that a new attempt may succeed. Damage that it reports is recorded.
 pub struct Mover {
     node: String,
     input: mpsc::Sender<v1::MoverInput>,
     output: Streaming<v1::MoverOutput>,
+    repository_id: String,
+    damage: Unrecorded,
+    has_found_damage: bool,
 }
 
 impl Mover {
@@ -119,7 +123,7 @@ impl Mover {
         node: &Node,
         job: v1::MoverJob,
     ) -> Result<Self, Status> {
-        let name = node.name.clone();
+        let (name, repository_id) = (node.name.clone(), job.repository_id.clone());
         let channel =
             controller.links.host(node, Use::Bulk).map_err(Status::failed_precondition)?;
         let mut client =
@@ -129,7 +133,8 @@ impl Mover {
         let started = timeout(SILENCE_MAX, client.run(ReceiverStream::new(queue))).await;
         let started = started.map_err(|_| silent(&name))?;
         let output = started.map_err(|status| failed(&name, &status))?.into_inner();
-        Ok(Self { node: name, input, output })
+        let damage = controller.part::<Unrecorded>().clone();
+        Ok(Self { node: name, input, output, repository_id, damage, has_found_damage: false })
     }
 
     /// Starts a job that needs only the repository, on the first node that answers.
@@ -160,6 +165,25 @@ impl Mover {
 
     /// Returns the next output. Cancel-safe.
     pub async fn next(&mut self) -> Result<Output, Status> {
+        // The job's failure follows. Whoever sees it must also see that the backup is not ready.
+        if self.has_found_damage {
+            self.damage.flush().await;
+            self.has_found_damage = false;
+        }
+        let output = self.receive().await?;
+        // The damage in a job's result is left to the caller, because a copy's is in another repository.
+        if let Output::Progress(report) = &output
+            && !report.done
+        {
+            for damage in &report.damaged {
+                self.damage.add(&self.repository_id, &damage.id);
+                self.has_found_damage = true;
+            }
+        }
+        Ok(output)
+    }
+
+    async fn receive(&mut self) -> Result<Output, Status> {
         let output = timeout(SILENCE_MAX, self.output.message()).await;
         match output.map_err(|_| silent(&self.node))? {
             // Ignore an unknown kind of message, which a later release may send.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_core::State;
-use bellwether_core::backup::{BackupChange, Correction, LastBackup, Retention};
+use bellwether_core::backup::{BackupChange, Correction, DAMAGED_MAX, LastBackup, Retention};
 use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::tasks::exclusion::with_remedy;
 use bellwether_core::tasks::work::{Operation, Target};
@@ -14,25 +14,30 @@ use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 
 use super::mover::{Access, Input, Job, Mover, Output};
-use super::{change, choice, health, record};
+use super::{change, choice, damage, health, record};
 use crate::backup::Activity;
 use crate::base::controller::Controller;
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
-/// Calls `each` for every backup in the repository.
+/// Calls `each` for every backup in the repository. Records those whose manifests cannot be read as damaged.
 pub async fn list(
     controller: &Controller,
     access: &Access,
     mut each: impl FnMut(v1::Backup),
 ) -> Result<(), Status> {
     let mut mover = Mover::anywhere(controller, access, Job::List(v1::ListJob::default())).await?;
+    let mut unreadable = BTreeSet::new();
     let listed = mover.drain(|output| {
         if let Output::Listed(backup) = output {
+            if !backup.problem.is_empty() && unreadable.len() < DAMAGED_MAX {
+                unreadable.insert(backup.id.clone());
+            }
             each(backup);
         }
     });
-    listed.await.map(drop)
+    listed.await?;
+    damage::record(controller, &access.repository.id, unreadable).await
 }
 
 /// Opens a backup for reading. Returns the mover, and its first answer, which describes the backup.
@@ -91,6 +96,10 @@ pub async fn verify(
     let result: Result<_, Status> = task.unless_cancelled(async { Ok(verified.await) }).await?;
     health::note_verification(controller, access, result.as_ref().err()).await;
     let result = result?;
+    let disproved = damage::disproved(&controller.state(), &access.name, &result);
+    if let Some(disproved) = disproved {
+        change(controller, disproved).await?;
+    }
     let verified = BackupChange::NoteVerified {
         repository: access.name.clone(),
         count: result.backup_count,

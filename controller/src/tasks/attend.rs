@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bellwether_core::tasks::task::Measures;
+use bellwether_core::tasks::work::Operation;
 use bellwether_proto::v1;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -80,6 +81,15 @@ impl Task {
         }
     }
 
+    /// The failure of a copy of backups that had to leave out damaged ones.
+    fn uncopied(&self, result: &v1::TaskProgress) -> Option<String> {
+        let count = result.backup.as_ref()?.damaged.len();
+        if count == 0 || self.read(|work| work.operation != Operation::CopyBackups) {
+            return None;
+        }
+        Some(format!("damaged backups were not copied: {count}; see `bell backup list`"))
+    }
+
     async fn record_end(&self, result: &Ended) {
         let (outcome, stored) = match result {
             Ok(message) => {
@@ -89,6 +99,7 @@ impl Task {
                 let failed = checks.find(|it| it.verdict == "failed");
                 let error = error
                     .or(failed.map(|it| format!("check {} {}: {}", it.check, it.node, it.text)));
+                let error = error.or_else(|| self.uncopied(message));
                 (error.map_or(Ok(()), Err), shortened(message.clone()))
             }
             Err(status) => {

@@ -8,7 +8,6 @@ use jiff::Timestamp;
 
 use crate::config::{self, misplaced};
 use crate::keys::{Config, Keys, check_key};
-use crate::manifest::backup_ids;
 use crate::names::{CONFIGS, TEMPORARY};
 use crate::{Error, ErrorKind, Location, Locked, Result, Store};
 
@@ -98,18 +97,17 @@ impl Repository {
         Self::open_or_create_in(location.discover(STALL_TIMEOUT)?, key)
     }
 
-    /// Checks that `location` holds the repository with this ID, and returns the IDs of its backups. This is fast: it
-    /// reads no manifest and derives no key.
-    pub fn probe(location: &Location, id: &str) -> Result<BTreeSet<String>> {
-        let store = location.store(STALL_TIMEOUT)?;
-        identify(&*store, Some(id), |_| Some(()))?;
-        Ok(backup_ids(&*store)?.iter().map(|id| format!("{id:016x}")).collect())
+    /// Opens the repository with this ID, and returns the IDs of its backups. This is fast: it reads no manifest.
+    pub fn probe(location: &Location, key: &[u8], id: &str) -> Result<BTreeSet<String>> {
+        let repository = Self::open(location, key, Some(id))?;
+        Ok(repository.backup_ids()?.iter().map(|id| format!("{id:016x}")).collect())
     }
 
     /// Like [`Self::open`], but takes a [`Store`] instead of a location.
     pub fn open_in(store: Arc<dyn Store>, key: &[u8], required_id: Option<&str>) -> Result<Self> {
         check_key(key)?;
-        let (config, keys) = identify(&*store, required_id, |it| it.unlock(key))?;
+        let found = config::find(&*store, required_id, |it| it.unlock(key))?;
+        let (config, keys) = found.ok_or_else(|| misplaced(&*store, "no backup repository"))?;
         let id = format!("{:032x}", config.id);
         let (keys, config) = (Arc::new(keys), Arc::new(config));
         Ok(Self { store, keys, config, tuning: Tuning::default(), id: id.into() })
@@ -170,13 +168,4 @@ impl Repository {
     pub(crate) fn get_sealed(&self, name: &str) -> Result<Found<Vec<u8>>> {
         Ok(Found::of(self.store.get(name, None))?.and_then(|object| self.keys.open(name, &object)))
     }
-}
-
-/// Like [`config::find`], for a repository that must exist.
-fn identify<T>(
-    store: &dyn Store,
-    required_id: Option<&str>,
-    open: impl Fn(&Config) -> Option<T>,
-) -> Result<(Config, T)> {
-    config::find(store, required_id, open)?.ok_or_else(|| misplaced(store, "no backup repository"))
 }

@@ -32,6 +32,10 @@ pub fn run(
     inputs: Inputs,
     link: &Link,
 ) -> Result<v1::BackupProgress> {
+    if job.verify_earlier {
+        link.meter.begin(format!("verifying the backups of {}", job.vm_name), 0);
+        catalog.verify_earlier(&job.vm_id)?;
+    }
     link.meter.begin(format!("preparing {}", job.vm_name), 0);
     // Create the writer before reading the previous backup. While the writer exists, a prune does not delete data that
     // the new backup may reuse.

@@ -111,6 +111,14 @@ impl Catalog {
         })
     }
 
+    /// Verifies a VM's backups, so that its next one stores their damaged data again.
+    pub fn verify_earlier(&self, vm_id: &str) -> Result<()> {
+        let mut backups = self.repository.list()?.backups;
+        backups.retain(|it| it.vm_id == vm_id);
+        self.repository.verify(&backups, &bellwether_backup::Progress::default())?;
+        Ok(())
+    }
+
     pub fn prune(
         &self,
         job: &v1::PruneJob,
@@ -235,11 +243,11 @@ impl Catalog {
     }
 }
 
-/// Checks that the repository exists, and reports which of the `expected` backups it lacks.
+/// Checks that the repository opens, and reports which of the `expected` backups it lacks.
 pub fn probe(job: &v1::MoverJob, expected: &[String], link: &Link) -> Result<v1::BackupProgress> {
     let secrets = job.secrets.clone().unwrap_or_default();
     let location = location(job, &secrets)?;
-    let present = Repository::probe(&location, &job.repository_id)?;
+    let present = Repository::probe(&location, &secrets.key, &job.repository_id)?;
     for id in expected.iter().filter(|id| !present.contains(*id)) {
         link.send(mover_output::Kind::Listed(v1::Backup { id: id.clone(), ..<_>::default() }))?;
     }

@@ -10,6 +10,7 @@ mod backup;
 mod browse;
 mod catalog;
 mod copy;
+mod damage;
 mod direct;
 mod failure;
 mod feed;
@@ -128,15 +129,30 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         Kind::Backup(backup) => backup::run(&catalog()?, backup, &job.vmm_socket, inputs, link),
         Kind::Copy(copy) => copy::run(&catalog()?, copy, link),
         Kind::Key(key) => catalog()?.change_key(key),
-        Kind::Browse(browse) => browse::run(&catalog()?, browse, inputs, link),
+        Kind::Browse(browse) => {
+            let (catalog, choice) = (catalog()?, browse.choice.clone().unwrap_or_default());
+            damage::report(&catalog, &choice.id, link, browse::run(&catalog, browse, inputs, link))
+        }
         Kind::List(list) => catalog()?.list(list, link),
         Kind::Verify(verify) => catalog()?.verify(verify, link),
         Kind::Prune(prune) => catalog()?.prune(prune, inputs, link),
-        Kind::Restore(restore) => restore::run(&catalog()?, restore, link),
+        Kind::Restore(restore) => {
+            let catalog = catalog()?;
+            damage::report(
+                &catalog,
+                &restore.backup_id,
+                link,
+                restore::run(&catalog, restore, link),
+            )
+        }
         Kind::Feed(feed) if job.location.is_none() => {
             feed::from_images(feed, &job.vmm_socket, link)
         }
-        Kind::Feed(feed) => feed::run(&catalog()?, feed, &job.vmm_socket, link),
+        Kind::Feed(feed) => {
+            let catalog = catalog()?;
+            let fed = feed::run(&catalog, feed, &job.vmm_socket, link);
+            damage::report(&catalog, &feed.backup_id, link, fed)
+        }
         Kind::Read(read) => read::run(&catalog()?, read, inputs, link),
     }
 }

@@ -11,6 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::catalog::Catalog;
+use crate::damage;
 use crate::failure::Result;
 use crate::link::{Inputs, Link, on_thread};
 
@@ -24,7 +25,8 @@ pub fn run(
     inputs: Inputs,
     link: &Link,
 ) -> Result<v1::BackupProgress> {
-    let (backup, notes) = catalog.choose(&job.choice.clone().unwrap_or_default())?;
+    let choice = job.choice.clone().unwrap_or_default();
+    let (backup, notes) = damage::report(catalog, &choice.id, link, catalog.choose(&choice))?;
     link.meter.begin(format!("reading {}", backup.vm), 0);
     let mut readers = BTreeMap::new();
     for file in &backup.files {
@@ -49,7 +51,9 @@ pub fn run(
         on_thread(move || answer(&reader, read.offset, read.length)).await
     };
     let answers = ReceiverStream::new(inputs).map(serve).buffered(READS_AT_ONCE);
-    link.wait(answers.try_for_each(|data| link.post(mover_output::Kind::Data(data))))?;
+    let answered =
+        link.wait(answers.try_for_each(|data| link.post(mover_output::Kind::Data(data))));
+    damage::report(catalog, &backup.id, link, answered)?;
     Ok(<_>::default())
 }
 

@@ -45,11 +45,11 @@ impl State {
                 self.note_verified(at, &repository, count, damaged, is_complete)
             }
             To::NoteVerificationFailure { repository, error } => {
-                let error = shorten(&error, ERROR_CHARS_MAX);
-                let text = format!("verification of repository {repository} failed: {error}");
-                self.repository_mut(&repository)?.verification_error = Some(error);
-                self.event(at, Level::Error, EventSubject::default(), text);
-                Ok(Outcome::Done)
+                self.note_verification_failure(at, &repository, &error)
+            }
+            To::NoteDamage { repository, backups } => self.note_damage(at, &repository, &backups),
+            To::ClearDamage { repository, backups, vms } => {
+                self.clear_damage(&repository, &backups, &vms)
             }
             To::SetPolicy { name, settings, now } => self.set_policy(at, name, settings, now),
             To::DeletePolicy { name } => match self.backups.policies.remove(&name) {
@@ -245,7 +245,10 @@ impl State {
         is_complete: bool,
     ) -> Applied {
         let repository = self.repository_mut(name)?;
-        repository.verification_error.take_if(|_| is_complete);
+        if is_complete {
+            repository.verification_error = None;
+            repository.needs_verification = false;
+        }
         let earlier = repository.damaged.iter().filter(|_| !is_complete);
         let all = damaged.iter().chain(earlier).take(DAMAGED_MAX).cloned().collect();
         if repository.damaged != all {
@@ -258,13 +261,57 @@ impl State {
                 format!("verification of repository {name} found no damage; backups read: {count}");
             return self.done(at, text);
         }
-        let named = Vec::from_iter(damaged.iter().take(NAMED_MAX).map(String::as_str)).join(", ");
-        let more = if damaged.len() > NAMED_MAX { " and others" } else { "" };
+        let named = name_some(&damaged);
         let text = format!(
-            "verification of repository {name} failed: damaged backups cannot be restored ({named}{more}); see \
+            "verification of repository {name} failed: damaged backups cannot be restored ({named}); see \
              `bell backup verify --repo {name}`"
         );
         self.event(at, Level::Error, EventSubject::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    fn note_verification_failure(&mut self, at: u64, name: &str, error: &str) -> Applied {
+        let error = shorten(error, ERROR_CHARS_MAX);
+        let text = format!("verification of repository {name} failed: {error}");
+        self.repository_mut(name)?.verification_error = Some(error);
+        self.event(at, Level::Error, EventSubject::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    fn note_damage(&mut self, at: u64, name: &str, backups: &BTreeSet<String>) -> Applied {
+        let repository = self.repository_mut(name)?;
+        let free = DAMAGED_MAX.saturating_sub(repository.damaged.len());
+        let new: BTreeSet<String> =
+            backups.difference(&repository.damaged).take(free).cloned().collect();
+        if new.is_empty() {
+            return Ok(Outcome::Unchanged);
+        }
+        let text = format!(
+            "repository {name} has damaged backups, which cannot be restored ({}); it is verified now, to find \
+             any others",
+            name_some(&new)
+        );
+        repository.damaged.extend(new);
+        repository.needs_verification = true;
+        repository.revision += 1;
+        self.note_newest_damaged(name);
+        self.event(at, Level::Error, EventSubject::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    fn clear_damage(
+        &mut self,
+        name: &str,
+        backups: &BTreeSet<String>,
+        vms: &BTreeSet<VmId>,
+    ) -> Applied {
+        let repository = self.repository_mut(name)?;
+        if repository.damaged.is_disjoint(backups) {
+            return Ok(Outcome::Unchanged);
+        }
+        repository.damaged.retain(|id| !backups.contains(id));
+        repository.newest_damaged.retain(|id| !vms.contains(id));
+        repository.revision += 1;
         Ok(Outcome::Done)
     }
 
@@ -500,6 +547,13 @@ impl State {
         of_policies.chain(of_vms).try_for_each(|name| self.check_repository_known(name))?;
         self.restoring().try_for_each(|(vm, _)| self.check_restoring(vm))
     }
+}
+
+/// Names the first few of these backups.
+fn name_some(backups: &BTreeSet<String>) -> String {
+    let named = Vec::from_iter(backups.iter().take(NAMED_MAX).map(String::as_str)).join(", ");
+    let more = if backups.len() > NAMED_MAX { " and others" } else { "" };
+    format!("{named}{more}")
 }
 
 fn no_repository(name: &str) -> Rejection {

@@ -67,7 +67,7 @@ pub struct Repository {
     pub id: String,
     pub location: Location,
     pub secrets: Secrets,
-    /// The IDs of the backups that verification has found damaged.
+    /// The IDs of the backups that a verification or another read has found damaged.
     pub damaged: BTreeSet<String>,
     /// Incremented whenever a VM's last good backup in this repository may have changed.
     pub revision: u64,
@@ -80,6 +80,8 @@ pub struct Repository {
     pub newest_damaged: BTreeSet<VmId>,
     /// Why a verification could not finish, although the repository was reachable. A complete verification clears this.
     pub verification_error: Option<String>,
+    /// Whether a read has found damage, which other backups may share. A complete verification clears this.
+    pub needs_verification: bool,
 }
 
 /// Exactly one of `path` and `s3_url` is set.
@@ -227,6 +229,17 @@ pub enum BackupChange {
     NoteVerificationFailure {
         repository: String,
         error: String,
+    },
+    /// A read other than a verification has found these backups damaged.
+    NoteDamage {
+        repository: String,
+        backups: BTreeSet<String>,
+    },
+    /// A verification has found these backups intact after all, and no damage in any backup of `vms`.
+    ClearDamage {
+        repository: String,
+        backups: BTreeSet<String>,
+        vms: BTreeSet<VmId>,
     },
     /// Creates or changes a policy. In this variant and the following ones, `now` is the leader's wall-clock time, on
     /// which schedules are based. That time can jump, unlike a command's timestamp.

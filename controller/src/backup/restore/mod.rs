@@ -116,7 +116,7 @@ fn check_source(
     let is_named = request.choice.as_ref().is_some_and(|choice| !choice.id.is_empty());
     if !is_named && repository.damaged.contains(&backup.id) {
         return Err(Status::failed_precondition(format!(
-            "the last verification found backup {0} damaged; choose another with --id from `bell backup list {1}`, \
+            "backup {0} was found damaged; choose another with --id from `bell backup list {1}`, \
              or insist with --id {0}",
             backup.id, backup.vm_name
         )));

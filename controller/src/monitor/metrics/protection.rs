@@ -57,12 +57,12 @@ pub fn backups(page: &mut Page, controller: &Controller) {
         });
     let repositories = Vec::from_iter(&state.backups.repositories);
     page.table(&repositories, |it| vec![("repository", it.0.clone())])
-        .gauge("backups_damaged", "Backups that verification has found damaged.", |it| {
+        .gauge("backups_damaged", "Backups that were found damaged.", |it| {
             health::damaged_backups(it.1) as u64
         })
         .gauge(
             "backup_repository_healthy",
-            "1 if it is reachable, and no verification has found a fault.",
+            "1 if it is reachable, and no fault was found in it.",
             |it| health::of_repository(controller, it.1) == Health::Ok,
         );
 }

@@ -1,6 +1,6 @@
 //! Changes of a repository's key.
 
-use bellwether_backup::Repository;
+use bellwether_backup::{ErrorKind, Repository};
 
 use crate::support::*;
 
@@ -24,6 +24,9 @@ fn the_key_in_use_opens_the_repository_at_every_step_of_a_change() {
     flip_bit(&directory.path().join("config"), 40);
     assert_eq!(verify(&old).1.len(), 1);
     assert_eq!(working(), [false, false, true]);
+    let probe = |key| Repository::probe(&at(directory.path()), key, old.id());
+    assert_eq!(probe(KEY).unwrap_err().kind(), ErrorKind::WrongKey);
+    assert!(probe(THIRD_KEY).unwrap().contains(&backup.id));
     assert_restores(&open(THIRD_KEY).unwrap(), &backup, &disk(1..=3));
     assert_eq!(files(&directory, "packs"), packs);
 }

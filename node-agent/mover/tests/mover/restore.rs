@@ -47,6 +47,36 @@ async fn a_restore_of_damaged_data_leaves_no_file() {
     assert_eq!(fs::read_dir(site.path("restored")).unwrap().count(), 0);
 }
 
+#[tokio::test]
+async fn a_read_names_the_damaged_backup_and_the_next_backup_does_not_inherit_it() {
+    let site = Site::new().await;
+    let backup = site.back_up().await;
+    site.damage();
+    let (reading, _) = open(&site, web(0)).await.unwrap();
+    for offset in [0, 8 * MIB] {
+        reading.send(read("disk-0", offset, 1 << 20)).await;
+    }
+    let file = site.file("restored/disk-0");
+    let targets = vec![v1::RestoreTarget { name: "disk-0".into(), file, ..<_>::default() }];
+    let restoring =
+        site.start(Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets }));
+    for mut running in [reading, restoring] {
+        let mut named = Vec::new();
+        while let Some(output) = running.outputs.recv().await {
+            if let Some(Output::Progress(progress)) = output.kind {
+                named.extend(progress.damaged.into_iter().map(|it| it.id));
+            }
+        }
+        assert_eq!(named, [backup.id.as_str()]);
+        assert_eq!(running.task.await.unwrap().unwrap_err().code(), Code::DataLoss);
+    }
+
+    let job = v1::BackupJob { verify_earlier: true, ..site.backup_job() };
+    let next = site.run(Job::Backup(job)).await.unwrap().backups.remove(0);
+    site.restore(&next, "disk-0", false).await.unwrap();
+    assert!(site.read("restored/disk-0") == site.read("disk"));
+}
+
 /// Leaves the partial file of a restore that was interrupted at 4 MiB. Its data is not the backup's, so a test can see
 /// what is kept. Another thread had already written further on, where the disk has a hole.
 fn interrupt_restore(site: &Site) {

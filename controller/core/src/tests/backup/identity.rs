@@ -6,7 +6,7 @@ use crate::access::directories::ServerSecret;
 use crate::notifications::{
     Channel, EventFilter, NotificationChange, TargetSettings, WebhookSettings,
 };
-use crate::version::{BY_ID, CATALOG};
+use crate::version::{BY_ID, CATALOG, READ_DAMAGE};
 use crate::vm::profile::Quarantine;
 
 const NAME: &str = "nightly";
@@ -145,6 +145,31 @@ fn a_damaged_newest_backup_is_remembered_until_the_next_one() {
     assert!(model.state.backups.repositories[NAS].newest_damaged.iter().eq([&web]));
     note_backup(&mut model, web, NAS, 30);
     assert!(model.state.backups.repositories[NAS].newest_damaged.is_empty());
+}
+
+#[test]
+fn damage_that_a_read_finds_needs_a_complete_verification() {
+    let mut model = at_version(READ_DAMAGE);
+    let web = model.create("web");
+    note_backup(&mut model, web, NAS, 10);
+    let found =
+        BackupChange::NoteDamage { repository: NAS.into(), backups: [backup(10).id].into() };
+    change(&mut model, found.clone());
+    assert!(model.state.backups.repositories[NAS].newest_damaged.iter().eq([&web]));
+    for is_complete in [false, true] {
+        let (repository, damaged) = (NAS.into(), [backup(10).id].into());
+        change(
+            &mut model,
+            BackupChange::NoteVerified { repository, count: 1, damaged, is_complete },
+        );
+        assert_eq!(model.state.backups.repositories[NAS].needs_verification, !is_complete);
+    }
+    assert_eq!(model.apply(Change::Backup(found)), Outcome::Unchanged);
+
+    let (backups, vms) = ([backup(10).id].into(), [web].into());
+    change(&mut model, BackupChange::ClearDamage { repository: NAS.into(), backups, vms });
+    let nas = &model.state.backups.repositories[NAS];
+    assert!(nas.damaged.is_empty() && nas.newest_damaged.is_empty() && !nas.needs_verification);
 }
 
 #[test]

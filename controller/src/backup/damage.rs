@@ -1,0 +1,206 @@
+//! Records the damage that any read of a backup finds, and has the repository verified afterwards.
+//!
+//! Backups share data, so one damaged backup casts doubt on all others in its repository. Only a verification shows
+//! which are affected, and keeps new backups from building on the damage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_core::access::auth::Permission;
+use bellwether_core::backup::{BackupChange, DAMAGED_MAX, Repository};
+use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_core::version::READ_DAMAGE;
+use bellwether_proto::v1;
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::change;
+use super::service::repositories::VERIFY;
+use crate::base::controller::Controller;
+use crate::base::pace::Changes;
+use crate::scope::handler::AdminApi;
+use crate::tasks::Task;
+
+/// How long a failed read waits until its damage is recorded.
+const RECORD_MAX: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before a verification that has failed, or was cancelled, begins again.
+const VERIFY_RETRY_DELAY: Duration = Duration::from_secs(3_600);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Finding {
+    repository_id: String,
+    backup: String,
+}
+
+/// The damage that data movers have reported, and that is not committed yet. It outlasts the request that found it.
+#[derive(Clone, Default)]
+pub struct Unrecorded(watch::Sender<BTreeSet<Finding>>);
+
+impl Unrecorded {
+    pub fn add(&self, repository_id: &str, backup: &str) {
+        let finding = Finding { repository_id: repository_id.into(), backup: backup.into() };
+        self.0.send_if_modified(|all| all.len() < DAMAGED_MAX && all.insert(finding));
+    }
+
+    /// Waits briefly until all damage is recorded. Cancel-safe.
+    pub async fn flush(&self) {
+        let mut findings = self.0.subscribe();
+        drop(timeout(RECORD_MAX, findings.wait_for(BTreeSet::is_empty)).await);
+    }
+}
+
+/// Commits the damage that data movers report.
+pub async fn record_findings(controller: Arc<Controller>) {
+    let unrecorded = controller.part::<Unrecorded>();
+    let mut changes = unrecorded.0.subscribe();
+    loop {
+        let first = changes.borrow_and_update().first().cloned();
+        let Some(finding) = first else {
+            let _the_sender_stays = changes.changed().await;
+            continue;
+        };
+        let backups = BTreeSet::from([finding.backup.clone()]);
+        match record(&controller, &finding.repository_id, backups).await {
+            Ok(()) => unrecorded.0.send_modify(|all| _ = all.remove(&finding)),
+            Err(status) => {
+                tracing::warn!(error = status.message(), "cannot record a damaged backup");
+                sleep(INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Records that these backups cannot be restored, unless that is known.
+pub async fn record(
+    controller: &Controller,
+    repository_id: &str,
+    mut backups: BTreeSet<String>,
+) -> Result<(), Status> {
+    let note = {
+        let state = controller.state();
+        let mut all = state.backups.repositories.iter();
+        let Some((name, known)) = all.find(|(_, it)| it.id == repository_id) else { return Ok(()) };
+        backups.retain(|id| !known.damaged.contains(id));
+        if backups.is_empty() || known.damaged.len() >= DAMAGED_MAX {
+            return Ok(());
+        }
+        let repository = name.clone();
+        if state.version >= READ_DAMAGE {
+            BackupChange::NoteDamage { repository, backups }
+        } else {
+            BackupChange::NoteVerified {
+                repository,
+                count: 0,
+                damaged: backups,
+                is_complete: false,
+            }
+        }
+    };
+    change(controller, note).await.map(drop)
+}
+
+/// The change that withdraws the recorded damage of the backups that a verification has found intact.
+pub fn disproved(state: &State, name: &str, result: &v1::BackupProgress) -> Option<BackupChange> {
+    // A full list of damage may have been cut short.
+    if state.version < READ_DAMAGE || result.damaged.len() >= DAMAGED_MAX {
+        return None;
+    }
+    let known = state.backups.repositories.get(name)?;
+    let (mut backups, mut vms) = (BTreeSet::new(), BTreeSet::new());
+    for backup in &result.backups {
+        if !known.damaged.contains(&backup.id) || result.damaged.iter().any(|it| it.id == backup.id)
+        {
+            continue;
+        }
+        backups.insert(backup.id.clone());
+        // An unreadable manifest may be of any VM.
+        let has_other_damage =
+            result.damaged.iter().any(|it| it.vm.is_empty() || it.vm == backup.vm);
+        if !has_other_damage && let Ok(vm) = backup.vm_id.parse() {
+            vms.insert(vm);
+        }
+    }
+    if backups.is_empty() {
+        return None;
+    }
+    Some(BackupChange::ClearDamage { repository: name.into(), backups, vms })
+}
+
+/// Begins a verification of each repository in which a read has found damage.
+pub async fn verify_after_damage(controller: Arc<Controller>) {
+    let mut changes = Changes::of(&controller);
+    let mut begun = BTreeMap::<String, Attempt>::new();
+    loop {
+        let mut doubted = controller.state().backups.repositories.clone();
+        doubted.retain(|_, it| it.needs_verification);
+        begun.retain(|name, attempt| doubted.get(name).is_some_and(|it| attempt.covers(it)));
+        for (name, repository) in &doubted {
+            if begun.contains_key(name) || is_being_verified(&controller.state(), repository) {
+                continue;
+            }
+            let by = "the cluster".to_owned();
+            let api = AdminApi::on_behalf_of(&controller, by, Permission::BackupRun);
+            let request =
+                v1::VerifyBackupsRequest { repository: name.clone(), ..Default::default() };
+            let task = Task::new(&api, Operation::Verify, true);
+            api.spawn_job(&VERIFY, request.encode_to_vec(), &task);
+            let attempt = Attempt { at: Instant::now(), damaged: repository.damaged.clone() };
+            begun.insert(name.clone(), attempt);
+        }
+        changes.rest(doubted.is_empty(), INTERVAL).await;
+    }
+}
+
+/// A verification that this leader has begun, and the damage that was known then.
+struct Attempt {
+    at: Instant,
+    damaged: BTreeSet<String>,
+}
+
+impl Attempt {
+    fn covers(&self, repository: &Repository) -> bool {
+        self.at.elapsed() < VERIFY_RETRY_DELAY && repository.damaged.is_subset(&self.damaged)
+    }
+}
+
+fn is_being_verified(state: &State, repository: &Repository) -> bool {
+    let target = Target::Repository(repository.id.clone());
+    state.running_work().any(|it| it.operation == Operation::Verify && it.targets.contains(&target))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::choice::tests::{cluster, id};
+    use super::*;
+
+    #[test]
+    fn a_verification_clears_only_the_backups_that_it_has_found_intact() {
+        let mut state = cluster(&[(1, "db")]);
+        state.version = READ_DAMAGE;
+        let damaged = ["a", "b", "unread"].map(String::from).into();
+        let nas = Repository { damaged, ..Default::default() };
+        state.backups.repositories.insert("nas".into(), nas);
+        let backup = |name: &str| v1::Backup {
+            id: name.into(),
+            vm: "db".into(),
+            vm_id: id(1).to_string(),
+            ..Default::default()
+        };
+        let backups = vec![backup("a"), backup("b"), backup("c")];
+        let mut result = v1::BackupProgress { backups, ..Default::default() };
+        let (backups, vms) = (["a", "b"].map(String::from).into(), [id(1)].into());
+        let all = BackupChange::ClearDamage { repository: "nas".into(), backups, vms };
+        assert_eq!(disproved(&state, "nas", &result), Some(all));
+
+        let damage = v1::BackupDamage { id: "b".into(), vm: "db".into(), ..Default::default() };
+        result.damaged.push(damage);
+        let (backups, vms) = (["a".to_owned()].into(), BTreeSet::new());
+        let one = BackupChange::ClearDamage { repository: "nas".into(), backups, vms };
+        assert_eq!(disproved(&state, "nas", &result), Some(one));
+    }
+}
