@@ -1,10 +1,10 @@
-//! The administrator's requests to balance the load and to suspend failover, and the oracle's check that no failover
-//! begins during a suspension.
+//! Load balancing, the administrator's requests to suspend failover, and the oracle's check that no failover begins
+//! during a suspension.
 
 use bellwether_core::command::Change;
 use bellwether_core::fencing::ha::HaChange;
 use bellwether_core::placement::balance::{self, Loads, Mode, Plan, Usage};
-use bellwether_core::{Liveness, Outcome, Place, Runner, State, Step, StepEvent, Vm};
+use bellwether_core::{Liveness, Outcome, Place, Runner, State, Step, StepEvent, Timing, Vm};
 use bellwether_types::VmId;
 
 use crate::admin::{self, AdminReply, HOST};
@@ -14,6 +14,35 @@ use crate::wire::ApiCall;
 use crate::world::Shared;
 
 const BY: &str = "admin";
+/// How often the leader measures the guests.
+const MEASURE_MS: u64 = 5_000;
+
+/// One leader's automatic load balancing, for guests that use all their vCPUs and memory.
+pub struct Balancer {
+    loads: Loads,
+    measured_at: u64,
+    planned_at: u64,
+}
+
+impl Balancer {
+    pub fn new(now: u64) -> Self {
+        Self { loads: Loads::default(), measured_at: now, planned_at: now }
+    }
+
+    /// Measures and plans if that is due. Returns the migrations to begin.
+    pub fn step(&mut self, state: &State, timing: &Timing, now: u64) -> Vec<Change> {
+        if now.abs_diff(self.measured_at) >= MEASURE_MS {
+            self.measured_at = now;
+            measure(state, &mut self.loads, now, |_| 100);
+        }
+        if now.abs_diff(self.planned_at) < balance::INTERVAL_MS {
+            return Vec::new();
+        }
+        self.planned_at = now;
+        self.loads.prune(now);
+        balance::automatic(state, &self.loads, timing, now)
+    }
+}
 
 /// The change for `bell cluster ha off`, or for `bell cluster ha on` if `for_ms` is `None`.
 pub fn change(vm: Option<VmId>, for_ms: Option<u64>) -> Change {
@@ -50,7 +79,8 @@ pub async fn balance(world: &Shared) -> AdminReply {
         reply = admin::ask(world, ApiCall::Change(next.begin(Some(BY)))).await;
         let AdminReply::Done(Outcome::Task(id)) = reply else { break };
         let outcome = || world.committed(|state| state.tasks.get(&id)?.outcome.clone());
-        while outcome().is_none() {
+        let is_followed = || world.committed(|state| state.placement.followers.is_empty());
+        while outcome().is_none() || !is_followed() {
             world.sleep(HOST, 100 * MS).await;
         }
         if let Some(Err(why)) = outcome() {
@@ -60,18 +90,23 @@ pub async fn balance(world: &Shared) -> AdminReply {
     reply
 }
 
-/// Plans a balancing run in which each guest uses `busy_percent` of its vCPUs and all its memory. A host has as many
-/// CPUs as it offers vCPUs, but at most eight.
-fn plan(state: &State, mut busy_percent: impl FnMut(&Vm) -> u64) -> Plan {
+/// Plans a balancing run from one measurement.
+fn plan(state: &State, busy_percent: impl FnMut(&Vm) -> u64) -> Plan {
     let (mut loads, now) = (Loads::default(), state.events.back().map_or(0, |event| event.at));
+    measure(state, &mut loads, now, busy_percent);
+    balance::plan(state, &loads, Mode::Requested, now)
+}
+
+/// Records that each guest uses `busy_percent` of its vCPUs and all its memory. A host has as many CPUs as it offers
+/// vCPUs, but at most eight.
+fn measure(state: &State, loads: &mut Loads, now: u64, mut busy_percent: impl FnMut(&Vm) -> u64) {
     for node in state.nodes.values() {
         let used = state.vms_of(node.id).map(|vm| {
             let cpu_us = u64::from(vm.spec.vcpus) * busy_percent(vm) * 10_000;
             (vm.id, Usage { cpu_us, memory_kib: vm.spec.memory_mib << 10 })
         });
-        loads.record_report(node.id, node.vcpus.min(8), used, (now, 0));
+        loads.record_report(node.id, node.vcpus.min(8), used, (now, 3 * MEASURE_MS));
     }
-    balance::plan(state, &loads, Mode::Requested, now)
 }
 
 /// Checks one committed command: while a VM's failover is suspended, no unreachable runner is revoked and no takeover

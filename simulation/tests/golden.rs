@@ -38,6 +38,45 @@ fn golden_scenarios_parse_and_a_sample_reproduces_its_recorded_logs() {
     }
 }
 
+fn assert_holds(text: &str) {
+    let played = Script::parse(text).unwrap().play();
+    assert!(played.held(), "{:?} {:?}\n{}", played.broken, played.unmet, played.log.join("\n"));
+}
+
+#[test]
+fn balancing_migrates_one_of_two_affinity_pairs() {
+    assert_holds(
+        "storage nfs ownership
+         vm a-1..a-2 memory 2G vcpus 2 affinity a on n1
+         vm b-1..b-2 memory 2G vcpus 2 affinity b on n1
+         at 5s bell cluster balance
+         until 20s
+         expect a-1 runs on n2
+         expect a-2 runs on n2
+         expect b-1 never on n2,n3
+         expect b-2 never on n2,n3
+         expect no log has yet to",
+    );
+}
+
+/// The leader restarts with a later clock, which spares the test the VMs' cool-down of an hour.
+#[test]
+fn automatic_balancing_migrates_after_five_minutes_of_measurements() {
+    assert_holds(
+        "nodes 2
+         cluster balance on
+         vm fixed memory 2G vcpus 3 owner n1 on n1
+         vm web memory 2G vcpus 3 on n1
+         at 1s jump clock n1 by 2h
+         at 1s jump clock n2 by 2h
+         at 2s kill controller n1 for 1s
+         until 6m30s
+         expect web runs on n1 from 0s to 5m
+         expect web runs on n2
+         expect log begins: load balancing: CPU load",
+    );
+}
+
 #[test]
 fn scenario_file_runs_deterministically() {
     let text = "vm web on n1\nat 5s power off n1\nexpect web runs on n2,n3 by 50s\n";

@@ -1,13 +1,19 @@
 //! `bell cluster ha …` and `bell cluster balance`.
 
+use std::time::Duration;
+
 use bellwether_proto::v1;
+use tokio::time::sleep;
 
 use super::{Session, check_tasks};
 use crate::args::{BalanceArgs, HaCommand};
 use crate::client::{Availability, Cluster};
-use crate::exit::{Failure, Subject};
+use crate::exit::{Exit, Failure, Subject};
 use crate::output::availability::{balance_plan, banner};
 use crate::output::{ToJson, escape, now_ms};
+use crate::watch::before;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const STILL_PAUSES: &str = "Safety rules still apply: a guest under the lease arbiter pauses when its node loses the \
     controllers, and a guest on storage with fast fencing pauses when its node also loses the storage.\n\
@@ -57,8 +63,7 @@ pub async fn ha(session: &Session<'_>, command: HaCommand) -> Result<(), Failure
 pub async fn balance(session: &Session<'_>, args: &BalanceArgs) -> Result<(), Failure> {
     let (cluster, output) = (session.cluster()?, session.output);
     if args.dry_run {
-        let call = async |mut api: Availability| api.plan_balance(v1::PlanBalanceRequest {}).await;
-        let plan = cluster.query("plan the balancing", &Subject::Cluster, call).await?;
+        let plan = preview(&cluster).await?;
         return output.result(&plan.to_json(), || balance_plan(&plan));
     }
     let plan = begin(&cluster).await?;
@@ -80,6 +85,38 @@ pub async fn balance(session: &Session<'_>, args: &BalanceArgs) -> Result<(), Fa
     done
 }
 
+async fn preview(cluster: &Cluster) -> Result<v1::BalancePlan, Failure> {
+    let call = async |mut api: Availability| api.plan_balance(v1::PlanBalanceRequest {}).await;
+    cluster.query("plan the balancing", &Subject::Cluster, call).await
+}
+
+/// Waits until the members of a migrated VM's hard affinity group have followed it. The cluster begins their migrations
+/// one after another, so there is no task to wait for.
+async fn await_followers(cluster: &Cluster, step: &v1::BalanceMove) -> Result<(), Failure> {
+    for name in &step.followers {
+        while preview(cluster).await?.following.contains(name) {
+            sleep(POLL_INTERVAL).await;
+        }
+        let vm = super::vm::get_to(cluster, "show", name).await?;
+        if !vm.node.is_empty() && vm.node != step.destination {
+            let to = &step.destination;
+            let message = format!("VM {name} did not follow its hard affinity group to {to}");
+            return Err(Failure::new(Exit::Conflict, message).remedy(format!(
+                "find the cause with `bell event list`, then run `bell vm migrate {name} --to {to}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn stopped_waiting() -> Failure {
+    Failure::new(
+        Exit::Unknown,
+        "timed out; an affinity group continues to migrate in the background",
+    )
+    .remedy("check with `bell task list`")
+}
+
 async fn begin(cluster: &Cluster) -> Result<v1::BalancePlan, Failure> {
     let call = async |mut api: Availability| api.balance(v1::BalanceRequest {}).await;
     cluster.change("balance the cluster", &Subject::Cluster, call).await
@@ -97,9 +134,13 @@ async fn carry_out(
     loop {
         batch.retain(|it| it.task != 0);
         let ids: Vec<u64> = batch.iter().map(|it| it.task).collect();
-        begun.append(&mut batch);
+        begun.extend_from_slice(&batch);
         let Some(tasks) = session.wait(cluster, &ids).await? else { return Ok(()) };
         check_tasks(&tasks)?;
+        for step in &batch {
+            let followed = before(cluster.deadline(), await_followers(cluster, step)).await;
+            followed.unwrap_or_else(|| Err(stopped_waiting()))?;
+        }
         if ids.is_empty() || begun.len() >= first.moves.len() {
             return Ok(());
         }

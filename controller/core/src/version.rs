@@ -83,6 +83,8 @@ pub const THIN: u32 = 3;
 pub const BACKUP_ORDER: u32 = 4;
 /// From this version on, damage that a read of a backup finds leads to a verification of its repository.
 pub const READ_DAMAGE: u32 = 4;
+/// From this version on, the return of a VM to a host that has rebooted is told apart from one that an operator asks for.
+pub const AUTOMATIC_RETURNS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -40,7 +40,7 @@ message!(PolicyPatch => PolicyPatch {
 });
 message!(Placement => Placement { origins, not_returned, progress_at, followers });
 by_vm!(Vec<Origin> => OriginsEntry { origins });
-message!(Origin => Origin { node, failures });
+message!(Origin => Origin { node, failures, is_automatic });
 message!(NotReturned => NotReturned { node, vm, why });
 by_vm!(Follower => FollowerEntry { follower });
 message!(Follower => Follower { leader, node, since, failures });
@@ -64,7 +64,7 @@ mod tests {
     fn the_policy_and_pending_migrations_are_kept_in_snapshots() {
         let (vm, node) = (VmId::MIN, NodeId(2));
         let placement = Placement {
-            origins: [(vm, vec![Origin { node, failures: 1 }])].into(),
+            origins: [(vm, vec![Origin { node, failures: 1, is_automatic: true }])].into(),
             not_returned: vec![NotReturned { node, vm, why: "no room".into() }],
             progress_at: 7,
             followers: [(vm, Follower { leader: vm, node, since: 5, failures: 2 })].into(),

@@ -146,6 +146,7 @@ fn shown(state: &State, plan: &Plan) -> v1::BalancePlan {
         destination: state.node_name(it.to),
         reason: it.why.clone(),
         task: 0,
+        followers: it.followers.iter().map(|vm| state.vm_name(*vm)).collect(),
     };
     v1::BalancePlan {
         nodes: plan.nodes.iter().map(node).collect(),
@@ -153,5 +154,6 @@ fn shown(state: &State, plan: &Plan) -> v1::BalancePlan {
         threshold_percent: state.policy.balance_threshold(),
         balanced: plan.is_balanced,
         obstacle: plan.obstacle.clone().unwrap_or_default(),
+        following: state.placement.followers.keys().map(|vm| state.vm_name(*vm)).collect(),
     }
 }

@@ -17,6 +17,7 @@ use bellwether_types::{TaskId, WatchdogTiming};
 
 use super::commands::{Commands, SHORT, send};
 use super::{This, evictions, fence_devices};
+use crate::availability::Balancer;
 use crate::kernel::{TaskNo, nanos};
 use crate::sync::{Queue, all, first};
 use crate::wire::{AgentCommand, Details};
@@ -97,6 +98,7 @@ struct Leader {
     /// The releases of stray VMMs that are in progress.
     strays: Rc<RefCell<BTreeSet<Stray>>>,
     is_maintaining: Rc<std::cell::Cell<bool>>,
+    balancer: Balancer,
 }
 
 impl Leader {
@@ -110,6 +112,7 @@ impl Leader {
             ended: Queue::new(&this.world.kernel),
             strays: Rc::default(),
             is_maintaining: Rc::default(),
+            balancer: Balancer::new(this.now_ms()),
         }
     }
 
@@ -120,6 +123,7 @@ impl Leader {
                 self.carry_on();
                 self.clear_strays();
                 self.maintain();
+                self.balance();
                 // Skip fencing on a controller that a recovery has replaced. In the product, such a controller is told
                 // to exit, and agents refuse its evictions.
                 if !self.this.world.recovery.borrow().is_lost(self.this.id) {
@@ -169,6 +173,18 @@ impl Leader {
             self.this.world.kernel.spawn(self.this.process, async move {
                 steps::maintain(&leadership).await;
                 is_running.set(false);
+            });
+        }
+    }
+
+    fn balance(&mut self) {
+        let this = &self.this;
+        let changes = self.balancer.step(&this.state(), &this.world.timing, this.now_ms());
+        for change in changes {
+            let leadership = self.leadership.clone();
+            this.world.kernel.spawn(this.process, async move {
+                // If this fails, the next plan has the migration again.
+                let _failed = leadership.propose(change).await;
             });
         }
     }

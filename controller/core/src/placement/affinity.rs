@@ -1,6 +1,7 @@
 //! Affinity groups, whose members run on one node. A group is hard if any member has it as hard. Hard groups that
 //! share a member act as one.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::rules::{GROUPS_MAX, is_group_name};
@@ -9,7 +10,7 @@ use bellwether_types::text::excerpt;
 use bellwether_types::{NodeId, Strength, VmId};
 
 use crate::command::Rejection;
-use crate::state::{State, Vm};
+use crate::state::{Desired, State, Vm};
 use crate::text::list_some;
 
 /// The most VMs in one affinity group. The same limit applies to the union of hard groups that share members.
@@ -50,6 +51,45 @@ impl State {
     pub(crate) fn grouped_with(&self, vm: &Vm) -> Vec<&Vm> {
         let all = vm.profile.affinity.keys().flat_map(|group| self.others_in(group, vm));
         all.map(|other| (other.id, other)).collect::<BTreeMap<_, _>>().into_values().collect()
+    }
+
+    /// The VMs outside a hard affinity group that share a soft group with `vm`, or with another member that should run.
+    /// `bound` is the result of [`Self::bound_to`].
+    pub(crate) fn soft_partners(&self, vm: &Vm, bound: &[&Vm]) -> Vec<&Vm> {
+        let mut partners = self.grouped_with(vm);
+        for member in bound {
+            // A member's only group is the hard one.
+            if member.desired == Desired::Running && member.profile.affinity.len() > 1 {
+                partners.extend(self.grouped_with(member));
+            }
+        }
+        partners.retain(|it| it.id != vm.id && bound.iter().all(|member| member.id != it.id));
+        partners.sort_by_key(|it| it.id);
+        partners.dedup_by_key(|it| it.id);
+        partners
+    }
+
+    /// The state for a trial placement of VMs that the cluster does not have yet. The planner finds the members of an
+    /// affinity group in the state, so this adds those of `vms` that have a group, as VMs that should run.
+    pub fn with_groups_of<'v>(&self, vms: impl IntoIterator<Item = &'v Vm>) -> Cow<'_, Self> {
+        let mut draft = Cow::Borrowed(self);
+        for vm in vms {
+            if !vm.profile.affinity.is_empty() {
+                draft.to_mut().put_in_draft(Vm { desired: Desired::Running, ..vm.clone() });
+            }
+        }
+        draft
+    }
+
+    /// Adds or replaces a VM in a scratch copy of the state.
+    pub(crate) fn put_in_draft(&mut self, vm: Vm) {
+        let mut index = std::mem::take(&mut self.index);
+        if let Some(old) = self.vms.get(&vm.id) {
+            index.take_out(old, self);
+        }
+        index.put_in(&vm, self);
+        self.vms.insert(vm.id, vm);
+        self.index = index;
     }
 
     /// Refuses affinity groups that are invalid, or that contradict the anti-affinity groups or the possible owners

@@ -1,6 +1,9 @@
 //! Automatic migrations, in this order: members of a hard affinity group that follow another one, drains, returns
 //! after a drain, the enforcement of hard rules, and failback to a VM's preferred owners. All migrations of a round
 //! share one planner, so that they do not count on the same free capacity.
+//!
+//! While failover is suspended, a VM that migrates could be lost with its new host. So only those migrations begin that
+//! an operator or a host's shutdown has asked for, and those that complete the move of a group.
 
 mod enforce;
 mod owed;
@@ -155,7 +158,10 @@ impl<'a> Round<'a> {
 
     /// Migrates a VM to the best of its preferred owners that can take it.
     fn failback(&mut self, vm: &'a Vm) -> Option<Change> {
-        let here = vm.runs_on().filter(|_| self.group_may_move(vm))?;
+        if !self.group_may_move(vm) || self.is_suspended(vm) {
+            return None;
+        }
+        let here = vm.runs_on()?;
         let better = &vm.rules.preferred_owners[..vm.rules.preference(here)];
         let usable = |node: &&NodeId| self.state.nodes.get(node).is_some_and(Node::is_online);
         let node = *better.iter().filter(usable).find(|node| self.takes_back(vm, here, **node))?;
@@ -163,9 +169,9 @@ impl<'a> Round<'a> {
         Some(self.begin(vm, Target::named(node), because))
     }
 
-    /// Whether a VM may fail back to `node`. The migration must not break a soft rule that holds now. The VM's hard
-    /// affinity group would move too. So the failback is refused if an operator placed a member of that group, or if a
-    /// member prefers the current node and would later fail back there.
+    /// Whether a VM may fail back to `node`. The VM's hard affinity group would move too. So the failback is refused if
+    /// it would break a member's soft rule that holds now, if an operator placed a member, or if a member prefers the
+    /// current node and would later fail back there.
     fn takes_back(&self, vm: &Vm, here: NodeId, node: NodeId) -> bool {
         let bound = self.state.bound_to(vm);
         let running = || bound.iter().filter(|other| other.runs_on().is_some());
@@ -174,21 +180,26 @@ impl<'a> Round<'a> {
             other.placed.as_ref().is_some_and(Placed::is_operators_choice)
                 || is_worse && other.rules.failback != Failback::Never
         };
-        let comes_along = running().filter(|other| other.runs_on() == Some(here)).count();
-        let members = |node| self.planner.members_on(vm, node);
-        let neighbours = self.planner.neighbours_on(vm, here);
         !self.is_busy(node)
             && !running().any(objects)
-            && members(node) + comes_along >= members(here)
-            && self.choose(vm, Some(node)).is_ok_and(|choice| choice.neighbours <= neighbours)
+            && self.planner.keeps_soft_rules(vm, node)
+            && self.choose(vm, Some(node)).is_ok()
     }
 
     fn choose(&self, vm: &Vm, wanted: Option<NodeId>) -> Result<Choice, NoNode> {
-        let tried = BTreeSet::new();
+        self.choose_except(vm, wanted, &BTreeSet::new())
+    }
+
+    fn choose_except(
+        &self,
+        vm: &Vm,
+        wanted: Option<NodeId>,
+        tried: &BTreeSet<NodeId>,
+    ) -> Result<Choice, NoNode> {
         self.planner.choose(&PlacementRequest {
             vm,
             wanted,
-            tried: &tried,
+            tried,
             leaving: vm.runs_on(),
             task: None,
         })
@@ -230,6 +241,12 @@ impl<'a> Round<'a> {
         may_move(self.state, vm, self.now)
             && !self.group_is_moving(vm)
             && self.state.bound_to(vm).into_iter().all(can_follow)
+    }
+
+    /// Whether the failover of a VM, or of a running member of its hard affinity group, is suspended.
+    fn is_suspended(&self, vm: &Vm) -> bool {
+        let mut group = self.state.bound_to(vm).into_iter().chain([vm]);
+        group.any(|it| it.runs_on().is_some() && self.state.failover_suspended(it.id, self.now))
     }
 
     fn is_moving(&self, vm: &Vm) -> bool {

@@ -1,9 +1,10 @@
 //! Which migrations the balancer plans. `simulation/tests/balance.rs` runs it over days.
 
-use bellwether_types::{ClusterPatch, NodeId, VmId, VmPatch};
+use bellwether_types::{ClusterPatch, NodeId, Strength, VmId, VmPatch};
 
 use super::ha::suspend;
 use super::model::Model;
+use super::placement::join;
 use crate::command::Change;
 use crate::placement::balance::{self, COOL_DOWN_MS, Loads, Mode, Plan, SMOOTHING_MS, Usage};
 use crate::state::Dirtying;
@@ -66,6 +67,45 @@ fn balancing_migrates_one_suitable_vm_rather_than_several_small_ones() {
     assert!(cluster.plan().obstacle.unwrap().contains("migration of VM vm1 is under way"));
     cluster.model.settle(5);
     assert!(cluster.moves().is_empty() && cluster.plan().is_balanced);
+}
+
+/// Puts the first two VMs into one hard affinity group.
+fn with_pair(mut cluster: Cluster) -> Cluster {
+    for index in [0, 1] {
+        join(&mut cluster.model, cluster.vms[index].0, &["pair"], VmPatch::default());
+    }
+    cluster
+}
+
+#[test]
+fn balancing_migrates_a_hard_affinity_group_as_one() {
+    let mut cluster = with_pair(Cluster::of(2, &[(1, 64, 20), (1, 64, 20), (1, 64, 50)]));
+    let patch = VmPatch { preferred_owners: Some(vec![NodeId(1)]), ..VmPatch::default() };
+    cluster.model.apply(Change::SetVm { vm: cluster.vms[2].0, patch });
+    assert_eq!(cluster.moves(), [(0, 2)]);
+    let step = cluster.plan().moves.remove(0);
+    assert_eq!(step.followers, [cluster.vms[1].0]);
+    assert!(step.why.starts_with("CPU load goes from 90% to 50% on n1"), "{}", step.why);
+    cluster.model.apply(step.begin(None));
+    cluster.model.settle(5);
+    assert_eq!(cluster.model.state.vms_of(NodeId(2)).count(), 2);
+    assert!(cluster.moves().is_empty() && cluster.plan().is_balanced);
+}
+
+#[test]
+fn balancing_respects_the_rules_of_every_member_of_a_group() {
+    let apart = Some([("tier".to_owned(), Strength::Soft)].into());
+    let soft_rule = VmPatch { anti_affinity: apart, ..VmPatch::default() };
+    let preference = VmPatch { preferred_owners: Some(vec![NodeId(1)]), ..VmPatch::default() };
+    for patch in [soft_rule.clone(), preference.clone()] {
+        let vms = [(1, 64, 20), (1, 64, 20), (1, 64, 50), (2, 64, 0)];
+        let mut cluster = with_pair(Cluster::of(2, &vms));
+        cluster.model.apply(Change::SetVm { vm: cluster.vms[2].0, patch: preference.clone() });
+        cluster.model.apply(Change::SetVm { vm: cluster.vms[3].0, patch: soft_rule.clone() });
+        assert_eq!(cluster.moves(), [(0, 2)]);
+        cluster.model.apply(Change::SetVm { vm: cluster.vms[1].0, patch });
+        assert_eq!(cluster.moves(), []);
+    }
 }
 
 #[test]

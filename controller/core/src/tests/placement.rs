@@ -1,15 +1,21 @@
 //! Tests the return of VMs to a drained node, affinity groups, and how violated placement rules are found and enforced.
 
-use bellwether_types::{NodeId, Strength, VmId, VmPatch};
+use std::collections::BTreeSet;
 
-use super::model::Model;
+use bellwether_types::{Failback, NodeId, Strength, VmId, VmPatch};
+
+use super::ha::suspend;
+use super::model::{Delivery, Model};
 use crate::command::Change;
+use crate::fencing::ha::HaChange;
+use crate::maintenance::shutdown::ShutdownChange;
 use crate::placement::affinity::MEMBERS_MAX;
-use crate::placement::policy::PolicyPatch;
+use crate::placement::planner::{PlacementRequest, Planner};
+use crate::placement::policy::{HostShutdown, PolicyPatch};
 use crate::placement::returns::{Placement, PlacementChange};
 use crate::placement::violations::Rule;
 use crate::tasks::task::TaskRequest;
-use crate::{Outcome, TaskKind, Timing, version};
+use crate::{Actor, Outcome, Step, TaskKind, Timing, version};
 
 const N1: NodeId = NodeId(1);
 
@@ -239,4 +245,161 @@ fn a_violation_that_cannot_be_corrected_begins_no_migration_and_says_why() {
     let (state, vm) = (&model.state, &model.state.vms[&vm]);
     let remedy = state.remedy_for(vm, &state.violations(vm)[0], true, model.now);
     assert!(remedy.contains("n3 (draining or in maintenance)"), "{remedy}");
+}
+
+fn prefers(node: u64, failback: Failback) -> VmPatch {
+    let preferred_owners = Some(vec![NodeId(node)]);
+    VmPatch { preferred_owners, failback: Some(failback), ..VmPatch::default() }
+}
+
+fn rather_apart() -> VmPatch {
+    VmPatch { anti_affinity: Some([("tier".into(), Strength::Soft)].into()), ..VmPatch::default() }
+}
+
+#[test]
+fn a_group_is_placed_by_the_soft_rules_of_all_its_members() {
+    for patch in [prefers(3, Failback::Never), rather_apart()] {
+        let mut model = cluster();
+        let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+        let rival = running_on(&mut model, "rival", 2);
+        model.apply(Change::SetVm { vm: rival, patch: rather_apart() });
+        running_on(&mut model, "other", 3);
+        join(&mut model, vms[0], &["shop"], VmPatch::default());
+        join(&mut model, vms[1], &["shop"], patch);
+        drain(&mut model);
+        assert_eq!(nodes_of(&model, &vms), [3, 3]);
+    }
+}
+
+#[test]
+fn a_group_does_not_fail_back_against_the_soft_rule_of_a_member() {
+    let mut model = cluster();
+    let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+    join(&mut model, vms[0], &["shop"], VmPatch::default());
+    join(&mut model, vms[1], &["shop"], rather_apart());
+    drain(&mut model);
+    model.apply(Change::Placement(PlacementChange::Resume { node: N1, return_vms: false }));
+    let rival = running_on(&mut model, "rival", 1);
+    model.apply(Change::SetVm { vm: rival, patch: rather_apart() });
+    model.apply(Change::SetVm { vm: vms[0], patch: prefers(1, Failback::Immediately) });
+    model.settle(5);
+    assert_eq!(nodes_of(&model, &vms), [2, 2]);
+    model.begin(rival, TaskKind::Stop);
+    model.settle(8);
+    assert_eq!(nodes_of(&model, &vms), [1, 1]);
+}
+
+#[test]
+fn a_trial_placement_keeps_the_groups_of_new_vms_together() {
+    let mut owner = cluster();
+    for name in ["a", "b"] {
+        let vm = owner.create_of(name, 3_000, 1);
+        join(&mut owner, vm, &["shop"], VmPatch::default());
+    }
+    let (site, tried) = (cluster(), BTreeSet::new());
+    let draft = site.state.with_groups_of(owner.state.vms.values());
+    let (mut planner, mut placed) = (Planner::new(&draft), 0);
+    for vm in owner.state.vms.values() {
+        let request =
+            PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };
+        if let Ok(choice) = planner.choose(&request) {
+            planner.take(choice.node, vm);
+            placed += 1;
+        }
+    }
+    assert_eq!(placed, 1, "each fits on a node, but no node has room for both");
+}
+
+/// Lets the cluster start the second member of a group whose first runs on n1. Its starts fail on the nodes `broken`.
+fn start_member_with_failures(broken: &[u64]) -> (Model, [VmId; 2]) {
+    let mut model = Model::new(5);
+    model.state.version = version::MAINTENANCE;
+    enforce(&mut model);
+    let vms = [running_on(&mut model, "a", 1), model.create("b")];
+    for vm in vms {
+        join(&mut model, vm, &["shop"], VmPatch::default());
+    }
+    let (vm, by) = (vms[1], Actor::Cluster.into());
+    let request = TaskRequest { vm, kind: TaskKind::Start, node: None, by };
+    let Outcome::Task(start) = model.apply(Change::BeginTask(request)) else { panic!() };
+    for _ in 0..600 {
+        // Plan at the time of the next `settle`, so that no attempt begins and ends within it.
+        model.now += 250;
+        (0..3).for_each(|_| model.plan());
+        let step = &model.state.tasks[&start].step;
+        if matches!(step, Step::Prepare(attempt) if broken.contains(&attempt.node.0)) {
+            model.step(start, Delivery::Refused);
+        }
+        model.now -= 250;
+        model.settle(1);
+    }
+    (model, vms)
+}
+
+#[test]
+fn a_group_moves_when_a_member_fails_to_start_on_its_node() {
+    let (model, vms) = start_member_with_failures(&[1, 2]);
+    assert_eq!((nodes_of(&model, &vms), migrations(&model)), (vec![3, 3], 2));
+}
+
+#[test]
+fn a_member_that_starts_nowhere_does_not_keep_its_group_moving() {
+    let (model, vms) = start_member_with_failures(&[1, 2, 3, 4, 5]);
+    assert_eq!((nodes_of(&model, &vms)[1], migrations(&model)), (0, 3));
+}
+
+fn end_suspension(model: &mut Model, vm: Option<VmId>) {
+    model.apply(Change::Ha(HaChange::Resume { vm, by: "ann".into() }));
+    model.settle(8);
+}
+
+#[test]
+fn failback_and_enforcement_wait_while_failover_is_suspended_but_a_drain_does_not() {
+    let owned = VmPatch { possible_owners: Some([N1].into()), ..VmPatch::default() };
+    for patch in [prefers(1, Failback::Immediately), owned] {
+        for is_of_cluster in [true, false] {
+            let mut model = cluster();
+            enforce(&mut model);
+            let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+            for vm in vms {
+                join(&mut model, vm, &["shop"], VmPatch::default());
+            }
+            let suspended = if is_of_cluster { None } else { Some(vms[1]) };
+            suspend(&mut model, suspended, 600_000);
+            drain(&mut model);
+            model.apply(Change::Placement(PlacementChange::Resume { node: N1, return_vms: false }));
+            model.apply(Change::SetVm { vm: vms[0], patch: patch.clone() });
+            model.settle(8);
+            assert_eq!(nodes_of(&model, &vms), [2, 2]);
+            end_suspension(&mut model, suspended);
+            assert_eq!(nodes_of(&model, &vms), [1, 1]);
+        }
+    }
+}
+
+#[test]
+fn the_return_to_a_rebooted_host_waits_for_the_end_of_a_suspension_or_for_an_operator() {
+    for is_asked in [false, true] {
+        let mut model = cluster();
+        model.state.version = version::AUTOMATIC_RETURNS;
+        model.state.policy.host_shutdown = HostShutdown::MigrateOrSave;
+        model.state.policy.return_after_drain = true;
+        let vm = running_on(&mut model, "a", 1);
+        suspend(&mut model, None, 600_000);
+        let boot_id = model.hosts[&N1].boot;
+        let leave = ShutdownChange::Leave { node: N1, boot_id, timeout_ms: 600_000 };
+        model.apply(Change::Shutdown(leave));
+        model.settle(20);
+        model.power_off(N1);
+        model.power_on(N1);
+        model.settle(20);
+        assert_eq!((nodes_of(&model, &[vm]), model.state.return_due(vm)), (vec![2], Some(N1)));
+        if is_asked {
+            resume(&mut model);
+            model.settle(8);
+        } else {
+            end_suspension(&mut model, None);
+        }
+        assert_eq!(nodes_of(&model, &[vm]), [1]);
+    }
 }

@@ -153,7 +153,8 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
         vm.id = stand_in(number);
     }
     vms.sort_by_key(bellwether_core::placement::planner::urgency);
-    let (mut planner, tried) = (Planner::new(state), BTreeSet::new());
+    let draft = state.with_groups_of(&vms);
+    let (mut planner, tried) = (Planner::new(&draft), BTreeSet::new());
     for vm in &vms {
         let placement =
             PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };

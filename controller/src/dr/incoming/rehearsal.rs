@@ -181,7 +181,8 @@ impl Rehearsal {
         }
         // Place the stopped VMs first. Each must fit on some node, but takes no capacity away from the VMs after it.
         vms.sort_by_key(|it| (it.runs, urgency(&it.vm)));
-        let mut planner = Planner::new(state);
+        let draft = state.with_groups_of(vms.iter().filter(|it| it.runs).map(|it| &it.vm));
+        let mut planner = Planner::new(&draft);
         for Arriving { replication, id, vm, runs } in &vms {
             let on = |node| Probe { vm: *id, node };
             let tests = self.tests.range(on(NodeId(0))..).take_while(|(it, _)| it.vm == *id);

@@ -322,6 +322,9 @@ impl State {
         self.shutdown.leaving.remove(&node);
         if resumes {
             self.resume_node(at, node, self.policy.return_after_drain)?;
+            if self.version >= crate::version::AUTOMATIC_RETURNS {
+                self.set_returns_automatic(node, true);
+            }
         }
         Ok(Outcome::Done)
     }

@@ -1,7 +1,7 @@
 //! Load balancing: which migrations would even out the nodes' measured use of CPU and memory.
 //!
 //! A node's load is what its VMs use, as a share of what it offers. While two nodes differ by more than the threshold
-//! in CPU or memory, the migration with the largest gain is added to the plan.
+//! in CPU or memory, the migration with the largest gain is added to the plan. A hard affinity group counts as one VM.
 //!
 //! Every migration lowers the sum of the squared loads, so a steady load cannot move VMs in a cycle. If the load
 //! changes, a VM migrates back only after its cool-down, and only if the difference then exceeds the threshold in the
@@ -55,6 +55,8 @@ pub struct NodeBalance {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Move {
     pub vm: VmId,
+    /// The members of its hard affinity group, which migrate when it has arrived.
+    pub followers: Vec<VmId>,
     pub from: NodeId,
     pub to: NodeId,
     pub why: String,

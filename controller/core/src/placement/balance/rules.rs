@@ -55,7 +55,6 @@ pub(super) fn may_move(state: &State, vm: &Vm, mode: Mode, measured_ms: u64, now
         && !vm.profile.fault_tolerance.is_on()
         && vm.held_for().is_none()
         && !state.failover_suspended(vm.id, now)
-        && !has_partner(state, vm)
 }
 
 /// Whether the cool-down since the VM's last placement or failed migration has passed. Both times are replicated, so
@@ -65,10 +64,19 @@ fn has_rested(vm: &Vm, now: u64) -> bool {
     times.all(|at| now.abs_diff(at) >= COOL_DOWN_MS)
 }
 
-/// Whether another member of the VM's affinity groups is running. The balancer does not migrate such a group.
-fn has_partner(state: &State, vm: &Vm) -> bool {
-    let runs = |others: Vec<&Vm>| others.iter().any(|other| other.runs_on().is_some());
-    !vm.profile.affinity.is_empty() && (runs(state.grouped_with(vm)) || runs(state.bound_to(vm)))
+/// The VM, followed by the running members of its hard affinity group. `None` if another member leads the group, which
+/// is the one with the lowest ID, or if the group would leave a running member of a soft group behind.
+pub(super) fn group_led_by<'a>(state: &'a State, vm: &'a Vm) -> Option<Vec<&'a Vm>> {
+    let mut members = state.bound_to(vm);
+    if state.soft_partners(vm, &members).iter().any(|other| other.runs_on().is_some()) {
+        return None;
+    }
+    members.retain(|other| other.runs_on().is_some());
+    if members.iter().any(|other| other.id < vm.id) {
+        return None;
+    }
+    members.insert(0, vm);
+    Some(members)
 }
 
 /// Checks the rules that need no planner: the possible and the preferred owners.
@@ -79,40 +87,45 @@ pub(super) fn may_go(vm: &Vm, from: NodeId, to: NodeId) -> bool {
     vm.may_run_on(to) && rules.preference(to) <= worst
 }
 
-/// Moves the VM to the node `to` in `draft`, a scratch copy of the state, unless that would break a rule.
-pub(super) fn try_move(draft: &mut State, vm: &Vm, to: NodeId) -> bool {
-    let Some(runner) = vm.place.runner() else { return false };
+/// Moves a result of [`group_led_by`] to the node `to` in `draft`, a scratch copy of the state, unless that would break
+/// a rule of any member.
+pub(super) fn try_move(draft: &mut State, group: &[&Vm], to: NodeId) -> bool {
+    let Some(&leader) = group.first() else { return false };
+    let Some(from) = leader.runs_on() else { return false };
     let (planner, tried) = (Planner::new(draft), BTreeSet::new());
     let request = PlacementRequest {
-        vm,
+        vm: leader,
         wanted: Some(to),
         tried: &tried,
-        leaving: Some(runner.node),
+        leaving: Some(from),
         task: None,
     };
-    let crowding = planner.neighbours_on(vm, runner.node);
-    let is_eligible = planner.choose(&request).is_ok_and(|choice| choice.neighbours <= crowding);
-    if !is_eligible || draft.used_on(to).dirty_permyriad + vm.dirty_permyriad() > ALL {
+    let is_eligible = planner.choose(&request).is_ok() && planner.keeps_soft_rules(leader, to);
+    let dirty_permyriad: u64 = group.iter().map(|vm| vm.dirty_permyriad()).sum();
+    if !is_eligible || draft.used_on(to).dirty_permyriad + dirty_permyriad > ALL {
         return false;
     }
-    set_place(draft, vm, Place::Stopped);
     // The migration must preserve the reserved failover capacity, unless the cluster lacks that capacity already.
-    let moves =
-        check_reserve(draft, vm, to).is_ok() || check_reserve(draft, vm, runner.node).is_err();
-    let mut runner = runner.clone();
-    if moves {
-        runner.node = to;
-    }
-    set_place(draft, vm, Place::Runner(runner));
+    let moves = has_reserve_with(draft, group, to) || !has_reserve_with(draft, group, from);
+    put_on(draft, group, if moves { to } else { from });
     moves
 }
 
-fn set_place(draft: &mut State, vm: &Vm, place: Place) {
-    let (mut index, placed) = (std::mem::take(&mut draft.index), Vm { place, ..vm.clone() });
-    if let Some(old) = draft.vms.get(&vm.id) {
-        index.take_out(old, draft);
+/// Whether the failover reserve holds with the group on `node`. Leaves the group's leader stopped in `draft`.
+fn has_reserve_with(draft: &mut State, group: &[&Vm], node: NodeId) -> bool {
+    let Some((&leader, followers)) = group.split_first() else { return true };
+    let newcomer = Vm { place: Place::Stopped, ..leader.clone() };
+    put_on(draft, followers, node);
+    draft.put_in_draft(newcomer.clone());
+    check_reserve(draft, &newcomer, node).is_ok()
+}
+
+fn put_on(draft: &mut State, vms: &[&Vm], node: NodeId) {
+    for &vm in vms {
+        let mut moved = vm.clone();
+        if let Place::Runner(runner) = &mut moved.place {
+            runner.node = node;
+        }
+        draft.put_in_draft(moved);
     }
-    index.put_in(&placed, draft);
-    draft.vms.insert(vm.id, placed);
-    draft.index = index;
 }

@@ -1,11 +1,12 @@
 //! Finds one migration after another, each with the largest gain that the rules allow.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::NodeId;
+use bellwether_types::{NodeId, VmId};
 
 use super::{Load, Loads, Mode, Move, NodeBalance, rules};
+use crate::placement::affinity::names_of;
 use crate::placement::planner;
 use crate::state::{Node, State, Vm};
 use crate::vm::hardware::needs::reserved_mib;
@@ -28,13 +29,37 @@ struct Host<'a> {
     capacity: Amounts,
     before: Amounts,
     used: Amounts,
-    movable: Vec<(&'a Vm, Amounts)>,
+    movable: Vec<Unit<'a>>,
 }
 
-/// A possible migration. `vm` is an index into the source host's `movable`, and `to` is an index into `Search::hosts`.
+/// What migrates as one: a VM, followed by the running members of its hard affinity group.
+#[derive(Default)]
+struct Unit<'a> {
+    vms: Vec<&'a Vm>,
+    usage: Amounts,
+    memory_mib: u64,
+    vcpus: u32,
+}
+
+impl<'a> Unit<'a> {
+    /// The unit that `vm` leads, if all its members are in `movable`, which has the usage of one host's movable VMs.
+    fn led_by(state: &'a State, vm: &'a Vm, movable: &BTreeMap<VmId, Amounts>) -> Option<Self> {
+        let mut unit = Self::default();
+        for member in rules::group_led_by(state, vm)? {
+            let usage = movable.get(&member.id)?;
+            unit.usage = RESOURCES.map(|it| unit.usage[it] + usage[it]);
+            unit.memory_mib += reserved_mib(&member.spec);
+            unit.vcpus += member.spec.vcpus;
+            unit.vms.push(member);
+        }
+        Some(unit)
+    }
+}
+
+/// A possible migration. `unit` is an index into the source host's `movable`, and `to` is an index into `Search::hosts`.
 struct Candidate {
     gain: f64,
-    vm: usize,
+    unit: usize,
     to: usize,
 }
 
@@ -68,17 +93,19 @@ impl<'a> Host<'a> {
         let cpus = loads.cpus(node.id, now).ok_or("it has no recent measurement")?;
         let cpus = f64::from(cpus.min(node.vcpus).max(1));
         let capacity = [cpus * 1e6, node.memory_mib.max(1) as f64 * 1024.0];
-        let (mut used, mut movable) = ([0.0; 2], Vec::new());
+        let (mut used, mut movable) = ([0.0; 2], BTreeMap::new());
         for vm in state.vms_of(node.id) {
             let (usage, measured_ms) =
                 loads.of_vm(vm.id, now).ok_or("one of its VMs has not been measured yet")?;
             let usage = [usage.cpu_us as f64, usage.memory_kib as f64];
             used = RESOURCES.map(|resource| used[resource] + usage[resource]);
             if rules::may_move(state, vm, mode, measured_ms, now) {
-                movable.push((vm, usage));
+                movable.insert(vm.id, usage);
             }
         }
-        Ok(Self { node, capacity, before: used, used, movable })
+        let units = state.vms_of(node.id).filter_map(|vm| Unit::led_by(state, vm, &movable));
+        let units = units.collect();
+        Ok(Self { node, capacity, before: used, used, movable: units })
     }
 
     /// The load in percent, with `more` added.
@@ -156,8 +183,9 @@ impl<'a> Search<'a> {
                 if self.tries > TRIES_MAX {
                     return None;
                 }
-                let (vm, to) = (self.hosts[from].movable[candidate.vm].0, self.id(candidate.to));
-                if rules::try_move(self.draft.to_mut(), vm, to) {
+                let to = self.id(candidate.to);
+                let group = &self.hosts[from].movable[candidate.unit].vms;
+                if rules::try_move(self.draft.to_mut(), group, to) {
                     return Some(self.take(from, resource, &candidate));
                 }
             }
@@ -170,21 +198,23 @@ impl<'a> Search<'a> {
         self.hosts[host].node.id
     }
 
-    /// The possible migrations from a host, the best first. On a tie, the VM with less memory comes first.
+    /// The possible migrations from a host, the best first. On a tie, the unit with less memory comes first.
     fn candidates(&self, from: usize, resource: usize) -> Vec<Candidate> {
         let (source, mut found) = (&self.hosts[from], Vec::new());
         for (to, target) in self.hosts.iter().enumerate() {
             // Check the free capacity first, or idle but fully allocated nodes would use up `TRIES_MAX`.
             let free = planner::free(&self.draft, target.node);
-            let fits =
-                |vm: &Vm| reserved_mib(&vm.spec) <= free.memory_mib && vm.spec.vcpus <= free.vcpus;
-            let may_go = |vm: &Vm| fits(vm) && rules::may_go(vm, source.node.id, target.node.id);
-            let allowed = source.movable.iter().enumerate().filter(|(_, it)| may_go(it.0));
-            found.extend(allowed.filter_map(|(vm, (_, usage))| {
-                Some(Candidate { gain: self.gain(source, target, resource, *usage)?, vm, to })
-            }));
+            for (index, unit) in source.movable.iter().enumerate() {
+                if unit.memory_mib <= free.memory_mib
+                    && unit.vcpus <= free.vcpus
+                    && unit.vms.iter().all(|vm| rules::may_go(vm, source.node.id, target.node.id))
+                    && let Some(gain) = self.gain(source, target, resource, unit.usage)
+                {
+                    found.push(Candidate { gain, unit: index, to });
+                }
+            }
         }
-        let memory_mib = |it: &Candidate| source.movable[it.vm].0.spec.memory_mib;
+        let memory_mib = |it: &Candidate| source.movable[it.unit].memory_mib;
         found.sort_by(|a, b| b.gain.total_cmp(&a.gain).then(memory_mib(a).cmp(&memory_mib(b))));
         found
     }
@@ -211,7 +241,7 @@ impl<'a> Search<'a> {
     }
 
     fn take(&mut self, from: usize, resource: usize, candidate: &Candidate) -> Move {
-        let (vm, usage) = self.hosts[from].movable.swap_remove(candidate.vm);
+        let Unit { mut vms, usage, .. } = self.hosts[from].movable.swap_remove(candidate.unit);
         let [source, target] = [(from, -1.0), (candidate.to, 1.0)].map(|(host, sign)| {
             let host = &mut self.hosts[host];
             let before = host.percent(resource, 0.0);
@@ -222,7 +252,12 @@ impl<'a> Search<'a> {
                 host.node.name
             )
         });
-        let why = format!("{} load goes {source}, and {target}", NAMES[resource]);
-        Move { vm: vm.id, from: self.id(from), to: self.id(candidate.to), why }
+        let mut why = format!("{} load goes {source}, and {target}", NAMES[resource]);
+        let leader = vms.remove(0);
+        if !vms.is_empty() {
+            why += &format!("; its hard affinity group follows: {}", names_of(&vms));
+        }
+        let followers = vms.iter().map(|vm| vm.id).collect();
+        Move { vm: leader.id, followers, from: self.id(from), to: self.id(candidate.to), why }
     }
 }

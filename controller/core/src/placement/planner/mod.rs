@@ -12,6 +12,8 @@
 //!    as a share of the storage bandwidth,
 //! 6. the fewest VMs, then the lowest node id.
 //!
+//! A hard affinity group is ranked as one unit: criteria 2 to 5 include the members that come along.
+//!
 //! A standby ignores affinity, and goes outside its primary's site or else its rack, if it can.
 //!
 //! For a takeover, nodes that would wait for the storage server's lease come after all others. Last come the nodes
@@ -192,6 +194,8 @@ struct Rank {
     hard_affinity: u8,
     neighbours: Crowding,
     soft_affinity: (Reverse<usize>, bool),
+    /// The sum of `preference` over the VM and the members of its hard affinity group that come along.
+    group_preference: usize,
     preference: usize,
     load_permyriad: u64,
     vms: usize,
@@ -319,8 +323,15 @@ impl<'a> Planner<'a> {
         if together.is_empty() {
             return Ok(rank);
         }
-        let Fit { hard, soft } = self.fit(candidate, request, together)?;
-        Ok(Rank { hard_affinity: hard, soft_affinity: soft, ..rank })
+        let Fit { hard, soft, companions } = self.fit(candidate, request, together)?;
+        Ok(Rank {
+            hard_affinity: hard,
+            neighbours: rank.neighbours.plus(companions.neighbours),
+            soft_affinity: soft,
+            group_preference: rank.preference + companions.preference,
+            load_permyriad: rank.load_permyriad.max(companions.load_permyriad),
+            ..rank
+        })
     }
 
     fn explain(&self, vm: &Vm, rank: Rank, index: usize, mut ballot: Ballot) -> Choice {
@@ -383,7 +394,7 @@ impl<'a> Planner<'a> {
     }
 
     /// How many VMs of this VM's anti-affinity groups are on a node, in its rack and in its site.
-    pub fn neighbours_on(&self, vm: &Vm, node: NodeId) -> Crowding {
+    fn neighbours_on(&self, vm: &Vm, node: NodeId) -> Crowding {
         let near = self.neighbours(vm);
         let on_node = near.get(&node).map_or(0, |near| near.others);
         Spread::new(self.state, &near).at(self.state.index.position(node), on_node)
@@ -522,6 +533,7 @@ impl<'a> Candidate<'a> {
         let memory_share = memory_mib * 10_000 / node.memory_mib.max(1);
         let vcpu_share = u64::from(vcpus) * 10_000 / u64::from(node.vcpus.max(1));
         let dirty_share = self.used.dirty_permyriad + demand.dirty_permyriad;
+        let preference = request.vm.rules.preference(node.id);
         Ok(Rank {
             has_finding: finding.is_some(),
             waits_for_lease: demand.avoided.is_some_and(|nodes| nodes.contains(&node.id)),
@@ -531,7 +543,8 @@ impl<'a> Candidate<'a> {
             hard_affinity: 0,
             neighbours: demand.spread.at(self.position, near.others),
             soft_affinity: Default::default(),
-            preference: request.vm.rules.preference(node.id),
+            group_preference: preference,
+            preference,
             load_permyriad: memory_share.max(vcpu_share).max(dirty_share),
             vms: self.used.vms,
             node: node.id,

@@ -13,6 +13,16 @@ pub struct Crowding {
     pub node: u32,
 }
 
+impl Crowding {
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            site: self.site + other.site,
+            rack: self.rack + other.rack,
+            node: self.node + other.node,
+        }
+    }
+}
+
 /// How many members of a VM's anti-affinity groups are in each site and in each rack. The indices are the site and rack
 /// numbers of a [`Position`].
 #[derive(Default)]

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use bellwether_types::NodeId;
 
-use super::{Candidate, Demand, PlacementRequest, Planner, Reason};
+use super::{Candidate, Crowding, Demand, PlacementRequest, Planner, Reason};
 use crate::placement::affinity::names_of;
 use crate::reconcile::is_lost;
 use crate::state::{Desired, State, Vm, nodes_of};
@@ -41,6 +41,17 @@ pub(super) struct Fit {
     /// How many members of the VM's soft groups are on the node, and whether the node lacks capacity for the members
     /// that are not placed yet.
     pub soft: (Reverse<usize>, bool),
+    pub companions: Companions,
+}
+
+/// How well a node suits the members of a hard affinity group that come along with a VM. Lower is better.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Companions {
+    pub neighbours: Crowding,
+    /// The sum of the node's positions among their preferred owners.
+    pub preference: usize,
+    /// The node's load with all of them.
+    pub load_permyriad: u64,
 }
 
 /// The node on which a VM's task is trying to run the VM.
@@ -95,9 +106,9 @@ impl<'a> Planner<'a> {
         });
         let peers: Vec<AffinityMember<'_>> =
             bound.iter().map(|other| self.peer(other, None, false)).collect();
-        match self.misfit(candidate.clone(), peers.iter()) {
-            None => bound,
-            Some(_) => Vec::new(),
+        match self.add_members(candidate.clone(), peers.iter()) {
+            Ok(_) => bound,
+            Err(_) => Vec::new(),
         }
     }
 
@@ -128,8 +139,7 @@ impl<'a> Planner<'a> {
             None => self.peer(vm, self.running_on(vm).filter(stays), !leads),
         };
         let hard = self.state.bound_to(request.vm);
-        let mut soft = self.state.grouped_with(request.vm);
-        soft.retain(|vm| hard.iter().all(|other| other.id != vm.id));
+        let soft = self.state.soft_partners(request.vm, &hard);
         AffinityPeers {
             hard: hard.into_iter().map(peer).collect(),
             soft: soft.into_iter().map(peer).collect(),
@@ -186,24 +196,31 @@ impl<'a> Planner<'a> {
         let has_finding = |peer: &AffinityMember<'_>| {
             self.state.readiness.finding(peer.vm.id, candidate.node.id).is_some()
         };
-        let of_hard = match self.misfit(with_vm.clone(), active.clone()) {
-            Some(reason) if migrates => return Err(reason),
-            Some(_) => 2,
-            None if active.clone().any(has_finding) => 2,
-            None => self.misfit(with_vm.clone(), hard.iter().filter(comes)).is_some().into(),
-        };
+        let mut fit = Fit::default();
+        match self.add_members(with_vm.clone(), active.clone()) {
+            Err(reason) if migrates => return Err(reason),
+            Err(_) => fit.hard = 2,
+            Ok(_) if active.clone().any(has_finding) => fit.hard = 2,
+            Ok(companions) => {
+                let with_stopped = self.add_members(with_vm.clone(), hard.iter().filter(comes));
+                fit.hard = with_stopped.is_err().into();
+                fit.companions = companions;
+            }
+        }
         let near = soft.iter().filter(|peer| peer.anchor == here).count();
         let all = hard.iter().filter(comes).chain(soft.iter().filter(|it| it.anchor.is_none()));
-        Ok(Fit { hard: of_hard, soft: (Reverse(near), self.misfit(with_vm, all).is_some()) })
+        fit.soft = (Reverse(near), self.add_members(with_vm, all).is_err());
+        Ok(fit)
     }
 
-    /// Why a node cannot take all of these VMs.
-    fn misfit<'m, 'v: 'm>(
+    /// Rates a node for all of these VMs together, or returns why it cannot take one of them.
+    fn add_members<'m, 'v: 'm>(
         &self,
         mut candidate: Candidate<'_>,
         peers: impl Iterator<Item = &'m AffinityMember<'v>>,
-    ) -> Option<Reason> {
+    ) -> Result<Companions, Reason> {
         let (tried, node) = (BTreeSet::new(), candidate.node.id);
+        let mut companions = Companions::default();
         for AffinityMember { vm, demand, .. } in
             peers.filter(|peer| !self.has_room_on(peer.vm, node))
         {
@@ -214,18 +231,35 @@ impl<'a> Planner<'a> {
                 leaving: self.running_on(vm),
                 task: None,
             };
-            if let Err(reason) = candidate.judge(&request, demand) {
-                return Some(Reason::Member { vm: vm.spec.name.clone(), why: Box::new(reason) });
-            }
+            let rank = candidate
+                .judge(&request, demand)
+                .map_err(|why| Reason::Member { vm: vm.spec.name.clone(), why: Box::new(why) })?;
+            companions.neighbours = companions.neighbours.plus(rank.neighbours);
+            companions.preference += rank.preference;
+            companions.load_permyriad = rank.load_permyriad;
             candidate.add(vm);
         }
-        None
+        Ok(companions)
     }
 
-    /// How many members of a VM's affinity groups are on a node, or on their way there.
-    pub fn members_on(&self, vm: &Vm, node: NodeId) -> usize {
-        let is_there = |other: &&Vm| self.heading(other).or(self.running_on(other)) == Some(node);
-        self.state.grouped_with(vm).into_iter().filter(is_there).count()
+    /// Whether a VM and its hard affinity group can migrate to `node` without any member coming closer to its
+    /// anti-affinity groups, or leaving a soft affinity group behind.
+    pub(crate) fn keeps_soft_rules(&self, vm: &Vm, node: NodeId) -> bool {
+        let bound = self.state.bound_to(vm);
+        let partners = self.state.soft_partners(vm, &bound);
+        let partners_on = |node: NodeId| {
+            let nodes = partners.iter().map(|it| self.heading(it).or(self.running_on(it)));
+            nodes.filter(|at| *at == Some(node)).count()
+        };
+        for member in bound.iter().copied().chain([vm]) {
+            let Some(here) = self.running_on(member) else { continue };
+            if self.neighbours_on(member, node) > self.neighbours_on(member, here)
+                || partners_on(node) < partners_on(here)
+            {
+                return false;
+            }
+        }
+        true
     }
 }
 

@@ -29,10 +29,24 @@ impl State {
             self.forget_origins(|_, origin| origin == node);
             return Ok(Outcome::Done);
         }
-        if outcome == Outcome::Done {
+        let were_automatic = self.set_returns_automatic(node, false);
+        if outcome == Outcome::Done || were_automatic {
             self.placement.progress_at = at;
+            return Ok(Outcome::Done);
         }
         Ok(outcome)
+    }
+
+    /// Sets [`Origin::is_automatic`] for the returns to a node. Returns whether that changed any.
+    pub(crate) fn set_returns_automatic(&mut self, node: NodeId, is_automatic: bool) -> bool {
+        let mut is_changed = false;
+        for origin in self.placement.origins.values_mut().flatten() {
+            if origin.node == node && origin.is_automatic != is_automatic {
+                origin.is_automatic = is_automatic;
+                is_changed = true;
+            }
+        }
+        is_changed
     }
 
     /// Cancels the migrations of a node's drain. A VM whose hard affinity group has already left keeps migrating, so
@@ -91,7 +105,7 @@ impl State {
     fn add_origin(&mut self, vm: VmId, node: NodeId) {
         let origins = self.placement.origins.entry(vm).or_default();
         if origins.iter().all(|origin| origin.node != node) {
-            origins.push(Origin { node, failures: 0 });
+            origins.push(Origin { node, failures: 0, is_automatic: false });
         }
     }
 

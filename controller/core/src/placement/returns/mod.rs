@@ -41,6 +41,9 @@ pub struct Origin {
     pub node: NodeId,
     /// The number of failed migrations back to this node.
     pub failures: u32,
+    /// Whether the node was resumed by its host's boot, and not by an operator. Such a return waits while failover is
+    /// suspended.
+    pub is_automatic: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -118,6 +121,11 @@ impl State {
     pub fn not_returned(&self, node: NodeId) -> Vec<(VmId, String)> {
         let of_node = self.placement.not_returned.iter().filter(|it| it.node == node);
         of_node.map(|it| (it.vm, it.why.clone())).collect()
+    }
+
+    pub(crate) fn is_return_automatic(&self, vm: VmId, node: NodeId) -> bool {
+        let mut origins = self.placement.origins.get(&vm).into_iter().flatten();
+        origins.any(|origin| origin.node == node && origin.is_automatic)
     }
 
     /// The resumed node that a VM is to return to now.

@@ -5,6 +5,7 @@
 //! `Vm::retry_at` delays the VM's next migration.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use bellwether_types::{NodeId, Strength};
 
@@ -13,6 +14,11 @@ use crate::command::Change;
 use crate::placement::planner::NoNode;
 use crate::placement::violations::{Rule, Violation};
 use crate::state::{Desired, State, Vm};
+use crate::tasks::task::TaskKind;
+
+/// How often a hard affinity group migrates because one member keeps failing to start. The member may be unable to
+/// start anywhere, and must not keep its group moving.
+const RELOCATIONS_MAX: usize = 3;
 
 /// A VM, where it is to go, and the rule that it violates.
 type Correction<'a> = (&'a Vm, Target, Violation);
@@ -48,6 +54,9 @@ pub(crate) fn why_not_enforced(
         Rule::Affinity => running_group(state, vm),
     };
     let why_not = |vm: &Vm| {
+        if round.is_suspended(vm) {
+            return Some("failover is suspended; see `bell cluster status`".to_owned());
+        }
         let held = obstacle(state, vm, now).or_else(|| round.group_obstacle(vm));
         held.or_else(|| Some(round.anywhere(vm).err()?.why()))
     };
@@ -87,13 +96,44 @@ impl<'a> Round<'a> {
     }
 
     /// Moves a hard affinity group to another node if its current node cannot take the member `waiting`, which is
-    /// waiting to start.
+    /// waiting to start, or if that member has failed to start there.
     fn make_room_for(&mut self, waiting: &Vm) -> Option<Change> {
-        self.choose(waiting, None).err().filter(NoNode::is_pinned)?;
-        let vm = self.state.bound_to(waiting).into_iter().find(|vm| self.may_begin(vm))?;
-        let (to, name) = (self.anywhere(vm).ok()?, &waiting.spec.name);
+        let vm = self.state.bound_to(waiting).into_iter().find(|vm| self.may_correct(vm))?;
+        let failed_on = self.failed_on(waiting, vm);
+        self.choose_except(waiting, None, &failed_on).err().filter(NoNode::is_pinned)?;
+        let to = if failed_on.is_empty() {
+            self.anywhere(vm).ok()?
+        } else {
+            // Name the node, because the migration's task does not know where the other member has failed.
+            Target::named(self.choose_except(vm, None, &failed_on).ok()?.node)
+        };
+        let name = &waiting.spec.name;
         let because = format!("its node cannot take VM {name} of its hard affinity group");
         Some(self.begin(vm, to, because))
+    }
+
+    /// The nodes that a group avoids because its member `waiting` has failed to start there. There are none if an
+    /// operator has named that member's node, or if the group's `leader` has migrated too often during this start.
+    fn failed_on(&self, waiting: &Vm, leader: &Vm) -> BTreeSet<NodeId> {
+        let Some(start) = waiting.task.and_then(|id| self.state.tasks.get(&id)) else {
+            return BTreeSet::new();
+        };
+        if start.tried.is_empty() || start.wanted.is_some() {
+            return BTreeSet::new();
+        }
+        // The task forgets its failures whenever it finds no node, so add the nodes that the group has left.
+        let (mut nodes, mut relocations) = (start.tried.clone(), 0);
+        for task in self.state.tasks.values().filter(|it| it.id > start.id && it.vm == leader.id) {
+            if task.kind == TaskKind::Migrate && task.outcome == Some(Ok(())) {
+                nodes.extend(task.source);
+                relocations += 1;
+            }
+        }
+        if relocations < RELOCATIONS_MAX { nodes } else { BTreeSet::new() }
+    }
+
+    fn may_correct(&self, vm: &Vm) -> bool {
+        self.may_begin(vm) && !self.is_suspended(vm)
     }
 
     fn correct(&mut self, (vm, to, violation): Correction<'a>) -> Change {
@@ -101,7 +141,7 @@ impl<'a> Round<'a> {
     }
 
     fn leave(&self, vm: &'a Vm, violation: Violation) -> Option<Correction<'a>> {
-        if !self.may_begin(vm) {
+        if !self.may_correct(vm) {
             return None;
         }
         Some((vm, self.anywhere(vm).ok()?, violation))
@@ -132,7 +172,7 @@ impl<'a> Round<'a> {
         let state = self.state;
         let first = state.index.rules.members(group).find_map(|id| state.vms.get(&id))?;
         let members = running_group(state, first);
-        if !members.iter().all(|vm| self.may_begin(vm)) {
+        if !members.iter().all(|vm| self.may_correct(vm)) {
             return None;
         }
         let on = |node: NodeId| members.iter().filter(move |vm| vm.runs_on() == Some(node));

@@ -10,6 +10,7 @@ use crate::command::Change;
 use crate::placement::planner::{Reason, destination};
 use crate::placement::returns::{Follower, PlacementChange};
 use crate::state::{Desired, State, Vm};
+use crate::tasks::task::TaskKind;
 
 /// How long a blocked migration may go without progress before it is given up. This is longer than the backoff after a
 /// failed migration, and longer than the lease of an NFS server.
@@ -32,6 +33,12 @@ impl<'a> Round<'a> {
                 let change = PlacementChange::GiveUp { vm: *id, node: follower.node, why };
                 return Some(Change::Placement(change));
             }
+            // Enforcement can move the group again only when this VM no longer follows it.
+            if state.policy.enforce_rules && has_failed_to_start(state, vm, follower.node) {
+                let why = "it failed to start there".to_owned();
+                let change = PlacementChange::GiveUp { vm: *id, node: follower.node, why };
+                return Some(Change::Placement(change));
+            }
             let because = format!("it follows VM {} of its hard affinity group", leader.spec.name);
             let is_free = may_move(state, vm, self.now);
             self.owed(vm, follower.node, follower.since, is_free, because)
@@ -45,7 +52,8 @@ impl<'a> Round<'a> {
         let mut due: Vec<(&Vm, NodeId)> = state.placement.origins.keys().filter_map(due).collect();
         due.sort_by_key(|(vm, _)| (std::cmp::Reverse(vm.spec.priority), vm.id));
         let go_back = |(vm, node): (&'a Vm, NodeId)| {
-            if self.group_is_moving(vm) {
+            let is_held = state.is_return_automatic(vm.id, node) && self.is_suspended(vm);
+            if is_held || self.group_is_moving(vm) {
                 return None;
             }
             let because = format!("it returns to {}, which was drained", state.node_name(node));
@@ -99,6 +107,12 @@ impl<'a> Round<'a> {
             None => "it, or another VM of its hard affinity group, cannot migrate now".to_owned(),
         }
     }
+}
+
+fn has_failed_to_start(state: &State, vm: &Vm, node: NodeId) -> bool {
+    let Some(task) = vm.task.and_then(|id| state.tasks.get(&id)) else { return false };
+    matches!(task.kind, TaskKind::Start | TaskKind::Restore | TaskKind::Failover)
+        && task.tried.contains(&node)
 }
 
 /// A stopped VM that keeps this VM from starting: a start dependency, either direct or through other waiting VMs.
