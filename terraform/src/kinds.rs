@@ -7,11 +7,12 @@ use serde_json::{Value, json};
 
 use crate::api::{Api, back_off, escape};
 use crate::lifecycle::{Kind, Notes};
+use crate::schema::Attribute;
 use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
 use crate::schema::Type::{Flag, List, Number, Object, Objects, Secret, Set, Text, Word};
-use crate::schema::{Attribute, to_request};
 use crate::value::{is_known, items, text};
 use crate::vm::Vm;
+use crate::wanted::Wanted;
 
 /// Each is also a data source, which finds one by its name.
 pub const KINDS: [(&str, &dyn Kind); 6] = [
@@ -105,7 +106,7 @@ impl Kind for Image {
         ]
     }
 
-    fn fixed(&self, _: &Value) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value, _: &Value) -> &'static [&'static str] {
         &["/name", "/url", "/checksum", "/format", "/storage"]
     }
 
@@ -113,20 +114,26 @@ impl Kind for Image {
         Ok(named(api.list("/volumes?kind=image&", "volumes")?, known))
     }
 
-    fn write(&self, api: &Api, actual: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
+    fn write(
+        &self,
+        api: &Api,
+        actual: Option<Value>,
+        wanted: &Wanted<'_>,
+        _: &mut Notes,
+    ) -> Result<()> {
         match actual {
             Some(mut image) => {
                 while image["state"] != "ready" {
                     back_off();
                     image = self
-                        .find(api, config)?
+                        .find(api, &wanted.planned)?
                         .context("its import has failed; see `bell task list --all`")?;
                 }
                 Ok(())
             }
             None => {
-                ensure!(!config["url"].is_null(), "a new image needs a `url`");
-                let mut request = to_request(self.attributes(), config);
+                ensure!(wanted.is_changed("url"), "a new image needs a `url`");
+                let mut request = wanted.changes.clone();
                 (request["kind"], request["keep_running"]) = ("image".into(), true.into());
                 api.send("POST", "/import", &request).map(drop)
             }
@@ -156,7 +163,7 @@ impl Kind for Network {
         ]
     }
 
-    fn fixed(&self, _: &Value) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value, _: &Value) -> &'static [&'static str] {
         &["/name", "/kind", "/bridge", "/vlan", "/subnet", "/range", "/mtu"]
     }
 
@@ -178,13 +185,15 @@ impl Kind for Network {
         &self,
         api: &Api,
         actual: Option<Value>,
-        config: &Value,
+        wanted: &Wanted<'_>,
         notes: &mut Notes,
     ) -> Result<()> {
-        let request = to_request(self.attributes(), config);
+        let request = &wanted.changes;
         let reply = match actual {
-            None => api.send("POST", "/networks", &request)?,
-            Some(it) if it["firewall"] == request["firewall"] => it,
+            None => api.send("POST", "/networks", request)?,
+            Some(it) if !wanted.is_changed("firewall") || it["firewall"] == request["firewall"] => {
+                it
+            }
             Some(it) => api.send(
                 "PUT",
                 "/firewall",
@@ -215,7 +224,7 @@ impl Kind for Pool {
         ]
     }
 
-    fn fixed(&self, _: &Value) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value, _: &Value) -> &'static [&'static str] {
         &["/name"]
     }
 
@@ -223,8 +232,14 @@ impl Kind for Pool {
         Ok(named(api.list("/pools?", "pools")?, known))
     }
 
-    fn write(&self, api: &Api, _: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
-        api.send("PUT", &path("pools", config), &to_request(self.attributes(), config)).map(drop)
+    fn write(
+        &self,
+        api: &Api,
+        actual: Option<Value>,
+        wanted: &Wanted<'_>,
+        _: &mut Notes,
+    ) -> Result<()> {
+        api.send("PUT", &path("pools", &wanted.planned), &wanted.applied_to(actual)).map(drop)
     }
 
     fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
@@ -256,7 +271,7 @@ impl Kind for Policy {
         ]
     }
 
-    fn fixed(&self, _: &Value) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value, _: &Value) -> &'static [&'static str] {
         &["/name"]
     }
 
@@ -268,8 +283,14 @@ impl Kind for Policy {
             .transpose()
     }
 
-    fn write(&self, api: &Api, _: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
-        api.send("PUT", &path("backup-policies", config), &to_request(self.attributes(), config))
+    fn write(
+        &self,
+        api: &Api,
+        actual: Option<Value>,
+        wanted: &Wanted<'_>,
+        _: &mut Notes,
+    ) -> Result<()> {
+        api.send("PUT", &path("backup-policies", &wanted.planned), &wanted.applied_to(actual))
             .map(drop)
     }
 
@@ -295,7 +316,7 @@ impl Kind for Replication {
         ]
     }
 
-    fn fixed(&self, _: &Value) -> &'static [&'static str] {
+    fn fixed(&self, _: &Value, _: &Value) -> &'static [&'static str] {
         &["/site", "/group", "/vms"]
     }
 
@@ -329,24 +350,31 @@ impl Kind for Replication {
         found.map(|it| with_vm_ids(api, it, |_| true)).transpose()
     }
 
-    fn write(&self, api: &Api, actual: Option<Value>, config: &Value, _: &mut Notes) -> Result<()> {
-        let (request, mut actual) =
-            (to_request(self.attributes(), config), actual.unwrap_or_default());
-        let only =
-            |keys: &[&str]| Value::from_iter(keys.iter().map(|key| (*key, request[key].clone())));
-        let mut enable = only(&["site", "group", "seed_repository", "settings"]);
-        enable["vms"] = items(&config["vms"])
-            .iter()
-            .filter(|it| !items(&actual["vms"]).contains(it))
-            .cloned()
-            .collect();
-        if !items(&enable["vms"]).is_empty() {
+    fn write(
+        &self,
+        api: &Api,
+        actual: Option<Value>,
+        wanted: &Wanted<'_>,
+        _: &mut Notes,
+    ) -> Result<()> {
+        let (planned, changes) = (&wanted.planned, &wanted.changes);
+        let mut actual = actual.unwrap_or_default();
+        let mut joining = items(&changes["vms"]).to_vec();
+        joining.retain(|vm| !items(&actual["vms"]).contains(vm));
+        if !joining.is_empty() {
+            let enable = json!({
+                "vms": joining, "site": planned["site"], "group": planned["group"],
+                "seed_repository": planned["seed_repository"], "settings": changes["settings"],
+            });
             actual = api.send("POST", "/replications", &enable)?;
         }
-        let changed = Vec::from_iter(
-            ["settings", "paused", "witness"].into_iter().filter(|key| request[key] != actual[key]),
-        );
-        api.send("PATCH", &path("replications", &actual), &only(&changed)).map(drop)
+        let mut edit = json!({});
+        for key in ["settings", "paused", "witness"] {
+            if wanted.is_changed(key) && changes[key] != actual[key] {
+                edit[key] = changes[key].clone();
+            }
+        }
+        api.send("PATCH", &path("replications", &actual), &edit).map(drop)
     }
 
     fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {

@@ -6,6 +6,7 @@ use serde_json::Value;
 use crate::api::{Api, Refusal, code_of};
 use crate::schema::{Attribute, Mode, to_state};
 use crate::value::{UNKNOWN, items, text};
+use crate::wanted::Wanted;
 
 /// Warnings for the user.
 pub type Notes = Vec<String>;
@@ -14,7 +15,7 @@ pub trait Kind: Sync {
     fn attributes(&self) -> &'static [Attribute];
 
     /// JSON pointers to the values that the cluster cannot change in place. A set among them may grow.
-    fn fixed(&self, next: &Value) -> &'static [&'static str];
+    fn fixed(&self, prior: &Value, next: &Value) -> &'static [&'static str];
 
     /// The outputs that an update can change.
     fn unsettled(&self, _prior: &Value, _next: &Value) -> Vec<&'static str> {
@@ -29,12 +30,12 @@ pub trait Kind: Sync {
         Ok(())
     }
 
-    /// Creates or changes the object.
+    /// Creates the object, or makes the planned changes and no others.
     fn write(
         &self,
         api: &Api,
         actual: Option<Value>,
-        config: &Value,
+        wanted: &Wanted<'_>,
         notes: &mut Notes,
     ) -> Result<()>;
 
@@ -67,7 +68,7 @@ impl Change<'_> {
         if next == prior {
             return Ok((next, replace));
         }
-        for pointer in kind.fixed(&next).iter().filter(|_| !prior.is_null()) {
+        for pointer in kind.fixed(&prior, &next).iter().filter(|_| !prior.is_null()) {
             let [old, new] = [&prior, &next].map(|it| it.pointer(pointer).unwrap_or(&Value::Null));
             let has_grown = old.is_array() && items(old).iter().all(|it| items(new).contains(it));
             if old == new || new.is_null() || has_grown {
@@ -112,7 +113,8 @@ impl Change<'_> {
             }
             return destroy(kind, api, &prior).map(|()| *state = next);
         }
-        let known = if prior.is_null() { &config } else { &prior };
+        let wanted = Wanted::new(kind.attributes(), &prior, &next, &config);
+        let known = if prior.is_null() { &wanted.planned } else { &prior };
         if prior.is_null()
             && let Some(found) = api.patiently(|| kind.find(api, known))?
         {
@@ -123,10 +125,9 @@ impl Change<'_> {
         }
         if !prior.is_null() {
             let now = read(kind, api, &prior)?;
-            ensure!(
-                ["disks", "nics"].iter().all(|it| items(&now[it]).len() == items(&prior[it]).len()),
-                "its devices have changed since the plan; plan again"
-            );
+            if !now.is_null() {
+                wanted.check_is_current(&now)?;
+            }
         }
         let mut is_repeat = false;
         let written = api.patiently(|| {
@@ -136,10 +137,10 @@ impl Change<'_> {
                 "it was deleted since the plan; plan again"
             );
             let may_race = std::mem::replace(&mut is_repeat, true) && actual.is_none();
-            match kind.write(api, actual, &config, notes) {
+            match kind.write(api, actual, &wanted, notes) {
                 // A new leader has resumed the first attempt meanwhile.
                 Err(error) if may_race && code_of(&error) == "already_exists" => {
-                    kind.write(api, kind.find(api, known)?, &config, notes)
+                    kind.write(api, kind.find(api, known)?, &wanted, notes)
                 }
                 result => result,
             }

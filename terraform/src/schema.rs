@@ -140,11 +140,14 @@ pub fn to_state(attributes: &[Attribute], prior: &Value, actual: &Value) -> Valu
                 Some(to_state(inner, old, new)).filter(|it| !old.is_null() || !is_blank(it)).into()
             }
             Type::Objects(inner) => {
-                // A device that is missing must differ from its configuration.
-                let element = |(at, it)| {
-                    if is_blank(it) { conform(inner, it) } else { to_state(inner, &old[at], it) }
-                };
-                items(new).iter().enumerate().map(element).collect()
+                // The cluster answers in the order of the prior state, with a blank entry for a device that is gone.
+                let mut devices = Vec::new();
+                for (at, device) in items(new).iter().enumerate() {
+                    if !is_blank(device) {
+                        devices.push(to_state(inner, &old[at], device));
+                    }
+                }
+                Value::Array(devices)
             }
             _ => new.clone(),
         };

@@ -5,10 +5,11 @@ use serde_json::{Value, json};
 
 use crate::api::{Api, escape, unless_missing};
 use crate::lifecycle::{Kind, Notes};
+use crate::schema::Attribute;
 use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
 use crate::schema::Type::{Flag, List, Map, Number, Object, Objects, Secret, Set, Text, Word};
-use crate::schema::{Attribute, to_request};
 use crate::value::{is_known, items, text};
+use crate::wanted::Wanted;
 
 const DISK: &[Attribute] = &[
     Attribute("name", Text, Free),
@@ -71,8 +72,16 @@ const ATTRIBUTES: &[Attribute] = &[
 
 pub struct Vm;
 
-fn request(id: &Value, config: &Value) -> Value {
-    let mut definition = to_request(ATTRIBUTES, config);
+/// The request for the planned changes. The cluster leaves the attributes alone that it lacks.
+fn request(id: &Value, wanted: &Wanted<'_>) -> Value {
+    let mut definition = wanted.changes.clone();
+    // This is what encrypts a plain disk that is attached.
+    if wanted.is_changed("disks")
+        && wanted.is_configured("encrypt")
+        && wanted.planned["encrypt"] == true
+    {
+        definition["encrypt"] = true.into();
+    }
     if let Some(all) = definition.as_object_mut() {
         all.retain(|key, _| !["delete_disks", "force_stop"].contains(&key.as_str()));
     }
@@ -84,7 +93,7 @@ fn request(id: &Value, config: &Value) -> Value {
         all.filter(|it| it.0 != "cloud_init" && [json!([]), json!({})].contains(it.1))
             .map(|it| it.0),
     );
-    json!({ "vm": id, "definition": definition, "clear": clear, "force": config["force_stop"] })
+    json!({ "vm": id, "definition": definition, "clear": clear, "force": wanted.planned["force_stop"] })
 }
 
 /// The disks that a destruction deletes. They come from the state, so none that was attached after the plan is among them.
@@ -99,13 +108,36 @@ fn feasible_plan(api: &Api, request: &Value) -> Result<Value> {
     Ok(plan)
 }
 
+/// Says what happens to each disk and NIC. Terraform shows a list by positions, which hides that.
+fn review_devices(api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
+    let wanted = Wanted::new(ATTRIBUTES, prior, config, config);
+    let (mut definition, mut clear) = (json!({}), Vec::new());
+    for key in ["disks", "nics", "encrypt"] {
+        if wanted.is_changed(key) && is_known(&config[key]) {
+            definition[key] = wanted.changes[key].clone();
+        }
+        if definition[key] == json!([]) {
+            clear.push(key);
+        }
+    }
+    let request = json!({ "vm": prior["id"], "definition": definition, "clear": clear });
+    for change in items(&feasible_plan(api, &request)?["changes"]) {
+        notes.push(format!("VM {}: {}", text(&prior["name"]), text(change)));
+    }
+    Ok(())
+}
+
 impl Kind for Vm {
     fn attributes(&self) -> &'static [Attribute] {
         ATTRIBUTES
     }
 
-    fn fixed(&self, next: &Value) -> &'static [&'static str] {
-        if next["disks"][0]["name"].is_null() {
+    fn fixed(&self, prior: &Value, next: &Value) -> &'static [&'static str] {
+        // If the unnamed first disk has been detached, the state begins with another of the configured disks.
+        let first = &prior["disks"][0]["name"];
+        let is_another =
+            !first.is_null() && items(&next["disks"]).iter().any(|it| it["name"] == *first);
+        if next["disks"][0]["name"].is_null() && !is_another {
             &["/os", "/cloud_init", "/disks/0/image"]
         } else {
             &["/os", "/cloud_init"]
@@ -194,17 +226,8 @@ impl Kind for Vm {
                     notes.push(format!("VM {name} gets the existing disk {} with its data, unless that is deleted first", text(disk)));
                 }
             }
-        } else if is_known(&config["disks"]) {
-            // Terraform shows a list by positions, which hides what happens to each disk.
-            let definition =
-                json!({ "disks": config["disks"], "encrypt": config["encrypt"].as_bool() });
-            let plan = feasible_plan(
-                api,
-                &json!({ "vm": prior["id"], "definition": definition, "clear": ["disks"] }),
-            )?;
-            notes.extend(
-                items(&plan["changes"]).iter().map(|it| format!("VM {name}: {}", text(it))),
-            );
+        } else {
+            review_devices(api, prior, config, notes)?;
         }
         Ok(())
     }
@@ -213,18 +236,18 @@ impl Kind for Vm {
         &self,
         api: &Api,
         actual: Option<Value>,
-        config: &Value,
+        wanted: &Wanted<'_>,
         notes: &mut Notes,
     ) -> Result<()> {
         let done = api.send(
             "POST",
             "/definitions/apply",
-            &request(&actual.unwrap_or_default()["id"], config),
+            &request(&actual.unwrap_or_default()["id"], wanted),
         )?;
         notes.extend(
             items(&done["notes"])
                 .iter()
-                .map(|it| format!("VM {}: {}", text(&config["name"]), text(it))),
+                .map(|it| format!("VM {}: {}", text(&wanted.planned["name"]), text(it))),
         );
         Ok(())
     }

@@ -37,6 +37,7 @@ fn unpack_public_items(out: &Path) -> Result {
 
 fn generate_terraform_client() -> Result {
     println!("cargo::rerun-if-changed=../../terraform/plugin.proto");
-    let descriptors = protox::compile(["plugin.proto"], ["../../terraform"])?;
+    println!("cargo::rerun-if-changed=../../terraform/shutdown.proto");
+    let descriptors = protox::compile(["plugin.proto", "shutdown.proto"], ["../../terraform"])?;
     Ok(tonic_prost_build::configure().build_server(false).compile_fds(descriptors)?)
 }

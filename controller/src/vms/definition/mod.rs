@@ -5,6 +5,7 @@
 mod devices;
 mod execute;
 mod plan;
+mod references;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +46,12 @@ impl Turns {
 
 impl AdminApi {
     async fn plan_vm(&self, request: v1::DefineVmRequest) -> Result<v1::VmPlan, Status> {
-        Ok(Plan::new(self, &request).await?.into_message())
+        let plan = Plan::new(self, &request).await?;
+        let obstacle = match plan.check_references(self) {
+            Ok(()) => String::new(),
+            Err(status) => status.message().to_owned(),
+        };
+        Ok(v1::VmPlan { obstacle, ..plan.into_message() })
     }
 
     async fn define_vm(&self, request: v1::DefineVmRequest) -> Result<v1::VmPlan, Status> {

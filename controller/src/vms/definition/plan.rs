@@ -291,6 +291,7 @@ impl Plan {
                 .chain(down)
                 .collect(),
             problem: self.problem.unwrap_or_default(),
+            obstacle: String::new(),
             disk_paths: self
                 .vm
                 .managed_disks

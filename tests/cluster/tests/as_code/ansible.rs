@@ -21,6 +21,13 @@ const UNDO: &str = r#"
     - bellwether.cluster.vm: {name: web, state: absent}
 "#;
 
+const INVENTORY: &str = r#"
+plugin: bellwether.cluster.vms
+servers: "{{ lookup('env', 'BELLWETHER_SERVERS') }}"
+token: "{{ lookup('env', 'BELLWETHER_TOKEN') }}"
+ca_file: "{{ lookup('env', 'BELLWETHER_CA_FILE') }}"
+"#;
+
 #[test]
 fn with_servers_ansible_manages_a_cluster() {
     at_a_desk("with_servers_ansible_manages_a_cluster", async |desk| {
@@ -38,6 +45,14 @@ fn with_servers_ansible_manages_a_cluster() {
         desk.refuses_strangers(PLAY, 2).await?;
         desk.run(PLAY, 2, "quota").await?;
         desk.edit("play.yml", "2048", "64")?;
+        for (right, wrong, error) in [
+            ("image: debian", "image: debain", "no image `debain`"),
+            ("network: default", "network: defualt", "no network `defualt`"),
+        ] {
+            desk.edit("play.yml", right, wrong)?;
+            desk.run(&format!("{PLAY} --check"), 2, error).await?;
+            desk.edit("play.yml", wrong, right)?;
+        }
         desk.through_a_kill(EAST, desk.command(PLAY)?, "changed=5").await?;
         desk.run(PLAY, 0, "changed=0").await?;
         ensure!(
@@ -55,6 +70,7 @@ fn with_servers_ansible_manages_a_cluster() {
         }
         fs::write(desk.home.join("bellwether.yml"), "plugin: bellwether.cluster.vms")?;
         desk.run("ansible-inventory -i bellwether.yml --graph", 0, "@node_node").await?;
+        fs::write(desk.home.join("bellwether.yml"), INVENTORY)?;
         fs::write(desk.home.join("play.yml"), UNDO)?;
         desk.run(&format!("{PLAY} -i bellwether.yml"), 0, "ok=6 changed=4").await?;
         ensure!((desk.count("vm").await?, desk.count("disk").await?) == (0, 0));

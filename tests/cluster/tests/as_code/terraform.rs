@@ -5,7 +5,7 @@ use bellwether_cluster_tests::backup::{SOON, Subject};
 use bellwether_cluster_tests::dr::{EAST, WEST};
 use bellwether_cluster_tests::file_server::serve;
 
-use super::{CMDLINE, Desk, at_a_desk, example};
+use super::{CMDLINE, Desk, at_a_desk, example, expect};
 
 const APPLY: &str = "tofu apply -auto-approve";
 const PLAN: &str = "tofu plan -detailed-exitcode";
@@ -49,6 +49,7 @@ fn with_servers_opentofu_manages_a_cluster() {
         ensure!((desk.count("vm").await?, desk.count("disk").await?) == (1, 2));
         survives_operations(desk).await?;
         changes_in_place(desk).await?;
+        leaves_ignored_attributes_alone(desk).await?;
         is_killed(desk).await?;
         replicates(desk).await?;
 
@@ -172,6 +173,43 @@ async fn changes_in_place(desk: &Desk) -> Result<()> {
     desk.edit(MAIN, r#""admin""#, r#""root""#)?;
     desk.run(PLAN, 2, "must be replaced").await?;
     desk.edit(MAIN, r#""root""#, r#""admin""#)?;
+    is_unchanged(desk).await
+}
+
+async fn leaves_ignored_attributes_alone(desk: &Desk) -> Result<()> {
+    let (east, original) = (desk.east(), fs::read_to_string(desk.home.join(MAIN))?);
+    let ignoring = |line: &str, names: &str| {
+        desk.edit(MAIN, line, &format!("{line}\nlifecycle {{ ignore_changes = [{names}] }}"))
+    };
+    ignoring("memory_mib = 64", "disks, nics, state")?;
+    ignoring("quota    = { vms = 1 }", "description")?;
+    for line in [
+        "vm stop web --yes",
+        "vm disk add web name=extra,size=1M",
+        "pool set shop --description kept",
+    ] {
+        east.bell(line).await?;
+    }
+    desk.edit(MAIN, r#"tier = "web""#, r#"tier = "shop""#)?;
+    desk.edit(MAIN, "vms = 1", "vms = 3")?;
+    desk.run(APPLY, 0, "0 added, 2 changed, 0 destroyed").await?;
+    let web = east.cluster.admin().vm("web").await?;
+    ensure!(web.tags["tier"] == "shop" && web.desired == "stopped", "{web:?}");
+    ensure!(web.managed_disks.values().any(|name| name == "extra"), "{web:?}");
+    ensure!(east.bell("pool show shop").await?["description"] == "kept");
+
+    east.bell("vm disk remove web extra").await?;
+    east.bell("disk delete extra --yes").await?;
+    desk.edit(MAIN, r#"tier = "shop""#, r#"tier = "front""#)?;
+    let log = "provider.log";
+    let mut apply = desk.command(APPLY)?;
+    apply.env("TF_LOG", "debug").env("TF_LOG_PATH", log);
+    expect(&mut apply, 0, "0 added, 1 changed, 0 destroyed").await?;
+    let log = fs::read_to_string(desk.home.join(log))?;
+    ensure!(log.contains("plugin exited") && !log.contains("failed to exit gracefully"), "{log}");
+
+    fs::write(desk.home.join(MAIN), original)?;
+    desk.run(APPLY, 0, "0 added, 2 changed, 0 destroyed").await?;
     is_unchanged(desk).await
 }
 

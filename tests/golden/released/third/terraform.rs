@@ -1,6 +1,8 @@
 //! The Terraform provider's state and schema. These tests call our provider as Terraform does.
 
+use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
@@ -10,6 +12,7 @@ use tokio::process::{Child, Command};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
 use self::plugin::provider_client::ProviderClient;
+use self::shutdown::grpc_controller_client::GrpcControllerClient;
 use super::Stored;
 use crate::program;
 
@@ -18,8 +21,34 @@ mod plugin {
     tonic::include_proto!("tfplugin6");
 }
 
-async fn start_provider() -> (Child, ProviderClient<Channel>) {
+#[allow(dead_code, clippy::all, clippy::pedantic, reason = "generated")]
+mod shutdown {
+    tonic::include_proto!("plugin");
+}
+
+struct Provider {
+    process: Child,
+    socket: PathBuf,
+    endpoint: Endpoint,
+    /// A killed provider leaves its socket here.
+    _temporary: tempfile::TempDir,
+}
+
+impl Provider {
+    async fn connect(&self) -> Channel {
+        let socket = self.socket.clone();
+        let connector = tower::service_fn(move |_| {
+            let connecting = UnixStream::connect(socket.clone());
+            async { connecting.await.map(TokioIo::new) }
+        });
+        self.endpoint.connect_with_connector(connector).await.unwrap()
+    }
+}
+
+async fn start_provider() -> (Provider, ProviderClient<Channel>) {
+    let temporary = tempfile::tempdir().unwrap();
     let mut command = Command::new(program("terraform-provider-bellwether"));
+    command.env("TMPDIR", temporary.path());
     command.env("TF_PLUGIN_MAGIC_COOKIE", "1").stdout(Stdio::piped()).kill_on_drop(true);
     let mut process = command.spawn().expect("the programs are built");
     let mut line = String::new();
@@ -34,13 +63,23 @@ async fn start_provider() -> (Child, ProviderClient<Channel>) {
         "-----BEGIN CERTIFICATE-----\n{certificate:=<padded$}\n-----END CERTIFICATE-----\n"
     );
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem));
-    let socket = socket.to_owned();
-    let connector = tower::service_fn(move |_| {
-        let connecting = UnixStream::connect(socket.clone());
-        async { connecting.await.map(TokioIo::new) }
-    });
     let endpoint = Endpoint::from_static("https://localhost").tls_config(tls).unwrap();
-    (process, ProviderClient::new(endpoint.connect_with_connector(connector).await.unwrap()))
+    let provider = Provider { process, socket: socket.into(), endpoint, _temporary: temporary };
+    let client = ProviderClient::new(provider.connect().await);
+    (provider, client)
+}
+
+#[tokio::test]
+async fn the_provider_accepts_a_second_connection_and_ends_on_request() {
+    let (mut provider, mut first) = start_provider().await;
+    first.get_provider_schema(plugin::Nothing {}).await.unwrap();
+    drop(first);
+    let second = provider.connect().await;
+    ProviderClient::new(second.clone()).get_provider_schema(plugin::Nothing {}).await.unwrap();
+    GrpcControllerClient::new(second).shutdown(shutdown::Nothing {}).await.unwrap();
+    let ended = tokio::time::timeout(Duration::from_secs(30), provider.process.wait()).await;
+    assert!(ended.unwrap().unwrap().success());
+    assert!(!provider.socket.exists());
 }
 
 /// Objects may have gained attributes. Everything else must be equal.

@@ -16,6 +16,7 @@ short_description: The VMs of a Bellwether cluster
 description:
   - The file's name must end in C(bellwether.yml) or C(bellwether.yaml).
   - The groups are C(tag_KEY), C(tag_KEY_VALUE), C(node_NAME), C(pool_NAME) and C(state_STATE).
+  - The options C(servers), C(token) and C(ca_file) can be templates.
 extends_documentation_fragment: [bellwether.cluster.connection, constructed]
 options:
   plugin:
@@ -27,8 +28,10 @@ options:
 EXAMPLES = """
 plugin: bellwether.cluster.vms
 servers: [https://n1:7443, https://n2:7443]
+token: "{{ lookup('file', '~/.bellwether-token') }}"
 """
 
+CONNECTION = ("servers", "token", "ca_file")
 FIELDS = ("id", "state", "node", "pool", "tags", "description", "addresses")
 
 
@@ -58,11 +61,15 @@ class InventoryModule(BaseInventoryPlugin, Constructable):  # type: ignore[misc]
 
     def parse(self, inventory: Any, loader: Any, path: str, cache: bool = True) -> None:
         super().parse(inventory, loader, path, cache)
-        self._read_config_data(path)
+        config = dict(self._read_config_data(path))
+        # The options' types would split a template at its commas, or take it for a relative path.
+        self.templar.available_variables = self._vars
+        for key in CONNECTION:
+            if key in config:
+                config[key] = self.templar.template(config[key])
+        self.set_options(direct=config, var_options=self._vars)
         try:
-            vms = Api(*map(self.get_option, ("servers", "token", "ca_file"))).pages(
-                "/vms", "vms"
-            )
+            vms = Api(*map(self.get_option, CONNECTION)).pages("/vms", "vms")
         except ApiError as error:
             raise AnsibleParserError(str(error)) from error
         for vm in vms:

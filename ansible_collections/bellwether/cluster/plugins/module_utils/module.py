@@ -34,6 +34,9 @@ class Run:
         plan = self.api.send("POST", "/definitions/plan", request)
         if plan["problem"]:
             raise ApiError("failed_precondition", plan["problem"])
+        # Release 0.3 lacks this field. A real run gets the error from the apply.
+        if self.is_check and plan.get("obstacle"):
+            raise ApiError("failed_precondition", plan["obstacle"])
         if self.result.setdefault("changes", plan["changes"]):
             self.result.update(
                 changed=True, diff={"prepared": "\n".join(self.result["changes"])}
