@@ -56,6 +56,19 @@ pub fn problems(
     problems
 }
 
+/// The first directory that the VM writes to and whose file system is full. The default storage has the claim of every
+/// VM.
+pub fn full_directory<'a>(spec: &'a Spec, storage_root: &'a Path) -> Option<&'a Path> {
+    let mut directories = vec![storage_root];
+    for disk in &spec.disks {
+        if !disk.read_only && disk.path.is_file() {
+            directories.extend(disk.path.parent());
+        }
+    }
+    directories.dedup();
+    directories.into_iter().find(|it| bellwether_volume::space(it).is_ok_and(|it| it.is_full()))
+}
+
 /// Builds a problem report about one of the VM's files or, if `path` is `None`, about the node.
 pub fn file_problem(path: Option<&Path>, text: String) -> v1::InspectProblem {
     let path = path.map(|it| it.display().to_string()).unwrap_or_default();

@@ -125,10 +125,10 @@ impl Agent for AgentService {
         let timed_out = vec![inspect::file_problem(None, timed_out)];
         let reply = |details: Vec<v1::InspectProblem>| {
             let problems = details.iter().map(|it| it.text.clone()).collect();
-            Response::new(v1::InspectReply { problems, details })
+            v1::InspectReply { problems, details, full_directory: String::new() }
         };
         let turn = match is_readiness_test.then(|| readiness::TESTS.begin(&spec, INSPECT_MAX)) {
-            Some(None) => return Ok(reply(timed_out)),
+            Some(None) => return Ok(Response::new(reply(timed_out))),
             turn => turn,
         };
         let vmm = is_readiness_test.then(|| self.registry.node().launcher.vmm.clone());
@@ -137,15 +137,21 @@ impl Agent for AgentService {
             let _turn = turn;
             let of_host = vmm.and_then(|vmm| inspect::host_problem(&vmm).err());
             let of_host = of_host.map(|text| inspect::file_problem(None, text));
-            Vec::from_iter(
-                of_host.into_iter().chain(inspect::problems(&spec, &root, cluster, &own, &keys)),
-            )
+            let of_vm = inspect::problems(&spec, &root, cluster, &own, &keys);
+            let mut answer = reply(of_host.into_iter().chain(of_vm).collect());
+            if is_readiness_test
+                && answer.problems.is_empty()
+                && let Some(directory) = inspect::full_directory(&spec, &root)
+            {
+                answer.full_directory = directory.display().to_string();
+            }
+            answer
         });
-        let problems = match tokio::time::timeout(INSPECT_MAX, look).await {
-            Ok(problems) => problems.map_err(|error| Status::internal(error.to_string()))?,
-            Err(_) => timed_out,
+        let answer = match tokio::time::timeout(INSPECT_MAX, look).await {
+            Ok(answer) => answer.map_err(|error| Status::internal(error.to_string()))?,
+            Err(_) => reply(timed_out),
         };
-        Ok(reply(problems))
+        Ok(Response::new(answer))
     }
 
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Answered<v1::PrepareReply> {

@@ -43,7 +43,8 @@ pub async fn inspect_in_detail(
     node: &Node,
     spec: &Spec,
 ) -> Result<Vec<v1::InspectProblem>, Status> {
-    let v1::InspectReply { problems, details } = ask_inspect(controller, node, spec, false).await?;
+    let v1::InspectReply { problems, details, .. } =
+        ask_inspect(controller, node, spec, false).await?;
     if details.is_empty() {
         return Ok(problems.into_iter().map(|text| legacy::inspect_problem(spec, text)).collect());
     }
@@ -55,8 +56,8 @@ pub async fn test_start(
     controller: &Controller,
     node: &Node,
     spec: &Spec,
-) -> Result<Vec<String>, Status> {
-    Ok(ask_inspect(controller, node, spec, true).await?.problems)
+) -> Result<v1::InspectReply, Status> {
+    ask_inspect(controller, node, spec, true).await
 }
 
 async fn ask_inspect(

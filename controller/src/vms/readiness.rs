@@ -187,6 +187,10 @@ pub async fn test_start(controller: &Controller, node: NodeId, vm: &Vm) -> Probe
         if let Err(problem) = nodes::check_last_status(controller, &state, node.id, vm) {
             return ProbeResult::Failed(problem);
         }
+        // A mount of a full Ceph can still report free space.
+        if let Some(why) = state.full_ceph(vm) {
+            return ProbeResult::StorageFull(why.into());
+        }
         node.clone()
     };
     let begun = Instant::now();
@@ -198,13 +202,21 @@ pub async fn test_start(controller: &Controller, node: NodeId, vm: &Vm) -> Probe
     if answer.is_ok() && begun.elapsed() >= HUNG_AFTER {
         lock(&controller.part::<Readiness>().hung_tests).note(node.id, Instant::now());
     }
-    match answer {
-        Ok(problems) => problems.first().map_or(ProbeResult::Passed, |problem| {
-            let label = format!("VM {}: ", vm.spec.name);
-            ProbeResult::Failed(problem.strip_prefix(&label).unwrap_or(problem).to_owned())
-        }),
-        Err(status) => ProbeResult::Unanswered(status.message().to_owned()),
+    let reply = match answer {
+        Ok(reply) => reply,
+        Err(status) => return ProbeResult::Unanswered(status.message().to_owned()),
+    };
+    if let Some(problem) = reply.problems.first() {
+        let label = format!("VM {}: ", vm.spec.name);
+        return ProbeResult::Failed(problem.strip_prefix(&label).unwrap_or(problem).to_owned());
     }
+    if reply.full_directory.is_empty() {
+        return ProbeResult::Passed;
+    }
+    ProbeResult::StorageFull(format!(
+        "the storage at `{}` is full; free space there, or enlarge it",
+        reply.full_directory
+    ))
 }
 
 /// Commits a readiness change, and returns whether it changed the state.

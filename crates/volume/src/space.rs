@@ -12,6 +12,14 @@ pub struct Space {
     pub free_bytes: u64,
 }
 
+impl Space {
+    /// Whether less than a hundredth and less than 64 MiB is free. File systems refuse writes before they report no
+    /// free space at all.
+    pub fn is_full(&self) -> bool {
+        self.free_bytes < (self.total_bytes / 100).min(64 << 20)
+    }
+}
+
 /// The space on the file system that holds `path`.
 pub fn space(path: &Path) -> Result<Space> {
     let found = bellwether_broker::fs::space(path).context("read the free space of", path)?;

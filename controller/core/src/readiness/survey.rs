@@ -32,6 +32,8 @@ pub struct Probe {
 pub enum ProbeResult {
     Passed,
     Failed(String),
+    /// The guest could not write. That is no finding against the node, because all nodes share the storage.
+    StorageFull(String),
     /// The node could not be asked.
     Unanswered(String),
 }
@@ -186,7 +188,7 @@ impl Survey {
         }
         let updates = results.iter().filter_map(|(&Probe { vm, node }, result)| {
             let problem = match result {
-                ProbeResult::Passed => None,
+                ProbeResult::Passed | ProbeResult::StorageFull(_) => None,
                 ProbeResult::Failed(problem) => Some(shorten(problem, PROBLEM_CHARS_MAX)),
                 ProbeResult::Unanswered(_) => return None,
             };
@@ -259,6 +261,7 @@ impl Survey {
             (Some(to), Some(ProbeResult::Failed(problem))) => {
                 Status::NotReady(format!("it could not start on {to}: {problem}"))
             }
+            (Some(_), Some(ProbeResult::StorageFull(why))) => Status::NotReady(why.clone()),
             (Some(to), Some(ProbeResult::Unanswered(why))) => {
                 Status::Unknown(format!("{to}, which would take it, could not test it: {why}"))
             }

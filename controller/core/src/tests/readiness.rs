@@ -101,6 +101,17 @@ fn a_vm_whose_disk_no_other_node_has_is_not_ready_and_the_forecast_agrees() {
 }
 
 #[test]
+fn a_full_storage_is_not_ready_and_rules_out_no_node() {
+    let mut it = Tested::new();
+    let (state, now) = (&it.model.state, it.model.now);
+    let mut visit = NodeLossPlan::plan(state, &it.model.observed, it.home, it.host);
+    it.survey.add_probes(state, &mut visit, now, now);
+    let results = [(visit.probes[0], ProbeResult::StorageFull("it is full".into()))].into();
+    assert_eq!(it.survey.record(state, visit, &results), None);
+    it.assert_not_ready(it.vm, "it is full");
+}
+
+#[test]
 fn a_failover_avoids_a_node_with_a_finding() {
     let mut it = Tested::new();
     let [first, second] = it.others;

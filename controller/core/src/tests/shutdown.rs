@@ -203,6 +203,26 @@ fn a_start_waits_for_a_former_node_and_reports_a_vm_that_has_no_other() {
 }
 
 #[test]
+fn a_start_on_a_full_ceph_fails_at_once() {
+    use crate::storage::ceph::{CephCondition, ManagedChange};
+
+    let mut model = cluster(HostShutdown::default());
+    run_on(&mut model, "web", N1);
+    let task = shut_down(&mut model, ShutdownMode::Save);
+    finish(&mut model, task).unwrap();
+    model.apply(Change::ManagedCeph(ManagedChange::Create {
+        fsid: "f".into(),
+        keys: crate::access::auth::Secret(vec![]),
+        path: "/".into(),
+        network: None,
+    }));
+    model.state.ceph.as_mut().unwrap().health.condition = CephCondition::Full;
+    let (begun, task) = (model.now, start(&mut model));
+    let error = finish(&mut model, task).unwrap_err();
+    assert!(error.contains("Ceph is full") && model.now - begun < 60_000, "{error}");
+}
+
+#[test]
 fn a_start_and_a_shutdown_can_interrupt_each_other() {
     let mut model = cluster(HostShutdown::Stop);
     let vm = run_on(&mut model, "web", N1);

@@ -209,6 +209,7 @@ impl Rehearsal {
             let result = match (chosen, failures.first_key_value()) {
                 (Ok(choice), _) => match tests.get(&choice.node).map(|it| &it.result) {
                     Some(ProbeResult::Passed) => Readiness::Ready(String::new()),
+                    Some(ProbeResult::StorageFull(why)) => Readiness::NotReady(why.clone()),
                     Some(ProbeResult::Unanswered(why)) => Readiness::Unknown(format!(
                         "{} could not test VM {}: {why}",
                         state.node_name(choice.node),

@@ -145,7 +145,9 @@ fn start(
         _ if vm.rules.start_after.iter().any(|it| is_open(state, *it)) => VmAction::Wait,
         _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, it)) => VmAction::Wait,
         _ if state.awaits_ceph(vm, parked.node.filter(|_| !has_waited)) => {
-            if has_passed(shutdown.since, shutdown.node_timeout_ms + CEPH_MS, now) {
+            if let Some(why) = state.full_ceph(vm) {
+                failed(why)
+            } else if has_passed(shutdown.since, shutdown.node_timeout_ms + CEPH_MS, now) {
                 failed("Ceph is not available; see `bell storage ceph status`")
             } else {
                 VmAction::Wait

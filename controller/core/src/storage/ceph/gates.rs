@@ -50,6 +50,12 @@ impl State {
         self.uses_ceph(vm) && !self.ceph_health().is_some_and(is_ready)
     }
 
+    /// The cause and the remedy, if a VM needs managed Ceph and that is full.
+    pub fn full_ceph(&self, vm: &Vm) -> Option<&'static str> {
+        let is_full = self.ceph_health().is_some_and(|it| it.condition == CephCondition::Full);
+        (is_full && self.uses_ceph(vm)).then_some("Ceph is full; add disks, or delete data")
+    }
+
     /// The health to show and to rely on. The last round's verdict counts only if no host has gone down since.
     pub fn current_ceph_health(&self) -> Option<Health> {
         let mut health = self.ceph_health()?.clone();
