@@ -18,6 +18,8 @@ function Start-BwVMFailover {
     A failover to this site, which loses what was not replicated. First make sure that the VMs do not run at the other.
     .PARAMETER RecoveryPoint
     A number from Get-BwRecoveryPoint. The default is the newest.
+    .PARAMETER Force
+    Fails over even if the VMs would not start at this site.
     .EXAMPLE
     Start-BwVMFailover db-1 -Planned
     #>
@@ -30,6 +32,7 @@ function Start-BwVMFailover {
         [Parameter(Mandatory, ParameterSetName = 'failover')] [switch] $Unplanned,
         [Parameter(ParameterSetName = 'switchover')] [switch] $Cold,
         [Parameter(ParameterSetName = 'test')] [Parameter(ParameterSetName = 'failover')] [uint64] $RecoveryPoint,
+        [Parameter(ParameterSetName = 'failover')] [switch] $Force,
         [Parameter(ParameterSetName = 'test')] [timespan] $KeepFor = '01:00:00'
     )
     process {
@@ -38,7 +41,9 @@ function Start-BwVMFailover {
             if (-not ($Planned -or $AsTest -or $Unplanned)) { throw (Get-Failure invalid_argument 'no mode is on' 'give -Planned, -AsTest or -Unplanned') }
             if (-not $PSCmdlet.ShouldProcess($Name, "Run a $mode")) { return }
             if ($AsTest) { return Invoke-Recovery "test $Name" /recovery-tests @{ point = $point; keep_s = [long] $KeepFor.TotalSeconds } }
-            Invoke-Recovery "$mode of $Name" (Format-Path "/replications/{0}/$mode" $Name) ($Planned ? @{ cold = [bool] $Cold } : @{ point = $point })
+            $run = $Planned ? @{ cold = [bool] $Cold } : @{ point = $point }
+            if ($Force) { $run.force = $true }
+            Invoke-Recovery "$mode of $Name" (Format-Path "/replications/{0}/$mode" $Name) $run
         }
     }
 }
@@ -136,6 +141,8 @@ function Start-BwRecoveryPlan {
     Starts isolated copies at this site.
     .PARAMETER Unplanned
     A failover to this site, which loses what was not replicated. First make sure that the VMs do not run at the other.
+    .PARAMETER Force
+    Fails over even if the VMs would not start at this site.
     .EXAMPLE
     (Start-BwRecoveryPlan shop -AsTest).VMs
     #>
@@ -147,6 +154,7 @@ function Start-BwRecoveryPlan {
         [Parameter(Mandatory, ParameterSetName = 'test')] [switch] $AsTest,
         [Parameter(Mandatory, ParameterSetName = 'failover')] [switch] $Unplanned,
         [Parameter(ParameterSetName = 'switchover')] [switch] $Cold,
+        [Parameter(ParameterSetName = 'failover')] [switch] $Force,
         [Parameter(ParameterSetName = 'test')] [timespan] $KeepFor = '00:00:00'
     )
     process {
@@ -154,6 +162,7 @@ function Start-BwRecoveryPlan {
             $mode = $Planned ? 'switchover' : $Unplanned ? 'failover' : 'test'
             if (-not $PSCmdlet.ShouldProcess($Name, "Run the plan as a $mode")) { return }
             $run = @{ mode = $mode; cold = [bool] $Cold; keep_s = [long] $KeepFor.TotalSeconds }
+            if ($Force) { $run.force = $true }
             Invoke-Recovery "$mode of $Name" (Format-Path '/recovery-plans/{0}/run' $Name) $run
         }
     }

@@ -84,6 +84,9 @@ pub struct FailoverArgs {
     /// Leave the VMs stopped
     #[arg(long)]
     pub no_start: bool,
+    /// Fail over even if the VMs would not start here
+    #[arg(long)]
+    pub force: bool,
     /// Only show what would be lost
     #[arg(long)]
     pub dry_run: bool,

@@ -60,6 +60,7 @@ async fn failover(session: &Session<'_>, args: &FailoverArgs) -> Result<(), Fail
     let mut command = format!("dr failover {}{}", shell_word(&of.name), options(*at, *frozen));
     command.extend(number.map(|number| format!(" --point {number}")));
     command.extend(args.no_start.then_some(" --no-start"));
+    command.extend(args.force.then_some(" --force"));
     let what = format!("fail over {}", of.name);
     let attempt = async |dry_run: bool| {
         let point = Some(choice(&args.point));
@@ -67,6 +68,7 @@ async fn failover(session: &Session<'_>, args: &FailoverArgs) -> Result<(), Fail
             point,
             dry_run,
             no_start: args.no_start,
+            force: args.force,
             keep_running: !dry_run,
             detach: session.global.detach && !dry_run,
         };

@@ -85,6 +85,9 @@ pub const BACKUP_ORDER: u32 = 4;
 pub const READ_DAMAGE: u32 = 4;
 /// From this version on, the return of a VM to a host that has rebooted is told apart from one that an operator asks for.
 pub const AUTOMATIC_RETURNS: u32 = 4;
+/// From this version on, the wait of a site failover can be cancelled, a site records which replicated VMs the other
+/// site backs up, and an invitation can limit its site to mapped networks.
+pub const SITE_SAFEGUARDS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

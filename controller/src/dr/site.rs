@@ -104,7 +104,8 @@ impl Site for Leading {
 
     async fn fail_over(&self, own: &Replication, by: &str) -> Result<(), Status> {
         let point = Some(v1::PointChoice { name: own.id.clone(), ..<_>::default() });
-        let request = v1::FailoverRequest { point, ..<_>::default() };
+        // The owner's lease has ended, so refusing would not keep the VMs running there.
+        let request = v1::FailoverRequest { point, force: true, ..<_>::default() };
         incoming::failover(&self.0, own, &request, (by, None), &Progress::default()).await.map(drop)
     }
 }

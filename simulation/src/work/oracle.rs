@@ -65,6 +65,11 @@ impl Oracle {
                 self.irrevocable.extend(step.is_final.then_some(*task));
                 self.check_cancellation(*task)?;
             }
+            // Such a cancellation ends only the wait for the VMs.
+            (Change::CancelTask { task, .. }, Outcome::Done)
+                if self.irrevocable.contains(task)
+                    && work(task)
+                        .is_some_and(|(_, it)| it.operation == Operation::SiteFailover) => {}
             (Change::CancelTask { task, .. }, Outcome::Done) => {
                 self.cancelled.insert(*task);
                 self.check_cancellation(*task)?;

@@ -82,13 +82,13 @@ pub struct RecoveryPlanRunArgs {
     #[arg(value_parser = parse::name)]
     pub name: String,
     /// Move the VMs without loss, as `bell dr switchover` does
-    #[arg(long, conflicts_with_all = ["at", "frozen", "dry_run", "keep"])]
+    #[arg(long, conflicts_with_all = ["at", "frozen", "dry_run", "keep", "force"])]
     pub switchover: bool,
     /// Start the VMs from their replicas, as `bell dr failover` does
     #[arg(long, conflicts_with_all = ["cold", "keep"])]
     pub failover: bool,
     /// Start copies on isolated networks, as `bell dr test` does
-    #[arg(long, conflicts_with_all = ["cold", "at", "frozen", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["cold", "at", "frozen", "dry_run", "force"])]
     pub test: bool,
     /// With --switchover: shut the guests down, and boot them here
     #[arg(long)]
@@ -99,6 +99,9 @@ pub struct RecoveryPlanRunArgs {
     /// With --failover: use only points for which the guests were frozen or stopped
     #[arg(long)]
     pub frozen: bool,
+    /// With --failover: also take over VMs that would not start here
+    #[arg(long)]
+    pub force: bool,
     /// With --failover: only show what would be lost
     #[arg(long)]
     pub dry_run: bool,

@@ -75,6 +75,7 @@ async fn run_plan(session: &Session<'_>, args: &RecoveryPlanRunArgs) -> Result<(
             at_ms: args.at.unwrap_or(0),
             frozen: args.frozen,
             dry_run,
+            force: args.force,
             keep_s: args.keep.unwrap_or(0),
             keep_running: !dry_run,
             detach: session.global.detach && !dry_run,
@@ -87,7 +88,8 @@ async fn run_plan(session: &Session<'_>, args: &RecoveryPlanRunArgs) -> Result<(
         return conclude(session, &attempt(false).await?);
     }
     let (name, options) = (shell_word(&args.name), options(args.at, args.frozen));
-    let command = format!("dr plan run {name} --failover{options}");
+    let force = if args.force { " --force" } else { "" };
+    let command = format!("dr plan run {name} --failover{options}{force}");
     fail_over(session, &command, args.dry_run, args.yes, attempt).await
 }
 

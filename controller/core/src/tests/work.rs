@@ -56,6 +56,21 @@ fn a_task_whose_result_is_committed_cannot_fail() {
 }
 
 #[test]
+fn only_a_site_failover_can_be_cancelled_after_its_final_step() {
+    for (operation, version, expected) in [
+        (Operation::SiteFailover, version::SITE_SAFEGUARDS, true),
+        (Operation::SiteFailover, version::TASKS, false),
+        (Operation::Clone, version::SITE_SAFEGUARDS, false),
+    ] {
+        let (mut model, vm) = cluster();
+        model.state.version = version;
+        let task = begin(&mut model, work(operation, vm));
+        assert!(step(&mut model, task, ("take", true), Change::SetPaused { vm, paused: true }));
+        assert_eq!(cancel(&mut model, task), expected, "{operation:?} at version {version}");
+    }
+}
+
+#[test]
 fn a_step_and_its_command_take_effect_together_and_once() {
     let (mut model, vm) = cluster();
     let task = begin(&mut model, work(Operation::Clone, vm));

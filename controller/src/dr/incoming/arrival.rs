@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use super::described::{self, Described};
 use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
-use super::{files, points};
+use super::{Takeover, files, points, preflight};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::unmeasured_switchover;
@@ -44,7 +44,13 @@ pub async fn check_arrival(
     if !matches!(replication.role, Role::Replica | Role::Leaving { .. }) {
         return Err(Status::failed_precondition("the other site does not hold a replica"));
     }
-    check_vms(&controller.state(), replication, &request.vms, request.cold)
+    check_vms(&controller.state(), replication, &request.vms, request.cold)?;
+    if replication.role == Role::Replica {
+        let point = points::point(controller, replication, &v1::PointChoice::default()).await?;
+        let plan = arrival_plan(replication);
+        preflight(controller, replication, &point, plan.as_ref(), Takeover::Switchover).await?;
+    }
+    Ok(())
 }
 
 pub(super) fn check_vms(
@@ -240,8 +246,13 @@ fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
         return Ok(None);
     }
     if vm.desired == Desired::Running && vm.halted.is_none() {
-        let failed =
-            (vm.failures > 0).then(|| "it has failed to start; see `bell task list`".into());
+        let mut failed = None;
+        if vm.failures > 0 {
+            let mut tasks = state.tasks.values().rev().filter(|task| task.vm == vm.id);
+            let error = tasks.find_map(|task| task.outcome.as_ref()?.as_ref().err());
+            let why = error.map_or("see `bell task list`", String::as_str);
+            failed = Some(format!("it has failed to start: {why}"));
+        }
         return Ok(Some((format!("starting {name}"), vm.pending.clone().or(failed))));
     }
     let last = state.tasks.values().rev().find(|task| task.vm == vm.id);

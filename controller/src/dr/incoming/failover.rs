@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bellwether_controller_steps::dr::{self as steps, Choice, FailoverSource};
 use bellwether_core::State;
 use bellwether_core::command::Change;
-use bellwether_core::dr::{DrChange, Replication};
+use bellwether_core::dr::{DrChange, Replication, Role};
 use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
 use tonic::Status;
@@ -14,7 +14,8 @@ use super::arrival::{follow, until_left};
 use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
 use super::quarantine::{self, Quarantines};
-use crate::base::commit::Leading;
+use super::{Takeover, preflight};
+use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::{change, find, link};
 use crate::tasks::Progress;
@@ -57,7 +58,11 @@ pub async fn failover(
     let generation = std::mem::take(&mut report.number);
     if !request.dry_run {
         if generation != 0 {
-            follow(controller, id, generation, progress).await?;
+            tokio::select! {
+                biased;
+                arrived = follow(controller, id, generation, progress) => arrived?,
+                cancelled = cancellation(task, &replication.name) => return Err(cancelled),
+            }
         }
         let (rto_ms, now) =
             (controller.clock.now_ms().saturating_sub(report.begun_ms), find(controller, id)?);
@@ -67,6 +72,26 @@ pub async fn failover(
     }
     report.ended_ms = controller.clock.now_ms();
     Ok(report)
+}
+
+/// Waits until the task is cancelled after this site has become the owner, and returns the task's error. Such a
+/// cancellation ends only the wait for the VMs.
+async fn cancellation(task: Option<&Task>, name: &str) -> Status {
+    let Some(task) = task else { return std::future::pending().await };
+    let canceller =
+        |state: &State| state.cluster_tasks.get(&task.id())?.work.as_ref()?.cancelled_by.clone();
+    match until(&task.controller, canceller).await {
+        Ok(who) => {
+            let cancelled = task.give_up(&who);
+            let text = format!(
+                "{}, but this site already owns {name}, and keeps trying to bring its VMs up; see `bell replication \
+                 status {name}`",
+                cancelled.message()
+            );
+            Status::new(cancelled.code(), text)
+        }
+        Err(stopping) => stopping,
+    }
 }
 
 /// Fails over as one part of a recovery plan's task. A cancellation ends the preparation and the wait for the VMs, but
@@ -121,6 +146,13 @@ async fn prepare(
         }
         quarantine::add(&mut chosen, &quarantines);
         preview(&controller.state(), replication, &chosen, &mut report)?;
+        if replication.role == Role::Replica {
+            progress.step("testing whether the VMs would start");
+            let takeover = Takeover::Failover { start: !request.no_start, force: request.force };
+            let plan = arrival_plan(replication);
+            let note = preflight(controller, replication, &chosen, plan.as_ref(), takeover).await?;
+            report.notes.extend(note);
+        }
         Ok((chosen.summary.map_or(0, |summary| summary.number), quarantines))
     };
     let asked = Choice { has_point: is_chosen, start: !request.no_start, by };

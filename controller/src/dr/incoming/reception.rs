@@ -1,11 +1,12 @@
 //! This leader's in-memory status of the incoming streams. None of it is replicated.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_core::dr::{Replication, ReplicationId};
 use bellwether_core::readiness::Status as Readiness;
 use bellwether_proto::v1;
+use bellwether_types::VmId;
 use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
 
@@ -24,7 +25,9 @@ pub struct Incoming {
     pub(super) install_turn: Arc<tokio::sync::Mutex<()>>,
     /// The result of each replica's last readiness test, and the version of the replica that was tested.
     readiness: Mutex<BTreeMap<ReplicationId, (Version, Readiness)>>,
-    /// Notified when the hash of a replica's VM descriptions changes, so that the replica's readiness is tested again.
+    /// The VMs that have failed a test since their cached one.
+    outdated: Mutex<BTreeSet<VmId>>,
+    /// Notified when a replica's readiness must be tested again.
     pub(super) changed: Notify,
 }
 
@@ -106,6 +109,17 @@ impl Incoming {
 
     pub(super) fn set_readiness(&self, results: BTreeMap<ReplicationId, (Version, Readiness)>) {
         *self.readiness.lock().unwrap_or_else(PoisonError::into_inner) = results;
+    }
+
+    /// Discards the results of a replica's readiness tests.
+    pub(super) fn retest(&self, replica: &Replication) {
+        self.outdated.lock().unwrap_or_else(PoisonError::into_inner).extend(replica.vms.keys());
+        self.readiness.lock().unwrap_or_else(PoisonError::into_inner).remove(&replica.id);
+        self.changed.notify_one();
+    }
+
+    pub(super) fn take_outdated(&self) -> BTreeSet<VmId> {
+        std::mem::take(&mut *self.outdated.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(super) fn version(&self, replica: &Replication) -> Version {

@@ -67,11 +67,14 @@ struct Tested {
 }
 
 /// A VM as a failover would create it.
+#[derive(Clone)]
 pub(super) struct Arriving {
     replication: ReplicationId,
     id: VmId,
-    vm: Vm,
-    runs: bool,
+    pub vm: Vm,
+    pub runs: bool,
+    /// Whether it counts against the VM if no node is eligible for it.
+    pub needs_node: bool,
 }
 
 /// One round of readiness tests of the replicas: the results so far, and the start tests that the nodes still have to
@@ -91,6 +94,8 @@ pub async fn rehearse(controller: Arc<Controller>) {
     let (mut rehearsal, incoming) = (Rehearsal::default(), &controller.part::<Incoming>());
     loop {
         rehearsal.read_points(&controller).await;
+        let outdated = incoming.take_outdated();
+        rehearsal.tests.retain(|probe, _| !outdated.contains(&probe.vm));
         let (planning, mut round, mut work) =
             (Arc::clone(&controller), Round::default(), Duration::ZERO);
         if !rehearsal.points.is_empty() {
@@ -154,7 +159,7 @@ impl Rehearsal {
             let state = controller.state();
             let Some(replica) = state.dr.replications.get(id) else { continue };
             let point = read.point.as_ref().map_err(Clone::clone);
-            match point.and_then(|point| arriving(&state, replica, point)) {
+            match point.and_then(|point| arriving(&state, replica, point, None)) {
                 Ok(vms) => by_site.entry(replica.peer).or_default().extend(vms),
                 Err(status) if status.code() == Code::Aborted => {
                     round.note(id, Readiness::Unknown(status.message().into()));
@@ -183,7 +188,7 @@ impl Rehearsal {
         vms.sort_by_key(|it| (it.runs, urgency(&it.vm)));
         let draft = state.with_groups_of(vms.iter().filter(|it| it.runs).map(|it| &it.vm));
         let mut planner = Planner::new(&draft);
-        for Arriving { replication, id, vm, runs } in &vms {
+        for Arriving { replication, id, vm, runs, needs_node } in &vms {
             let on = |node| Probe { vm: *id, node };
             let tests = self.tests.range(on(NodeId(0))..).take_while(|(it, _)| it.vm == *id);
             let tests =
@@ -222,6 +227,7 @@ impl Rehearsal {
                     vm.spec.name,
                     state.node_name(*node)
                 )),
+                (Err(_), None) if !*needs_node => continue,
                 (Err(none), None) => Readiness::NotReady(none.to_string()),
             };
             round.note(replication, result);
@@ -240,7 +246,7 @@ impl Rehearsal {
         test.at_ms + self.retest_ms() / times
     }
 
-    async fn test(&mut self, controller: &Controller, mut due: Vec<(Probe, Vm)>) {
+    pub(super) async fn test(&mut self, controller: &Controller, mut due: Vec<(Probe, Vm)>) {
         let (begun, now_ms) = (Instant::now(), controller.clock.now_ms());
         let oldest_ms = now_ms.saturating_sub(3 * self.retest_ms());
         let is_online =
@@ -280,6 +286,7 @@ pub(super) fn arriving(
     state: &State,
     replica: &Replication,
     point: &v1::ReplicaPoint,
+    plan: Option<&v1::RecoveryPlan>,
 ) -> Result<Vec<Arriving>, Status> {
     if state.is_shut_down() {
         return Err(Status::failed_precondition(SHUT_DOWN));
@@ -287,12 +294,12 @@ pub(super) fn arriving(
     let one = |id: VmId| {
         let sent = points::vm_of(replica, point, id)?;
         reported::check(state, replica, sent)?;
-        let (mut vm, _) = Arrival::of(state, replica, None).draft(sent)?;
-        vm.spec = local_vm(state, replica, sent, &points::paths(sent), None)?.spec;
+        let (mut vm, _) = Arrival::of(state, replica, plan).draft(sent)?;
+        vm.spec = local_vm(state, replica, sent, &points::paths(sent), plan)?.spec;
         // Keep only the start dependencies on VMs that this site owns. Any other VM that this one depends on either
         // fails over together with it, or stays at the other site.
         vm.rules.start_after.retain(|other| state.is_owned(*other));
-        Ok(Arriving { replication: replica.id.clone(), id, vm, runs: sent.runs })
+        Ok(Arriving { replication: replica.id.clone(), id, vm, runs: sent.runs, needs_node: true })
     };
     replica.joined().map(one).collect()
 }

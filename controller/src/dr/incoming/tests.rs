@@ -457,7 +457,7 @@ fn rehearsed(state: &State, theirs: &Vm) -> Result<Vec<rehearsal::Arriving>, Sta
     Layout { state, id: ID, peer: PEER }.direct(theirs.id, &mut vm, &placed);
     let (id, vms) = (theirs.spec.name.clone(), [(theirs.id, placed)].into());
     let point = v1::ReplicaPoint { vms: vec![vm], ..Default::default() };
-    rehearsal::arriving(state, &Replication { id, vms, ..replication() }, &point)
+    rehearsal::arriving(state, &Replication { id, vms, ..replication() }, &point, None)
 }
 
 #[test]

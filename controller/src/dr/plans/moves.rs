@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 use super::run::{MOVERS_MAX, Mode, NOT_READY, Recovered, Run, about};
 use super::{cleanup, is_running, reports};
 use crate::base::commit;
+use crate::dr::incoming::Takeover;
 use crate::dr::{self, Problems, incoming, link};
 
 /// How long a run of a recovery plan waits for the VMs of one tier to arrive at this site. An earlier run may have
@@ -101,7 +102,9 @@ impl Run<'_> {
 
     async fn fail_one(&self, replication: &Replication, slots: &Semaphore) -> Moved {
         let (_slot, point) = (slots.acquire().await, Some(self.choice_for(replication)));
-        let request = v1::FailoverRequest { point, no_start: true, ..Default::default() };
+        // `check` has already decided whether the VMs may fail over.
+        let request =
+            v1::FailoverRequest { point, no_start: true, force: true, ..Default::default() };
         incoming::failover_in_plan(self.task, &replication.id, &request).await
     }
 
@@ -236,7 +239,11 @@ impl Run<'_> {
         // has their disks and needs no recovery point.
         let replicas = Vec::from_iter(away.iter().filter(|it| it.role == Role::Replica).cloned());
         for (replica, point) in replicas.iter().zip(self.points(&replicas).await) {
-            if let Err(status) = point.and_then(|(point, vms)| self.check_point(&point, vms)) {
+            let checked = match point {
+                Ok((point, vms)) => self.check_start(replica, &point, vms).await,
+                Err(status) => Err(status),
+            };
+            if let Err(status) = checked {
                 away.retain(|it| it.id != replica.id);
                 failures.push((replica.id.clone(), status));
             }
@@ -250,6 +257,26 @@ impl Run<'_> {
             Some((_, status)) if is_hopeless => Err(status),
             _ => Ok(away),
         }
+    }
+
+    /// Checks that the VMs of a replica's point could be created here, and would start.
+    async fn check_start(
+        &mut self,
+        replica: &Replication,
+        summary: &v1::RecoveryPoint,
+        vms: Vec<Recovered>,
+    ) -> Result<(), Status> {
+        let stored = vms.iter().map(|it| it.stored.clone()).collect();
+        self.check_point(summary, vms)?;
+        let point = v1::ReplicaPoint { vms: stored, ..Default::default() };
+        let takeover = match self.mode {
+            Mode::Switchover => Takeover::Switchover,
+            _ => Takeover::Failover { start: true, force: self.is_forced },
+        };
+        let plan = self.plan.as_ref();
+        let note = incoming::preflight(self.controller, replica, &point, plan, takeover).await?;
+        self.add_notes(Vec::from_iter(note));
+        Ok(())
     }
 
     fn check_point(

@@ -73,6 +73,8 @@ impl Mode {
         check_keep(request.keep_s)?;
         let problem = if request.cold && mode != Self::Switchover {
             "only a switchover can be cold"
+        } else if request.force && mode != Self::Failover {
+            "only a failover can be forced"
         } else if request.keep_s != 0 && mode != Self::Test {
             "only a test has copies to keep"
         } else if (request.at_ms != 0 || request.frozen) && mode == Self::Switchover {
@@ -112,6 +114,8 @@ pub struct Run<'a> {
     pub progress: &'a Progress,
     pub by: &'a str,
     pub mode: Mode,
+    /// Whether VMs fail over although they would not start.
+    pub is_forced: bool,
     pub plan: Option<v1::RecoveryPlan>,
     pub choice: v1::PointChoice,
     pub resolved: Resolved,
@@ -179,6 +183,7 @@ pub async fn run(
     let choice =
         v1::PointChoice { at_ms: request.at_ms, frozen: request.frozen, ..Default::default() };
     let mut run = Run::new(task, mode, choice);
+    run.is_forced = request.force;
     (run.report.plan, run.plan) = (request.name.clone(), Some(plan));
     let resolved = resolved.map(|resolved| run.set_members(resolved));
     if request.dry_run {
@@ -225,6 +230,7 @@ impl<'a> Run<'a> {
             progress,
             by,
             mode,
+            is_forced: false,
             plan: None,
             choice,
             resolved,

@@ -30,13 +30,14 @@ export const MODES = {
 };
 
 export function RunPlan({ name, mode }: { name: string; mode: keyof typeof MODES }) {
-  const { values, bind } = useForm({ cold: false, frozen: false, at: '', keep: '0' });
+  const { values, bind } = useForm({ cold: false, frozen: false, force: false, at: '', keep: '0' });
   const { action, effect } = MODES[mode];
   const route = path`/recovery-plans/${name}/run`;
   const body = {
     mode,
     cold: values.cold,
     frozen: values.frozen,
+    force: values.force,
     at_ms: Math.max(0, Date.parse(values.at) || 0),
     keep_s: Number(values.keep),
   };
@@ -66,6 +67,7 @@ export function RunPlan({ name, mode }: { name: string; mode: keyof typeof MODES
             {mode === 'test' && <KeepField {...bind('keep')} />}
           </div>
           <Checkbox label="Use only points for which the guests were frozen" {...bind('frozen')} />
+          {mode === 'failover' && <Checkbox label="Fail over even if the VMs would not start" {...bind('force')} />}
         </>
       )}
     </Confirm>

@@ -61,10 +61,10 @@ export function TestFailover({ replication, number = 0 }: Props) {
 
 export function Failover({ replication, number = 0 }: Props) {
   const { name, site } = replication;
-  const { values, bind } = useForm({ frozen: false, no_start: false });
+  const { values, bind } = useForm({ frozen: false, no_start: false, force: false });
   const route = path`/replications/${replication.id}/failover`;
-  const point = { number, frozen: values.frozen };
-  const preview = useDryRun(route, { point });
+  const body = { point: { number, frozen: values.frozen }, no_start: values.no_start, force: values.force };
+  const preview = useDryRun(route, body);
   return (
     <Confirm
       wide
@@ -72,7 +72,7 @@ export function Failover({ replication, number = 0 }: Props) {
       action="Fail over"
       typed={name}
       disabled={!preview.passed}
-      onSubmit={() => recover(`Fail over ${name}`, route, { point, no_start: values.no_start })}
+      onSubmit={() => recover(`Fail over ${name}`, route, body)}
     >
       <Preview query={preview.query} />
       <p>
@@ -81,6 +81,7 @@ export function Failover({ replication, number = 0 }: Props) {
       </p>
       {!number && <Checkbox label="Use the newest point for which the guests were frozen" {...bind('frozen')} />}
       <Checkbox label="Leave the VMs stopped" {...bind('no_start')} />
+      <Checkbox label="Fail over even if the VMs would not start" {...bind('force')} />
     </Confirm>
   );
 }

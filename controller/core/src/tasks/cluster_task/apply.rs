@@ -180,7 +180,10 @@ impl State {
         if task.outcome.is_some() {
             return Err(refused(id, ENDED));
         }
-        if work.is_committed {
+        // A site failover cannot be undone either, but its wait for the VMs can be ended.
+        let ends_wait = work.operation == Operation::SiteFailover
+            && self.version >= crate::version::SITE_SAFEGUARDS;
+        if work.is_committed && !ends_wait {
             return Err(refused(
                 id,
                 &format!(

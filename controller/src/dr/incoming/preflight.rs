@@ -1,0 +1,81 @@
+//! Tests a replica just before this site takes its VMs over. The other site then stops them, so a VM that cannot start
+//! here would run at neither site.
+
+use std::time::Duration;
+
+use bellwether_core::dr::Replication;
+use bellwether_core::readiness::Status as Readiness;
+use bellwether_proto::v1;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::Incoming;
+use super::rehearsal::{Arriving, Rehearsal, Round, arriving, untested};
+use crate::base::controller::Controller;
+
+/// Shorter than the owner's timeout for `CheckArrival`.
+const TEST_TIME_MAX: Duration = Duration::from_secs(6);
+/// Each round tests the VMs on the next best nodes.
+const ROUNDS_MAX: usize = 64;
+
+/// How this site is about to take the VMs over.
+#[derive(Clone, Copy, Debug)]
+pub enum Takeover {
+    Switchover,
+    Failover { start: bool, force: bool },
+}
+
+/// Runs the readiness test on the VMs of a point, without cached results. Fails if they would not start, unless the
+/// takeover is forced. Returns a note if they might not.
+pub async fn preflight(
+    controller: &Controller,
+    replica: &Replication,
+    point: &v1::ReplicaPoint,
+    plan: Option<&v1::RecoveryPlan>,
+    takeover: Takeover,
+) -> Result<Option<String>, Status> {
+    let built = arriving(&controller.state(), replica, point, plan);
+    let readiness = match built {
+        Ok(mut vms) => {
+            for it in &mut vms {
+                it.runs &= !matches!(takeover, Takeover::Failover { start: false, .. });
+                it.needs_node = it.runs;
+                // A VM waits for its start dependencies, which a recovery plan may not have started yet.
+                it.vm.rules.start_after.clear();
+            }
+            let tested = timeout(TEST_TIME_MAX, test(controller, &replica.id, vms)).await;
+            tested.unwrap_or_else(|_| Readiness::Unknown("a node or a storage is slow".into()))
+        }
+        Err(status) => Readiness::NotReady(status.message().into()),
+    };
+    if matches!(readiness, Readiness::NotReady(_)) {
+        controller.part::<Incoming>().retest(replica);
+    }
+    let name = &replica.name;
+    match (readiness, takeover) {
+        (Readiness::Ready(_) | Readiness::Off(_), _) => Ok(None),
+        (Readiness::Unknown(why), _) => Ok(Some(format!("{name} might not start here: {why}"))),
+        (Readiness::NotReady(why), Takeover::Failover { force: true, .. }) => {
+            Ok(Some(format!("{name} will not start here until this is fixed: {why}")))
+        }
+        (Readiness::NotReady(why), Takeover::Failover { .. }) => Err(Status::failed_precondition(
+            format!("{name} would not start at this site: {why}; to fail over anyway, add --force"),
+        )),
+        (Readiness::NotReady(why), Takeover::Switchover) => Err(Status::failed_precondition(
+            format!("{name} would not start at the recovery site: {why}"),
+        )),
+    }
+}
+
+async fn test(controller: &Controller, id: &str, vms: Vec<Arriving>) -> Readiness {
+    let (mut rehearsal, now_ms) = (Rehearsal::default(), controller.clock.now_ms());
+    for _ in 0..ROUNDS_MAX {
+        let mut round = Round::default();
+        rehearsal.place(&controller.state(), vms.clone(), now_ms, &mut round);
+        if round.due.is_empty() {
+            return round.results.remove(id).unwrap_or(Readiness::Ready(String::new()));
+        }
+        rehearsal.test(controller, round.due).await;
+    }
+    untested()
+}
