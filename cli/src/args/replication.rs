@@ -107,7 +107,7 @@ pub struct ReplicationEnableArgs {
 #[derive(Args, Debug)]
 #[command(
     group = ArgGroup::new("change")
-        .args(["rpo", "limit", "journal", "journal_size", "freeze_every"])
+        .args(["rpo", "limit", "journal", "journal_size", "freeze_every", "require_backups"])
         .args(["witness", "no_witness", "compare"])
         .required(true)
         .multiple(true),
@@ -147,6 +147,9 @@ pub struct ReplicationSettingsArgs {
     /// How often to freeze the guests for an application-consistent point, or `off` [initially: off]
     #[arg(long, value_name = "TIME", value_parser = parse::seconds_or_off)]
     pub freeze_every: Option<u64>,
+    /// Whether a VM that is in a backup policy at one site is not ready until it is in one at the other [initially: on]
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
+    pub require_backups: Option<bool>,
 }
 
 impl ReplicationSettingsArgs {
@@ -158,6 +161,7 @@ impl ReplicationSettingsArgs {
             journal_s: self.journal,
             journal_bytes: self.journal_size,
             freeze_interval_s: self.freeze_every,
+            require_backups: self.require_backups,
         };
         (settings != v1::ReplicationSettings::default()).then_some(settings)
     }

@@ -56,6 +56,7 @@ pub fn replication(it: &v1::Replication) -> String {
         .add("Limit", unless_zero(settings.bytes_per_s(), rate))
         .add("Journal", coarse_s(settings.journal_s()) + &size)
         .add("Freeze every", unless_zero(settings.freeze_interval_s(), coarse_s))
+        .add("Backups", if settings.require_backups == Some(false) { "not required" } else { "" })
         .add("Failover", failover)
         .add("Can fail over", can_fail_over(it));
     for note in &it.notes {

@@ -91,9 +91,11 @@ oneof!(Role => ReplicationRole in replication_role {
 });
 entries!(VmId, Quarantine => QuarantineEntry { vm, quarantine });
 entries!(VmId, ReplicaVm => ReplicaVmEntry { id, vm });
-message!(ReplicaVm => ReplicaVm { name, files, first_disks, networks });
+message!(ReplicaVm => ReplicaVm { name, files, first_disks, networks, has_policy_at_peer });
 message!(ReplicaFile => ReplicaFile { storage, path, bytes });
-message!(Settings => ReplicationSettings { rpo_ms, bytes_per_s, journal_s, journal_bytes, freeze_interval_s });
+message!(Settings => ReplicationSettings {
+    rpo_ms, bytes_per_s, journal_s, journal_bytes, freeze_interval_s, are_backups_optional,
+});
 message!(Automatic => Automatic { witness, fence_ms });
 message!(Prepared => PreparedPoint { attempt, point });
 pair!((u64, String) => RefusedAttempt { attempt, why });

@@ -152,6 +152,11 @@ pub fn of_repository(controller: &Controller, repository: &Repository) -> Health
 /// each policy that covers it. This function does no I/O.
 pub fn of_vm(controller: &Controller, state: &State, vm: &Vm) -> readiness::Status {
     let restorable = controller.part::<Activity>().probes.restorable(state, vm);
+    if matches!(restorable, Ok(()) | Err(Unrestorable::NotConfigured))
+        && let Some(why) = state.missing_backup_policy(vm)
+    {
+        return readiness::Status::NotReady(why);
+    }
     let passed = vm.profile.restore_test.as_ref().filter(|it| it.error.is_none());
     let at = passed.and_then(|it| jiff::Timestamp::from_second((it.at / 1000).cast_signed()).ok());
     let tested =

@@ -354,11 +354,15 @@ fn problem_of(subject: &str, result: Result<v1::BackupProgress, Status>) -> Opti
 /// missing VM, or a time zone that this controller does not know.
 fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<String>) {
     let covered = Vec::from_iter(state.vms_after("").filter(|vm| settings.covers(vm)));
-    let deleted = settings.vm_ids.iter().filter(|id| !state.vms.contains_key(id));
+    let is_gone = |id: &&VmId| !state.vms.contains_key(*id) && state.replication_of(**id).is_none();
+    let deleted = settings.vm_ids.iter().filter(is_gone);
     let unknown = settings.vms.iter().filter(|name| state.find_vm(name).is_none());
     let missing = deleted.map(|id| state.vm_label(*id)).chain(unknown.cloned());
     let mut problems = Vec::from_iter(missing.map(|name| format!("there is no VM {name}")));
-    if covered.is_empty() && problems.is_empty() {
+    // At a recovery site, a policy may only be waiting for VMs to arrive.
+    let mut replicas = state.dr.replications.values().flat_map(|it| &it.vms);
+    let awaits_vms = replicas.any(|(id, vm)| vm.has_policy_at_peer || settings.vm_ids.contains(id));
+    if covered.is_empty() && problems.is_empty() && !awaits_vms {
         problems.push("no VM has any of its tags".into());
     }
     let zone = schedule::time_zone(&settings.time_zone);

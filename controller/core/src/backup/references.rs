@@ -18,10 +18,11 @@ use crate::vm::profile::Quarantine;
 
 impl State {
     /// A VM's name. For a deleted VM that had backups or was selected by a backup policy or notification filter, this
-    /// is the name that it had when it was deleted.
+    /// is the name that it had when it was deleted. For a replica, it is the name at the other site.
     pub fn last_name(&self, id: VmId) -> Option<&str> {
         let deleted = || Some(&self.deleted_vm(id)?.name);
-        self.vms.get(&id).map(|vm| &vm.spec.name).or_else(deleted).map(String::as_str)
+        let name = self.vms.get(&id).map(|vm| &vm.spec.name).or_else(deleted);
+        name.map(String::as_str).or_else(|| self.replicated_name(id))
     }
 
     /// A VM's quarantine, or the one that it had when it was deleted.
@@ -59,7 +60,8 @@ impl State {
         names.retain(|word| {
             let is_it = |id: &VmId| self.last_name(*id) == Some(word) || id.to_string() == *word;
             let deleted = || selected.iter().copied().find(is_it);
-            let id = self.find_vm(word).map(|vm| vm.id).or_else(deleted);
+            let replica = || Some(self.find_replicated_vm(word).ok()?.1);
+            let id = self.find_vm(word).map(|vm| vm.id).or_else(deleted).or_else(replica);
             let id = id.filter(|_| self.version >= BY_ID);
             ids.extend(id);
             id.is_none()

@@ -249,6 +249,11 @@ pub enum DrChange {
 impl DrChange {
     pub(crate) fn min_version(&self) -> u32 {
         match self {
+            Self::Create { settings, .. } | Self::Configure { settings, .. }
+                if settings.are_backups_optional =>
+            {
+                version::SITE_SAFEGUARDS
+            }
             Self::AddVms { .. } | Self::Joined { .. } | Self::Withdraw { .. } => version::BY_ID,
             Self::Failover { quarantines, vms, .. }
                 if !quarantines.is_empty() || !vms.is_empty() =>

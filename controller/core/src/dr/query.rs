@@ -204,6 +204,28 @@ impl State {
         covering.map(warning).collect()
     }
 
+    pub fn has_backup_policy(&self, vm: &Vm) -> bool {
+        self.backups.policies.values().any(|policy| policy.settings.covers(vm))
+    }
+
+    /// The cause and the remedy, if only the other site has a backup policy for a VM and nobody has accepted that. `vm`
+    /// is the VM as it is or would be at this site.
+    pub fn missing_backup_policy(&self, vm: &Vm) -> Option<String> {
+        let replication = self.replication_of(vm.id)?;
+        let is_expected = replication.vms.get(&vm.id)?.has_policy_at_peer;
+        if !is_expected || replication.settings.are_backups_optional || self.has_backup_policy(vm) {
+            return None;
+        }
+        let here = self.cluster.as_ref().map_or("", |cluster| cluster.name.as_str());
+        Some(format!(
+            "VM {} is in a backup policy at {}, and in none at {here}; add it to one there, or run `bell replication \
+             set {} --require-backups off` at its owner",
+            vm.spec.name,
+            self.site_name(replication.peer),
+            replication.name
+        ))
+    }
+
     /// Warnings for a switchover: one for each network that has firewall rules and is used by this replication's VMs.
     /// Those rules do not move to the other site with the VMs.
     pub fn abandoned_firewalls(&self, replication: &Replication) -> Vec<String> {

@@ -210,6 +210,9 @@ pub struct ReplicaVm {
     pub first_disks: Vec<DiskSpec>,
     /// At the replica: the owner's names for the networks or bridges of the VM's NICs.
     pub networks: BTreeSet<String>,
+    /// Whether a backup policy of the other site covered the VM in the last point that this site received. It stays set
+    /// while this site owns the VM.
+    pub has_policy_at_peer: bool,
 }
 
 /// Where a replica keeps a file.
@@ -230,6 +233,8 @@ pub struct Settings {
     /// The size limit of the journal. 0 means a fifth of the disks' size, but at least 1 GiB.
     pub journal_bytes: u64,
     pub freeze_interval_s: u64,
+    /// Whether an operator has accepted that only one of the sites backs the VMs up.
+    pub are_backups_optional: bool,
 }
 
 impl Default for Settings {
@@ -240,6 +245,7 @@ impl Default for Settings {
             journal_s: 3_600,
             journal_bytes: 0,
             freeze_interval_s: 0,
+            are_backups_optional: false,
         }
     }
 }

@@ -219,6 +219,7 @@ fn preview(
     for (id, recovered) in replication.vms.keys().zip(&mut report.vms) {
         let sent = vm_of(replication, point, *id)?;
         let (vm, notes) = Arrival::of(state, replication, plan.as_ref()).draft(sent)?;
+        report.notes.extend(state.missing_backup_policy(&vm));
         recovered.started_as = vm.spec.base.name;
         recovered.point.clone_from(&point.summary);
         recovered.rpo_ms = report.begun_ms.saturating_sub(until_ms);

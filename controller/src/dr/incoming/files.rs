@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use bellwether_core::State;
 use bellwether_core::dr::{ReplicaFile, ReplicaVm};
 use bellwether_core::storage::catalog::VolumeKind;
-use bellwether_core::version::BY_ID;
+use bellwether_core::version::{BY_ID, SITE_SAFEGUARDS};
 use bellwether_proto::v1;
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
@@ -120,7 +120,9 @@ impl Layout<'_> {
         }
         let networks =
             if self.state.version >= BY_ID { described.networks() } else { <_>::default() };
-        Ok(ReplicaVm { name: sent.name.clone(), files, networks, ..ReplicaVm::default() })
+        let has_policy_at_peer = sent.has_backup_policy && self.state.version >= SITE_SAFEGUARDS;
+        let name = sent.name.clone();
+        Ok(ReplicaVm { name, files, networks, has_policy_at_peer, ..ReplicaVm::default() })
     }
 
     /// Gives a new file a key of this site, if the owner encrypts the disk or its storage here does so by default.

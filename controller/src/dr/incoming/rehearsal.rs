@@ -155,12 +155,19 @@ impl Rehearsal {
 
     fn plan(&self, controller: &Controller) -> Round {
         let (mut round, mut by_site) = (Round::default(), BTreeMap::<ClusterId, Vec<_>>::new());
+        let mut without_backups = BTreeMap::new();
         for (id, read) in &self.points {
             let state = controller.state();
             let Some(replica) = state.dr.replications.get(id) else { continue };
             let point = read.point.as_ref().map_err(Clone::clone);
             match point.and_then(|point| arriving(&state, replica, point, None)) {
-                Ok(vms) => by_site.entry(replica.peer).or_default().extend(vms),
+                Ok(vms) => {
+                    if let Some(why) = vms.iter().find_map(|it| state.missing_backup_policy(&it.vm))
+                    {
+                        without_backups.insert(id, why);
+                    }
+                    by_site.entry(replica.peer).or_default().extend(vms);
+                }
                 Err(status) if status.code() == Code::Aborted => {
                     round.note(id, Readiness::Unknown(status.message().into()));
                 }
@@ -169,6 +176,10 @@ impl Rehearsal {
         }
         for vms in by_site.into_values() {
             self.place(&controller.state(), vms, controller.clock.now_ms(), &mut round);
+        }
+        // This is noted last, so that it does not hide why a VM would not start.
+        for (id, why) in without_backups {
+            round.note(id, Readiness::NotReady(why));
         }
         round
     }

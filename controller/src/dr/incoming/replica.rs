@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bellwether_controller_steps::dr as steps;
-use bellwether_core::dr::{DrChange, ReplicaFile, ReplicaVm, Replication, Role, Settings};
+use bellwether_core::dr::{DrChange, ReplicaFile, ReplicaVm, Replication, Role};
 use bellwether_core::storage::catalog::{DEFAULT_STORAGE, check_name};
 use bellwether_core::{State, Vm};
 use bellwether_failpoint as failpoint;
@@ -42,7 +42,7 @@ pub async fn create(
     }
     let vms = first_files(&controller.state(), peer, &request)?;
     let v1::CreateReplicaRequest { id, name, settings, seed_repository, .. } = request;
-    let settings = outgoing::settings(Settings::default(), settings.as_ref())?;
+    let settings = outgoing::settings_of_peer(&controller.state(), settings.as_ref())?;
     if !seed_repository.is_empty() {
         check_name("repository", &seed_repository).map_err(refusal)?;
         let access = Access::to(controller, &seed_repository)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_controller_steps::dr as steps;
-use bellwether_core::dr::{DrChange, Replication, Settings};
+use bellwether_core::dr::{DrChange, Replication};
 use bellwether_core::storage::catalog::check_name;
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
@@ -86,7 +86,7 @@ async fn configure(
     v1::StreamOpen { id, generation, name, settings, .. }: v1::StreamOpen,
 ) -> Result<(), Status> {
     check_name("replication", &name).map_err(refusal)?;
-    let settings = outgoing::settings(Settings::default(), settings.as_ref())?;
+    let settings = outgoing::settings_of_peer(&controller.state(), settings.as_ref())?;
     if name != replication.name || settings != replication.settings || replication.is_paused {
         replication.settings = settings;
         change(

@@ -167,8 +167,19 @@ pub fn settings(
         journal_s: patch.journal_s.unwrap_or(old.journal_s),
         journal_bytes: patch.journal_bytes.unwrap_or(old.journal_bytes),
         freeze_interval_s: patch.freeze_interval_s.unwrap_or(old.freeze_interval_s),
+        are_backups_optional: patch.require_backups.map_or(old.are_backups_optional, |it| !it),
     };
     new.problem().map_or(Ok(new), |problem| Err(Status::invalid_argument(problem)))
+}
+
+/// The settings that an owner has sent, as far as this cluster's version can record them.
+pub fn settings_of_peer(
+    state: &State,
+    sent: Option<&v1::ReplicationSettings>,
+) -> Result<Settings, Status> {
+    let mut settings = settings(Settings::default(), sent)?;
+    settings.are_backups_optional &= state.version >= bellwether_core::version::SITE_SAFEGUARDS;
+    Ok(settings)
 }
 
 pub fn wire_settings(settings: &Settings) -> v1::ReplicationSettings {
@@ -178,6 +189,7 @@ pub fn wire_settings(settings: &Settings) -> v1::ReplicationSettings {
         journal_s: Some(settings.journal_s),
         journal_bytes: Some(settings.journal_bytes),
         freeze_interval_s: Some(settings.freeze_interval_s),
+        require_backups: Some(!settings.are_backups_optional),
     }
 }
 

@@ -110,6 +110,7 @@ impl Subject {
             epoch: vm.epoch.0,
             runs,
             first_paths: incoming::first_paths(state, id),
+            has_backup_policy: state.has_backup_policy(vm),
             ..<_>::default()
         };
         let source = |v1::BackupSource { name, file, slot }| v1::FileSource { name, file, slot };

@@ -291,6 +291,7 @@ impl Run<'_> {
         for recovered in vms {
             if self.mode == Mode::Failover {
                 self.note_point(recovered.vm.id, point);
+                self.add_notes(Vec::from_iter(state.missing_backup_policy(&recovered.vm)));
             }
             self.add_notes(recovered.notes);
         }

@@ -15,6 +15,7 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
     mibPerS: (old?.bytes_per_s ?? 0) / MIB,
     journalMin: (old?.journal_s ?? 3600) / 60,
     freezeMin: (old?.freeze_interval_s ?? 0) / 60,
+    requireBackups: old?.require_backups ?? true,
   });
   const fields = (
     <>
@@ -46,6 +47,11 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
           {...bind('freezeMin')}
         />
       </div>
+      <Checkbox
+        label="Require backups at both sites"
+        hint="A VM that is in a backup policy at one site is not ready until it is in one at the other."
+        {...bind('requireBackups')}
+      />
     </>
   );
   const settings = {
@@ -53,6 +59,7 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
     bytes_per_s: Math.round(values.mibPerS * MIB),
     journal_s: Math.round(values.journalMin * 60),
     freeze_interval_s: Math.round(values.freezeMin * 60),
+    require_backups: values.requireBackups,
   };
   return { fields, settings };
 }

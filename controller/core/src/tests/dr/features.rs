@@ -70,6 +70,37 @@ fn a_switchover_warns_of_the_backups_that_it_ends() {
 }
 
 #[test]
+fn a_vm_with_a_policy_at_the_other_site_needs_one_here_unless_that_is_waived() {
+    let (a, mut b, vm) = upgraded_sites();
+    b.state.version = crate::version::SITE_SAFEGUARDS;
+    let web = &a.state.vms[&vm];
+    assert_eq!(b.state.missing_backup_policy(web), None);
+    let mut vms = files(vm, DISK_AT_B, GIB);
+    vms.get_mut(&vm).unwrap().has_policy_at_peer = true;
+    b.once(DrChange::SetFiles { id: id(), generation: 1, vms });
+    assert!(b.state.missing_backup_policy(web).unwrap().contains("in a backup policy at a,"));
+
+    let mut policy = crate::backup::Policy::default();
+    policy.settings.vm_ids = b.state.resolve_vms(vec!["web".into()], &Default::default()).0;
+    assert_eq!(b.state.vm_label(vm), "web");
+    b.state.backups.policies.insert("nightly".into(), policy);
+    assert_eq!(b.state.missing_backup_policy(web), None);
+
+    b.state.backups.policies.clear();
+    let settings = crate::dr::Settings { are_backups_optional: true, ..Default::default() };
+    let waive = DrChange::Configure {
+        id: id(),
+        generation: 1,
+        name: "web".into(),
+        settings,
+        is_paused: false,
+    };
+    assert_eq!(waive.min_version(), crate::version::SITE_SAFEGUARDS);
+    b.once(waive);
+    assert_eq!(b.state.missing_backup_policy(web), None);
+}
+
+#[test]
 fn a_switchover_warns_of_the_network_rules_that_it_leaves_behind() {
     let (mut a, _, vm) = upgraded_sites();
     for (name, rules) in [("lan", 1), ("open", 0), ("unused", 1)] {

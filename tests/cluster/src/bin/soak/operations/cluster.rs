@@ -43,7 +43,12 @@ fn check_protection(model: &Model, site: usize, report: &Value) -> Result<()> {
     for vm in model.vms_at(site) {
         let row = items(&report["vms"]).iter().find(|row| row["vm"] == *vm.name);
         let row = row.unwrap_or(&Value::Null);
-        let is_ready = |protection: &str| row[protection]["state"] == "ready";
+        // The model does not predict which site's policy covers a replicated VM. That cause is named only if there is
+        // no other.
+        let is_ready = |protection: &str| {
+            let lacks_policy = row[protection].to_string().contains("is in a backup policy at");
+            row[protection]["state"] == "ready" || (lacks_policy && vm.is_replicated())
+        };
         if vm.is_running() && vm.recovers_from_crash() {
             // West has only one host, so its VMs cannot fail over.
             ensure!(is_ready("failover") == (site == EAST), "the failover of {}: {row}", vm.name);
