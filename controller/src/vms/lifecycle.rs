@@ -38,8 +38,8 @@ impl AdminApi {
         Ok(v1::VmReply { vm, task, ..Default::default() })
     }
 
-    /// The reply to a change of settings. At the site that does not own the VM, the change only gets a warning, because
-    /// scripts for release 0.2 have to make it at both sites.
+    /// The reply to a change of settings. At the site that does not own the VM it has a warning: the owner may have
+    /// other values, and a switchover may have begun just before the commit.
     pub fn settings_reply(&self, vm: &Vm, task: u64) -> Result<v1::VmReply, Status> {
         let note = self.controller.state().why_away(vm.id).map(|why| {
             format!(

@@ -9,6 +9,7 @@ use bellwether_proto::v1;
 use tonic::Status;
 
 use super::{guests, monitor, standby};
+use crate::base::commit::refusal;
 use crate::base::view;
 use crate::scope::handler::AdminApi;
 
@@ -61,6 +62,9 @@ impl AdminApi {
     pub async fn edit_vm(&self, request: v1::EditVmRequest) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
         let edit = self.checked_edit(&vm, request)?;
+        let edited =
+            Vm { profile: vm.profile.edited(edit.clone()).map_err(refusal)?, ..vm.clone() };
+        self.controller.state().check_settings_last(&vm, &edited).map_err(refusal)?;
         let is_urgent =
             edit.cpu_weight.or(edit.cpu_limit_percent).is_some() || edit.monitor.is_some();
         self.change_profile(&vm, ProfileChange::Edit(edit)).await?;

@@ -148,6 +148,7 @@ impl AdminApi {
     ) -> Result<(), Status> {
         let mut next = ruled(vm, patch);
         next.profile.affinity.clone_from(affinity.unwrap_or(&vm.profile.affinity));
+        self.controller.state().check_settings_last(vm, &next).map_err(refusal)?;
         let spec = next.spec_with(wanted).map_err(refusal)?;
         let arbiter = changed(vm, &[vm.changes.as_slice(), wanted].concat()).arbiter;
         let after = Vm { spec, arbiter, changes: Vec::new(), ..next };

@@ -46,9 +46,9 @@ async fn replication_follows_changes_at_both_sites() -> Result<()> {
     east.refused("vm quarantine web", "site west owns it").await?;
     east.refused("vm firewall web --rule in,drop", "site west owns it").await?;
     for change in ["--priority 3", "--tag team=a"] {
-        let answer = east.spawn(&format!("vm set web {change}")).answer().await?;
-        ensure!(answer.code == 0 && answer.err.contains("site west owns it"), "{answer:?}");
+        east.refused(&format!("vm set web {change}"), "site west owns it").await?;
     }
+    east.bell("vm set web --owner node1").await?;
     let disabled = west.cluster.bell().text(&["replication", "disable", "data", "--yes"]).await?;
     ensure!(disabled.contains("the whole group web"), "{disabled}");
     east.event(&["checkpoints (before)"]).await?;

@@ -41,6 +41,10 @@ pub const REPORTS_MAX: usize = 100;
 /// The most VMs of one replication.
 pub const VMS_MAX: usize = 32;
 
+/// The guest value that has a VM's IP address from a recovery plan, for networks where the cluster serves no DHCP. Each
+/// site keeps its own.
+pub const ADDRESS_VALUE: &str = "dr.address";
+
 /// An encoded Protocol Buffers message.
 pub type Encoded = Vec<u8>;
 

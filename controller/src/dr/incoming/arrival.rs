@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_controller_steps::dr as steps;
-use bellwether_core::dr::{Prepared, ReplicaFile, Replication, Role};
+use bellwether_core::dr::{ADDRESS_VALUE, Prepared, ReplicaFile, Replication, Role};
 use bellwether_core::placement::planner::{PlacementRequest, Planner};
 use bellwether_core::storage::catalog::DEFAULT_STORAGE;
 use bellwether_core::vm::hardware::drives::cd_in;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::described::{self, Described};
-use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
+use super::local::{Arrival, arrival_plan};
 use super::{Takeover, files, points, preflight};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;

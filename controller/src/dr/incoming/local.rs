@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use bellwether_core::dr::Replication;
+use bellwether_core::dr::{ADDRESS_VALUE, Replication};
 use bellwether_core::network::Overlay;
 use bellwether_core::version::BY_ID;
 use bellwether_core::vm::definition::Purpose;
@@ -21,9 +21,6 @@ use super::described::{Described, invalid, network_name};
 use crate::backup::record::{self, Recorded};
 use crate::base::commit::refusal;
 
-/// The key under which the key-value exchange tells a guest its IP address from the recovery plan. It is for networks
-/// where the cluster serves no DHCP.
-pub const ADDRESS_VALUE: &str = "dr.address";
 /// How many of the fallback names from [`alternatives`] are compared with a returning VM's name, to detect that the
 /// other site renamed the VM only to avoid a name conflict.
 const ALTERNATIVES_MAX: usize = 32;

@@ -3,8 +3,8 @@
 use bellwether_types::{Arbiter, VmId};
 
 use crate::command::Rejection;
-use crate::dr::{Replication, Role, cannot_run};
-use crate::state::{Desired, Place, State};
+use crate::dr::{ADDRESS_VALUE, Replication, Role, cannot_run};
+use crate::state::{Desired, Place, State, Vm};
 use crate::tasks::actor::Actor;
 use crate::tasks::task::{TaskKind, TaskRequest};
 use crate::vm::hardware::HardwareChange;
@@ -18,6 +18,27 @@ impl State {
                 Err(Rejection::conflict(format!("cannot {action} VM {}: {why}", self.vm_name(vm))))
             }
         }
+    }
+
+    /// Refuses new settings that would be replaced when the VM next arrives from the other site. Each site keeps its own
+    /// owners, address, and start dependencies on VMs outside the replication.
+    pub fn check_settings_last(&self, old: &Vm, new: &Vm) -> Result<(), Rejection> {
+        let (Some(why), Some(replication)) = (self.why_away(old.id), self.replication_of(old.id))
+        else {
+            return Ok(());
+        };
+        let replicated_part = |vm: &Vm| {
+            let mut vm = vm.clone();
+            vm.spec.possible_owners.clear();
+            vm.rules.preferred_owners.clear();
+            vm.rules.start_after.retain(|other| replication.vms.contains_key(other));
+            vm.profile.values.remove(ADDRESS_VALUE);
+            vm
+        };
+        if replicated_part(old) == replicated_part(new) {
+            return Ok(());
+        }
+        Err(Rejection::conflict(format!("cannot change VM {}: {why}", old.spec.name)))
     }
 
     pub(crate) fn check_replicated_task(&self, request: &TaskRequest) -> Result<(), Rejection> {

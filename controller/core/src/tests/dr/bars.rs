@@ -146,6 +146,29 @@ fn a_vm_that_has_switched_to_the_other_site_can_neither_start_nor_change() {
 }
 
 #[test]
+fn a_site_that_does_not_own_a_vm_changes_only_the_settings_that_it_keeps() {
+    let (mut a, mut b, vm) = two_sites();
+    let other = a.create("other");
+    let check = |site: &Model, patch: VmPatch| {
+        let old = &site.state.vms[&vm];
+        site.state.check_settings_last(old, &crate::ruled(old, patch))
+    };
+    let priority = || VmPatch { priority: Some(9), ..VmPatch::default() };
+    check(&a, priority()).unwrap();
+    switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+    assert!(check(&a, priority()).unwrap_err().text.contains("site b owns it"));
+    check(&b, priority()).unwrap();
+    let node = bellwether_types::NodeId(1);
+    let local = VmPatch {
+        possible_owners: Some([node].into()),
+        preferred_owners: Some(vec![node]),
+        start_after: Some([other].into()),
+        ..VmPatch::default()
+    };
+    check(&a, local).unwrap();
+}
+
+#[test]
 fn automatic_failover_needs_the_lease_arbiter_and_its_witness() {
     let (mut a, _, vm) = two_sites();
     let set = |witness| {
