@@ -10,7 +10,7 @@ pub enum SiteCommand {
     ///
     /// The token works once, and is a secret until then. At the other site, give it to `bell site pair`.
     #[command(after_help = "Examples:\n  bell site invite\n  \
-        bell site invite branch-1 --quota 2T --address dr.example.com:7402")]
+        bell site invite branch-1 --quota 2T --only-mapped-networks --address dr.example.com:7402")]
     Invite {
         /// What this cluster will call the other site [default: that cluster's name]
         #[arg(value_parser = parse::name)]
@@ -68,6 +68,9 @@ pub struct PairingArgs {
     /// How much the other site may store here, such as 2T [default: no limit]
     #[arg(long, value_name = "SIZE", value_parser = parse::bytes_or_none)]
     pub quota: Option<u64>,
+    /// Refuse the other site's VMs on networks that `bell site set --map-network` has not mapped
+    #[arg(long)]
+    pub only_mapped_networks: bool,
 }
 
 /// Change a site's addresses, limits and mappings

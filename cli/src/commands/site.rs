@@ -60,6 +60,7 @@ async fn invite(
         valid_s,
         addresses: terms.addresses,
         quota_bytes: terms.quota.unwrap_or(0),
+        only_mapped_networks: terms.only_mapped_networks,
     };
     let call = async |mut client: Sites| client.invite_site(request.clone()).await;
     let invitation = change(&session.cluster()?, "invite a site", call).await?;
@@ -84,6 +85,7 @@ async fn pair(
         token: read_token(token)?,
         addresses: terms.addresses,
         quota_bytes: terms.quota.unwrap_or(0),
+        only_mapped_networks: terms.only_mapped_networks,
     };
     let call = async |mut client: Sites| client.pair_site(request.clone()).await;
     let site = change(&session.cluster()?, &what, call).await?;

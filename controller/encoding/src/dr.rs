@@ -60,7 +60,7 @@ impl Convert<Option<pb::ArrivingVm>> for Box<Install> {
 
 message!(Dr => Dr { key, invitations, sites, replications, votes, plans, reports, tests });
 entries!([u8; 32], Invitation => InvitationEntry { hash, invitation });
-message!(Invitation => Invitation { name, quota_bytes, expires_at, addresses, used_by });
+message!(Invitation => Invitation { name, quota_bytes, expires_at, addresses, used_by, only_mapped_networks });
 entries!(ClusterId, Site => SiteEntry { id, site });
 message!(Site => Site {
     id, name, ca_pin, public_key, addresses, has_fixed_addresses, quota_bytes, bytes_per_s, storages,

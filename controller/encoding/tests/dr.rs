@@ -39,7 +39,14 @@ fn site(number: u8) -> Site {
 fn changes(state: &State) -> Vec<DrChange> {
     let (id, vm, hash) = (|| ID.to_owned(), VmId::from_uuid(Uuid::from_u128(99)), [4; 32]);
     let (name, addresses) = (String::new(), vec!["a:1".to_owned()]);
-    let invitation = Invitation { name, quota_bytes: 0, expires_at: 9, addresses, used_by: None };
+    let invitation = Invitation {
+        name,
+        quota_bytes: 0,
+        expires_at: 9,
+        addresses,
+        used_by: None,
+        only_mapped_networks: false,
+    };
     let addresses = Some((vec!["b:1".into()], true));
     let file = ReplicaFile { storage: "default".into(), path: "/s/r".into(), bytes: 512 };
     let files = [("disk-0".into(), file)].into();

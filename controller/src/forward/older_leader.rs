@@ -72,6 +72,11 @@ const ENCRYPTION: Feature = Feature {
     version: version::ENCRYPTION,
     instead: "leave it out",
 };
+const MAPPED_NETWORKS: Feature = Feature {
+    what: "limiting a new pairing to mapped networks",
+    version: version::SITE_SAFEGUARDS,
+    instead: "set the limit after pairing",
+};
 const RESUMPTION: Feature = Feature {
     what: "continuing an upload",
     version: version::TASKS,
@@ -117,6 +122,12 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Backups/SetBackupPolicy" => |it| {
             let v1::BackupPolicy { copy_to, test_schedule, .. } = Message::decode(it).ok()?;
             (!copy_to.is_empty() || !test_schedule.is_empty()).then_some(BACKUP_RECOVERY)
+        },
+        "/bellwether.v1.Sites/InviteSite" => |it| {
+            v1::InviteSiteRequest::decode(it).ok()?.only_mapped_networks.then_some(MAPPED_NETWORKS)
+        },
+        "/bellwether.v1.Sites/PairSite" => |it| {
+            v1::PairSiteRequest::decode(it).ok()?.only_mapped_networks.then_some(MAPPED_NETWORKS)
         },
         _ => return Ok(()),
     };

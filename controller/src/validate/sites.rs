@@ -1,5 +1,5 @@
 //! Validates a stretched cluster: whether the controllers survive the loss of each site, and whether any host lacks a
-//! site or rack label.
+//! site or rack label. Also warns of paired sites that may use any network.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,23 @@ impl Validation {
         for verdict in verdicts {
             self.report("", "site", verdict).await;
         }
+        let warnings = open_pairings(&self.controller.state());
+        for text in warnings {
+            self.report("", "pairing", Err(Fault::Warning(text))).await;
+        }
     }
+}
+
+fn open_pairings(state: &State) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for site in state.dr.sites.values().filter(|site| !site.only_mapped_networks) {
+        warnings.push(format!(
+            "site {0} may attach its VMs to any network of this cluster; map the networks that it needs, and run \
+             `bell site set {0} --only-mapped-networks`",
+            site.name
+        ));
+    }
+    warnings
 }
 
 fn verdicts(state: &State, voters: &Voters) -> Vec<CheckResult> {

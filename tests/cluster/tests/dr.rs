@@ -29,8 +29,11 @@ async fn pairing_token_is_single_use_and_expires_and_a_quota_limits_the_peer() -
     })
     .await?;
     east.refused(&format!("site pair west {late}"), "expired").await?;
-    let token = invite(&west, "east --quota 1M").await?;
+    let token = invite(&west, "east --quota 1M --only-mapped-networks").await?;
     east.bell(&format!("site pair west {token}")).await?;
+    ensure!(west.bell("site show east").await?["only_mapped_networks"] == true);
+    let validated = east.spawn_json("cluster validate").answer().await?;
+    ensure!(validated.out.contains("site set west --only-mapped-networks"), "{validated:?}");
     north.refused(&format!("site pair west {token}"), "used").await?;
     north.refused("site show west", "west").await?;
 
@@ -48,6 +51,11 @@ async fn pairing_token_is_single_use_and_expires_and_a_quota_limits_the_peer() -
         east.bell("site remove west").await.map(Some)
     })
     .await?;
+    let again = invite(&west, "east").await?;
+    ensure!(
+        east.bell(&format!("site pair west {again} --only-mapped-networks")).await?["only_mapped_networks"]
+            == true
+    );
     for site in [east, west, north] {
         let logs = fs::read_to_string(site.cluster.nodes()[0].log("controller"))?;
         ensure!(!logs.contains(&token), "the token is in the log of {}", site.cluster.name());

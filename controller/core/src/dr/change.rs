@@ -254,6 +254,9 @@ impl DrChange {
             {
                 version::SITE_SAFEGUARDS
             }
+            Self::Invite { invitation, .. } if invitation.only_mapped_networks => {
+                version::SITE_SAFEGUARDS
+            }
             Self::AddVms { .. } | Self::Joined { .. } | Self::Withdraw { .. } => version::BY_ID,
             Self::Failover { quarantines, vms, .. }
                 if !quarantines.is_empty() || !vms.is_empty() =>

@@ -82,6 +82,8 @@ pub struct Invitation {
     pub addresses: Vec<String>,
     /// The public key of the site that has used the invitation. That site may use it again.
     pub used_by: Option<Vec<u8>>,
+    /// See [`Site::only_mapped_networks`].
+    pub only_mapped_networks: bool,
 }
 
 /// A paired cluster.

@@ -120,7 +120,8 @@ pub async fn invite(
     controller: &Controller,
     request: v1::InviteSiteRequest,
 ) -> Result<v1::SiteInvitation, Status> {
-    let v1::InviteSiteRequest { name, valid_s, addresses, quota_bytes } = request;
+    let v1::InviteSiteRequest { name, valid_s, addresses, quota_bytes, only_mapped_networks } =
+        request;
     if valid_s > VALID_S_MAX {
         return Err(Status::invalid_argument("a site token can be valid for at most 7 days"));
     }
@@ -136,7 +137,14 @@ pub async fn invite(
     };
     let valid_s = if valid_s == 0 { VALID_S_DEFAULT } else { valid_s };
     let expires_at = controller.clock.now_ms() + valid_s * 1_000;
-    let invitation = Invitation { name, quota_bytes, expires_at, addresses, used_by: None };
+    let invitation = Invitation {
+        name,
+        quota_bytes,
+        expires_at,
+        addresses,
+        used_by: None,
+        only_mapped_networks,
+    };
     let hash = *token.secret.hash().as_bytes();
     change(controller, DrChange::Invite { hash, invitation }).await?;
     Ok(v1::SiteInvitation { token: token.to_text().to_string(), expires_ms: expires_at })
@@ -169,7 +177,8 @@ pub async fn pair(
         calls.push((address.clone(), call_pair(connection, message)));
     }
     let reply = first_answer(calls).await.map_err(|status| named(name, &status))?;
-    let site = read_site(reply.site.unwrap_or_default(), name, request.quota_bytes)?;
+    let mut site = read_site(reply.site.unwrap_or_default(), name, request.quota_bytes)?;
+    site.only_mapped_networks = request.only_mapped_networks;
     if site.id != token.cluster || site.ca_pin != token.ca_pin.to_string() {
         let text = format!("site {name} is not the cluster that made the token; get a new token");
         return Err(Status::failed_precondition(text));
@@ -198,7 +207,8 @@ pub async fn redeem(
     let (hash, now) = (*hash.as_bytes(), controller.clock.now_ms());
     let invitation = valid_invitation(&controller.state(), &hash, public_key, now)?;
     let site = request.site.unwrap_or_default();
-    let site = read_site(site, &invitation.name, invitation.quota_bytes)?;
+    let mut site = read_site(site, &invitation.name, invitation.quota_bytes)?;
+    site.only_mapped_networks = invitation.only_mapped_networks;
     if site.public_key != public_key || site.id == controller.member.cluster_id {
         return Err(Status::permission_denied("the identity in the request is not the caller's"));
     }
@@ -263,7 +273,14 @@ mod tests {
         };
         assert!(refusal(&state, 1, 0).unwrap().contains("unknown"));
         let (name, addresses) = (String::new(), Vec::new());
-        let unused = Invitation { name, quota_bytes: 0, expires_at: 9, addresses, used_by: None };
+        let unused = Invitation {
+            name,
+            quota_bytes: 0,
+            expires_at: 9,
+            addresses,
+            used_by: None,
+            only_mapped_networks: false,
+        };
         state.dr.invitations.insert(hash, unused.clone());
         assert_eq!(refusal(&state, 1, 8), None);
         assert!(refusal(&state, 1, 9).unwrap().contains("has expired"));

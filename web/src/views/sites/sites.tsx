@@ -68,7 +68,7 @@ function Reachability({ site }: { site: Site }) {
 
 /** What both sides of a pairing choose. */
 function usePairing() {
-  const { values, bind } = useForm({ name: '', addresses: '', gib: 0 });
+  const { values, bind } = useForm({ name: '', addresses: '', gib: 0, onlyMapped: true });
   const fields = (
     <>
       <div class="fields">
@@ -81,9 +81,20 @@ function usePairing() {
         hint="HOST:PORT, separated by commas. Needed only behind NAT or a load balancer."
         {...bind('addresses')}
       />
+      <Checkbox
+        label="Its VMs get only mapped networks"
+        hint="Edit the site after pairing to map them. Otherwise its VMs can join any network here."
+        {...bind('onlyMapped')}
+      />
     </>
   );
-  return { fields, body: { name: values.name, addresses: words(values.addresses), quota_bytes: values.gib * GIB } };
+  const body = {
+    name: values.name,
+    addresses: words(values.addresses),
+    quota_bytes: values.gib * GIB,
+    only_mapped_networks: values.onlyMapped,
+  };
+  return { fields, body };
 }
 
 export function Invite() {

@@ -17,6 +17,7 @@ fn invite(model: &mut Model, secret: u8, name: &str) {
         expires_at: model.now + 1_000,
         addresses: Vec::new(),
         used_by: None,
+        only_mapped_networks: false,
     };
     model.once(DrChange::Invite { hash: [secret; 32], invitation });
 }
