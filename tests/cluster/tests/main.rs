@@ -28,6 +28,7 @@ mod dr;
 mod dr_faults;
 mod dr_features;
 mod dr_plans;
+mod dr_readiness;
 mod dr_recovery;
 mod emulation;
 mod encryption;

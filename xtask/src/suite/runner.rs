@@ -34,6 +34,7 @@ const SLOW_TESTS: &str = "\
     | test(backup_faults::a_killed_process_leaves_the_guest_thawed_and_every_backup_whole) \
     | test(dr_recovery::with_a_witness_an_isolated_site_stops_before_the_other_takes_over) \
     | test(dr::replication_resumes_without_a_full_copy_and_follows_the_disks) \
+    | test(/^dr_readiness::/) \
     | test(dr::a_group_is_seeded_from_backups_and_its_points_boot) \
     | test(metrics::metrics_charts_and_the_overview_follow_a_guest_across_a_migration) \
     | test(removal::removed_leader_gives_up_leadership_and_exits) \
