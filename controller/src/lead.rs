@@ -67,6 +67,7 @@ const FIRST_LOOPS: &[Loop] = &[
 /// The loops that run alongside the planning rounds for the whole leadership.
 const LOOPS: &[Loop] = &[
     ("late-nodes", |it| Box::pin(recovery::survey_late_nodes(it))),
+    ("storage-move-marks", |it| Box::pin(recovery::clear_stale_marks(it))),
     ("configuration-backups", |it| Box::pin(recovery::run_backups(it))),
     ("upgrade", |it| Box::pin(upgrade::raise_cluster_version(it))),
     ("controller-reachability", |it| Box::pin(reachability::watch(it))),

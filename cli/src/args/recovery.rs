@@ -1,4 +1,4 @@
-//! `bell cluster recovery-key`, `backup` and `restore`.
+//! `bell cluster recovery-key`, `backup`, `restore` and `confirm-access`.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -48,6 +48,28 @@ pub enum ClusterRecoveryCommand {
     #[command(after_help = "Example:\n  \
         bell cluster restore /srv/bellwether/configuration --address 10.0.0.1")]
     Restore(ClusterRestoreArgs),
+    /// Confirm the users, API tokens and directories that a recovery has suspended
+    ///
+    /// A recovered configuration may hold access that was revoked since. Revoke that again, also the roles of
+    /// directory users, and confirm the rest. Without options, this lists what is suspended.
+    ///
+    /// Administrator certificates are not suspended; `bellwether-controller admin-identity` issues one.
+    #[command(after_help = "Examples:\n  bell cluster confirm-access\n  \
+        bell cluster confirm-access --user ann --token monitoring\n  bell cluster confirm-access --all")]
+    ConfirmAccess {
+        /// A local user; can be repeated
+        #[arg(long, value_name = "NAME")]
+        user: Vec<String>,
+        /// An API token, which also needs its owner confirmed; can be repeated
+        #[arg(long, value_name = "NAME")]
+        token: Vec<String>,
+        /// A directory, with all its users; can be repeated
+        #[arg(long, value_name = "NAME")]
+        directory: Vec<String>,
+        /// Everything that is suspended
+        #[arg(long)]
+        all: bool,
+    },
 }
 
 #[derive(Args, Debug)]

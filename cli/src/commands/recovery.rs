@@ -1,4 +1,4 @@
-//! `bell cluster recovery-key`, `backup` and `restore`.
+//! `bell cluster recovery-key`, `backup`, `restore` and `confirm-access`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -40,7 +40,46 @@ pub async fn run(session: &Session<'_>, command: ClusterRecoveryCommand) -> Resu
         }
         ClusterRecoveryCommand::Backup { to } => back_up(session, to.as_deref()).await,
         ClusterRecoveryCommand::Restore(args) => restore(session, args),
+        ClusterRecoveryCommand::ConfirmAccess { user, token, directory, all } => {
+            let request = v1::ConfirmAccessRequest {
+                users: user,
+                tokens: token,
+                directories: directory,
+                all,
+            };
+            confirm_access(session, request).await
+        }
     }
+}
+
+async fn confirm_access(
+    session: &Session<'_>,
+    request: v1::ConfirmAccessRequest,
+) -> Result<(), Failure> {
+    let cluster = session.cluster()?;
+    let v1::SuspendedAccess { users, tokens, directories } = if request
+        == v1::ConfirmAccessRequest::default()
+    {
+        let call = async |mut client: ConfigurationBackups| {
+            client.list_suspended_access(v1::ListSuspendedAccessRequest {}).await
+        };
+        cluster.query("list the suspended access", &Subject::Cluster, call).await?
+    } else {
+        let call =
+            async |mut client: ConfigurationBackups| client.confirm_access(request.clone()).await;
+        cluster.change("confirm the access", &Subject::Cluster, call).await?
+    };
+    let mut lines = Vec::new();
+    for (kind, names) in [("users", &users), ("tokens", &tokens), ("directories", &directories)] {
+        if !names.is_empty() {
+            lines.push(format!("Suspended {kind}: {}", Escaped(names.join(", "))));
+        }
+    }
+    if lines.is_empty() {
+        lines.push("Nothing is suspended.".to_owned());
+    }
+    let suspended = json!({ "users": users, "tokens": tokens, "directories": directories });
+    session.output.result(&suspended, || lines.join("\n"))
 }
 
 pub async fn create_key(cluster: &Cluster, replace: bool) -> Result<String, Failure> {
@@ -115,7 +154,7 @@ fn restore(session: &Session<'_>, args: ClusterRestoreArgs) -> Result<(), Failur
 
 fn context_advice(data_dir: &Path, endpoint: SocketAddr) -> String {
     format!(
-        "\nExisting logins and identities stay valid. If `bell` does not know this address yet, run:\n  \
+        "\nAdministrator identities stay valid. If `bell` does not know this address yet, run:\n  \
          bell context add restored --endpoint {endpoint} --identity DIR --use\n\
          If the identity is lost too, create one first:\n  \
          bellwether-controller admin-identity --data-dir {} --to DIR",

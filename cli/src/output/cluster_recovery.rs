@@ -19,6 +19,12 @@ pub fn add(sheet: &mut Sheet, status: &v1::ClusterRecoveryStatus) {
     if !status.awaited_nodes.is_empty() {
         sheet.add("Not surveyed", status.awaited_nodes.join(", "));
     }
+    if status.suspended_access > 0 {
+        let count = status.suspended_access;
+        let text =
+            format!("{count} users, tokens or directories; see `bell cluster confirm-access`");
+        sheet.add("Suspended", text);
+    }
     let backup = match (status.has_key, status.backup_error.as_str(), status.backup_at_ms) {
         (false, ..) => "none; see `bell cluster recovery-key`".to_owned(),
         (true, "", 0) => "none yet".to_owned(),

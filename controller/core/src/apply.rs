@@ -19,7 +19,13 @@ impl State {
             return Outcome::Rejected(rejection);
         }
         let (at, touched) = (command.at, command.change.vm(self));
+        let may_delete_access =
+            matches!(command.change, Change::Auth(_) | Change::Directory(_) | Change::Pool(_));
         let outcome = self.change_and_settle(at, touched, |state| state.change(command));
+        if may_delete_access {
+            self.forget_deleted_access();
+        }
+        self.resume_fills(at);
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome
     }

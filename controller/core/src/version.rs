@@ -88,6 +88,8 @@ pub const AUTOMATIC_RETURNS: u32 = 4;
 /// From this version on, the wait of a site failover can be cancelled, a site records which replicated VMs the other
 /// site backs up, and an invitation can limit its site to mapped networks.
 pub const SITE_SAFEGUARDS: u32 = 4;
+/// From this version on, a recovery adopts the files on the storages, and suspends users and tokens.
+pub const ADOPTION: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -159,7 +161,7 @@ impl Change {
             Self::Dr(change) => change.min_version(),
             Self::Identity(_) => MAINTENANCE,
             Self::Maintain(_) => MAINTENANCE,
-            Self::Recovery(_) => MAINTENANCE,
+            Self::Recovery(change) => change.min_version(),
             Self::Placement(_) => MAINTENANCE,
             Self::DiskMove(_) => MAINTENANCE,
             Self::Shutdown(_) => MAINTENANCE,

@@ -1,14 +1,22 @@
 //! Maps a recovery to the messages of `recovery.proto` and `recovery_change.proto`.
 
-use bellwether_core::recovery::{ReconstructedVm, Recovery, RecoveryChange};
+use bellwether_core::recovery::{
+    AccessList, Adoption, Fill, FoundCopy, ReconstructedVm, Recovery, RecoveryChange,
+    SuspendedAccess,
+};
 use bellwether_types::{TaskId, VmId};
 
 use crate::{Convert, DecodeError, pb};
 
 message!(Recovery => RecoveryState {
     key, backup_at, backup_error, term, began_at, is_under_way, members_below, unsurveyed, spared,
-    kept_checkpoints, summary, lost, former_keys,
+    kept_checkpoints, summary, lost, former_keys, suspended, unfed,
 });
+message!(SuspendedAccess => SuspendedAccess { users, token_keys, directories });
+message!(AccessList => AccessList { users, tokens, directories });
+message!(Fill => DiskFill { repository_id, backup, file });
+message!(Adoption => Adoption { volumes, missing, unfed, copies, notes });
+message!(FoundCopy => FoundCopy { vm, checkpoint, path, disks, slot, bytes, at });
 pair!((u64, String) => LostController { id, address });
 pair!((VmId, TaskId) => KeptCheckpoint { vm, task });
 message!(ReconstructedVm => RecoveryVerdict {
@@ -17,7 +25,10 @@ message!(ReconstructedVm => RecoveryVerdict {
 oneof!(RecoveryChange => RecoveryChange in recovery_change {
     SetKey { key, by },
     NoteBackup { error },
+    EndFills { disks },
     Settle(verdict),
+    Adopt(adoption),
+    ConfirmAccess { access, by },
     Surveyed { nodes, spared, arrived, next_task, summary },
 });
 

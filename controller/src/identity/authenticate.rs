@@ -83,6 +83,8 @@ pub fn authenticate(
     let (name, kind, rights) = match &credential {
         Credential::Anonymous => ("anonymous".to_owned(), CallerKind::Anonymous, Rights::default()),
         Credential::Bearer(secret) => {
+            let confirmed = state.check_token_confirmed(&key_of(secret));
+            confirmed.map_err(|refusal| Status::unauthenticated(refusal.text))?;
             Holder::find(&state.auth, secret, controller.clock.now_ms())?.identify(&state.auth)
         }
         Credential::Certificate(certificate) => {

@@ -48,6 +48,8 @@ serve! {
 
         fn create_recovery_key(v1::CreateRecoveryKeyRequest, by) -> v1::RecoveryKey;
         fn back_up_configuration(v1::BackUpConfigurationRequest) -> BoxStream<v1::ConfigurationBackupPart>;
+        fn list_suspended_access(v1::ListSuspendedAccessRequest) -> v1::SuspendedAccess;
+        fn confirm_access(v1::ConfirmAccessRequest, by) -> v1::SuspendedAccess;
     }
 }
 

@@ -79,6 +79,7 @@ impl Recover {
                 "{} is now the only controller, at {}.{}\n\n\
                  Start it:              {next}\n\
                  See what it found:     bell cluster status; bell event list\n\
+                 Let users in again:    bell cluster confirm-access\n\
                  Then add controllers:  bell cluster join-token --role controller",
                 member.name,
                 member.api_addr(),
@@ -109,12 +110,18 @@ fn describe(plan: &Plan) -> String {
     let lost: Vec<_> = plan.lost().map(|it| format!("{} ({})", it.name, it.address)).collect();
     let as_of =
         i64::try_from(plan.as_of_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    let access = if plan.state.version >= bellwether_core::version::ADOPTION {
+        "users, API tokens and directories are suspended until you confirm them.\nAdministrator certificates stay \
+         valid, even if they were revoked since; `bellwether-controller admin-identity` issues one"
+    } else {
+        "users, tokens and certificates that were revoked may be valid again"
+    };
     format!(
         "Cluster:      {} (nodes: {}, VMs: {})\n\
          State as of:  {:.0} (log entry {})\n\
          Controller:   {} ({})\n\
          Removed:      {}\n\n\
-         Later changes are lost, so users, tokens and certificates that were revoked may be valid again.\n\
+         Later changes are lost, so {access}.\n\
          Running VMs are adopted. The removed controllers can only join again as new ones.",
         plan.member.cluster_name,
         plan.state.nodes.len(),

@@ -6,10 +6,13 @@
 //!   a configuration backup ---- restore --/
 //! ```
 
+mod access;
 mod backups;
 pub mod cli;
+mod contents;
 pub mod disk;
 mod file;
+mod move_mark;
 mod offline;
 mod reconcile;
 pub mod shut_out;
@@ -25,6 +28,7 @@ use tonic::service::Routes;
 use crate::base::controller::Controller;
 
 pub use backups::back_up_changes as run_backups;
+pub use move_mark::clear_stale_marks;
 pub use reconcile::{finish, survey_late_nodes};
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
@@ -41,6 +45,7 @@ pub fn status(state: &State) -> v1::ClusterRecoveryStatus {
         backup_error: recovery.backup_error.clone().unwrap_or_default(),
         recovering: recovery.is_under_way,
         recovered_at_ms: recovery.began_at,
+        suspended_access: recovery.suspended.count().try_into().unwrap_or(u32::MAX),
         summary: recovery.summary.clone(),
         awaited_nodes: awaited.map(|node| node.name.clone()).collect(),
     }

@@ -1,12 +1,14 @@
 //! Prepares the data directory of a cluster of one, from a survivor's database or from a backup.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use bellwether_core::command::Change;
 use bellwether_core::recovery::term_after;
-use bellwether_core::{Member, State, version};
+use bellwether_core::{Command, Member, State, version};
 use bellwether_member::{
     KnownController, MemberConfig, MemberRole, Ports, check_data_dir_free, check_place,
     open_member, restore_controller,
@@ -17,7 +19,7 @@ use bellwether_types::NodeId;
 use super::file::Contents;
 use super::shut_out;
 use crate::base::leadership::controller_node;
-use crate::config::ControllerConfig;
+use crate::config::{CONFIG_FILE, ControllerConfig};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -87,7 +89,7 @@ impl Plan {
              must be given up, stop them first",
             answering.join(", ")
         );
-        plan.after_other_recoveries()
+        plan.with_version(limit).after_other_recoveries()
     }
 
     pub fn of_backup(
@@ -98,6 +100,14 @@ impl Plan {
         check_data_dir_free(data_dir)?;
         let state = bellwether_raft::unpack_state(&contents.state).context("read the backup")?;
         let cluster = state.cluster.clone().context("the backup holds no cluster")?;
+        let limit = match contents.files.get(CONFIG_FILE) {
+            Some(saved) => {
+                bellwether_input::from_toml::<ControllerConfig>(&String::from_utf8_lossy(saved))
+                    .ok()
+            }
+            None => ControllerConfig::load(data_dir).ok(),
+        };
+        let limit = limit.and_then(|config| config.max_cluster_version);
         let id = NodeId(state.restored_member_id());
         let member = MemberConfig {
             cluster_id: cluster.id,
@@ -128,7 +138,17 @@ impl Plan {
             answering.join(", ")
         );
         check_place(&plan.member.name, address, &ports)?;
-        plan.after_other_recoveries()
+        plan.with_version(limit).after_other_recoveries()
+    }
+
+    /// Raises the cluster version, as the only controller would do after the recovery, so that the recovery itself can
+    /// use it.
+    fn with_version(mut self, limit: Option<NonZeroU32>) -> Self {
+        let to = limit.map_or(version::LATEST, |limit| limit.get().min(version::LATEST));
+        let supported_by = self.state.controllers.keys().copied().collect();
+        let change = Change::RaiseVersion { to, supported_by };
+        let _unchanged_if_it_is_as_high = self.state.apply(Command { at: self.as_of_ms, change });
+        self
     }
 
     /// The controllers that the recovery removes.

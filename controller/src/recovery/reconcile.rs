@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::Node;
-use bellwether_core::recovery::{self, nodes_to_survey};
+use bellwether_core::command::Change;
+use bellwether_core::recovery::{self, RecoveryChange, nodes_to_survey};
 use bellwether_proto::v1;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -103,12 +104,16 @@ async fn announce(controller: &Controller) -> bool {
 
 async fn settle(controller: &Controller, may_skip: bool) -> Result<(), Status> {
     let survey = survey::collect(controller, may_skip).await?;
-    let mut changes = recovery::reconcile(&controller.state(), &survey);
-    let last = changes.pop();
-    let commits: Vec<_> = changes.into_iter().map(|change| commit(controller, change)).collect();
-    stream::iter(commits).buffered(CALLS_AT_ONCE).try_collect::<Vec<_>>().await?;
-    if let Some(last) = last {
-        commit(controller, last).await?;
+    let changes = recovery::reconcile(&controller.state(), &survey);
+    let mut verdicts = Vec::new();
+    for change in changes {
+        if matches!(change, Change::Recovery(RecoveryChange::Settle(_))) {
+            verdicts.push(commit(controller, change));
+            continue;
+        }
+        let earlier = stream::iter(std::mem::take(&mut verdicts));
+        earlier.buffered(CALLS_AT_ONCE).try_collect::<Vec<_>>().await?;
+        commit(controller, change).await?;
     }
     Ok(())
 }

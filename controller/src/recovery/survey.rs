@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use bellwether_core::recovery::{
-    ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, nodes_to_survey,
+    ClaimSeen, Claimed, Contents, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey,
+    nodes_to_survey,
 };
 use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
 use bellwether_core::{Node, Runner};
@@ -15,6 +16,7 @@ use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmState};
 use futures::{StreamExt, stream};
 use tonic::{Code, Status};
 
+use super::contents::{add_records, disk_paths, list_files};
 use crate::base::agents::{storage, within};
 use crate::base::controller::Controller;
 
@@ -44,11 +46,15 @@ pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, 
             Err(it) => return Err(Status::unavailable(format!("{}: {}", node.name, it.message()))),
         }
     }
+    let contents = list_files(controller, may_skip).await?;
+    let disks = disk_paths(controller, &surveys, &contents);
+    let request = v1::SurveyRequest { storage: storage.clone(), disks };
     let read = crate::base::agents::on_any_node(controller, |mut agent| {
-        let request = within(STORAGE_TIMEOUT, v1::SurveyRequest { storage: storage.clone() });
+        let request = within(STORAGE_TIMEOUT, request.clone());
         async move { agent.survey_storage(request).await }
     });
-    Ok(Survey { nodes: surveys, storage: of_storage(Path::new(&storage), read.await?)? })
+    let read = read.await?;
+    Ok(Survey { nodes: surveys, storage: of_storage(Path::new(&storage), read, contents)? })
 }
 
 async fn of_node(controller: &Controller, node: &Node) -> Result<NodeSurvey, Status> {
@@ -101,7 +107,12 @@ fn moving(request: v1::MirrorDiskRequest) -> (Relocation, MoveVerb) {
     (Relocation { from: request.from, to: request.to }, verb)
 }
 
-fn of_storage(storage: &Path, read: v1::StorageSurvey) -> Result<StorageSurvey, Status> {
+fn of_storage(
+    storage: &Path,
+    read: v1::StorageSurvey,
+    mut contents: Contents,
+) -> Result<StorageSurvey, Status> {
+    add_records(&mut contents, &read)?;
     let checkpoint = |name: &String| {
         let (vm, task) = name.split_once(".checkpoint.")?;
         Some((vm.parse().ok()?, TaskId(task.parse().ok()?)))
@@ -113,6 +124,7 @@ fn of_storage(storage: &Path, read: v1::StorageSurvey) -> Result<StorageSurvey, 
     }
     Ok(StorageSurvey {
         moves,
+        contents,
         claims: read.claims.into_iter().map(claim).collect::<Result<_, _>>()?,
         state_files: read.state_names.iter().map(|name| storage.join("state").join(name)).collect(),
         checkpoints: read.state_names.iter().filter_map(checkpoint).collect(),
@@ -132,6 +144,6 @@ fn claim(read: v1::SurveyedClaim) -> Result<(VmId, ClaimSeen), Status> {
     Ok((parse(&read.vm_id)?, seen))
 }
 
-fn parse<T: std::str::FromStr>(id: &str) -> Result<T, Status> {
+pub(super) fn parse<T: std::str::FromStr>(id: &str) -> Result<T, Status> {
     id.parse().map_err(|_| Status::internal("an agent's survey has an ID that is not a UUID"))
 }

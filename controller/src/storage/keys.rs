@@ -69,6 +69,17 @@ async fn list(
     Ok((worker, files))
 }
 
+/// The encrypted files on a storage whose keys are wrapped by a recovery key that the cluster does not have.
+pub async fn under_unknown_key(
+    controller: &Controller,
+    storage: &Storage,
+) -> Result<Vec<String>, Status> {
+    let (_, mut files) = list(controller, storage).await?;
+    let state = controller.state();
+    files.retain(|file| matches!(open(&state, file), Err(KeyError::OtherRecoveryKey)));
+    Ok(files.into_iter().map(|file| file.path).collect())
+}
+
 /// Wraps the disks' keys again after the recovery key was replaced. Runs while this controller leads.
 pub async fn rewrap_keys(controller: Arc<Controller>) {
     let (mut states, mut interval) = (controller.raft.watch_state(), REWRAP_INTERVAL_MIN);

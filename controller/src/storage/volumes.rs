@@ -43,7 +43,8 @@ pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Vo
     let is_filling = state
         .users_of(path)
         .flat_map(|vm| &vm.profile.restoring)
-        .any(|it| it.files.contains_key(path));
+        .any(|it| it.files.contains_key(path))
+        || state.recovery.unfed.contains_key(path);
     let filling = if is_filling { " (not yet fully copied)" } else { "" };
     let is_export = volume.kind == VolumeKind::Export;
     v1::Volume {

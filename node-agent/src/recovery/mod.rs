@@ -2,6 +2,7 @@
 //! cluster's configuration.
 
 mod backups;
+mod contents;
 pub(crate) mod hardware;
 pub(crate) mod moves;
 pub(crate) mod notice;
@@ -19,6 +20,7 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::backups::backup_dir;
 use self::notice::Notice;
+use crate::files::FilesService;
 use crate::node::Node;
 use crate::renewal::known_controller;
 use crate::storage::{self, StorageError};
@@ -29,12 +31,14 @@ const REQUEST_BYTES_MAX: usize = 512 << 20;
 type Answered<T> = Result<Response<T>, Status>;
 
 pub fn server(node: Arc<Node>) -> HostRecoveryServer<RecoveryService> {
-    let service = RecoveryService { node, turn: Arc::default() };
+    let service =
+        RecoveryService { files: FilesService::new(Arc::clone(&node)), node, turn: Arc::default() };
     HostRecoveryServer::new(service).max_decoding_message_size(REQUEST_BYTES_MAX)
 }
 
 pub struct RecoveryService {
     node: Arc<Node>,
+    files: FilesService,
     /// Held by the thread that works on the storage, so that a hung mount blocks only one thread.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -88,9 +92,39 @@ impl HostRecovery for RecoveryService {
         &self,
         request: Request<v1::SurveyRequest>,
     ) -> Answered<v1::StorageSurvey> {
-        self.on_storage(request.into_inner().storage, |root| {
+        let v1::SurveyRequest { storage, disks } = request.into_inner();
+        self.on_storage(storage, move |root| {
             relocation::require_current(&root)?;
-            survey::of_storage(&root)
+            survey::of_storage(&root, disks)
+        })
+        .await
+    }
+
+    async fn survey_files(&self, request: Request<v1::StorageRef>) -> Answered<v1::FileSurvey> {
+        let storage = request.into_inner();
+        let root = PathBuf::from(&storage.path);
+        self.files.require_mounted(storage).await?;
+        let read = tokio::task::spawn_blocking(move || contents::files(&root)).await;
+        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        read.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
+    }
+
+    async fn record_fills(&self, request: Request<v1::RecordFillsRequest>) -> Answered<v1::Done> {
+        let v1::RecordFillsRequest { storage, vm_id, fills } = request.into_inner();
+        let vm = crate::wire::vm_id(&vm_id)?;
+        self.on_storage(storage, move |root| {
+            moves::record_fills(&root, vm, &fills).map(|()| v1::Done {})
+        })
+        .await
+    }
+
+    async fn check_move_mark(
+        &self,
+        request: Request<v1::MoveMarkRequest>,
+    ) -> Answered<v1::MoveMark> {
+        let v1::MoveMarkRequest { storage, remove } = request.into_inner();
+        self.on_storage(storage, move |root| {
+            Ok(v1::MoveMark { version: relocation::check_mark(&root, remove.as_deref())? })
         })
         .await
     }

@@ -7,6 +7,8 @@
 //!
 //! A command that gives a VMM the target disk proves that the move is committed. The agent then renames the record to
 //! `.done`, before the guest can write to that disk.
+//!
+//! The same directory records the source of each disk that is filled while the VM runs, as `DISK.fill`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,6 +24,7 @@ use crate::storage::{StorageError, make_dir};
 
 const BEGUN: &str = "begun";
 const DONE: &str = "done";
+const FILL: &str = "fill";
 
 fn directory(storage: &Path, vm: VmId) -> PathBuf {
     claim_path(storage, vm).with_extension("moves")
@@ -61,17 +64,44 @@ pub fn confirm<'a>(
 
 /// Reads the committed disk moves of a VM. The VM's directory of records must exist.
 pub fn committed(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedDiskMove>, StorageError> {
+    read_all(&directory(storage, vm), DONE)
+}
+
+/// Records the sources of a VM's incomplete disks. A disk's source never changes.
+pub fn record_fills(
+    storage: &Path,
+    vm: VmId,
+    fills: &[v1::RecordedFill],
+) -> Result<(), StorageError> {
     let directory = directory(storage, vm);
-    refresh_name(directory.join(DONE));
+    make_dir(&directory)?;
+    for fill in fills {
+        let path = record_path(&directory, Path::new(&fill.disk), FILL);
+        if !path.exists() {
+            write_shared(&path, &fill.encode_to_vec())?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the sources of a VM's disks that are or were incomplete. The VM's directory of records must exist.
+pub fn fills(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedFill>, StorageError> {
+    read_all(&directory(storage, vm), FILL)
+}
+
+fn read_all<T: Message + Default>(
+    directory: &Path,
+    extension: &str,
+) -> Result<Vec<T>, StorageError> {
+    refresh_name(directory.join(extension));
     let read = |name: &String| {
         let path = directory.join(name);
-        let decode =
-            |bytes: Vec<u8>| v1::RecordedDiskMove::decode(&*bytes).map_err(io::Error::other);
+        let decode = |bytes: Vec<u8>| T::decode(&*bytes).map_err(io::Error::other);
         let read = std::fs::read(&path).and_then(decode);
         read.map_err(|source| StorageError::Io { operation: "read", path, source })
     };
-    let is_done = |name: &&String| name.rsplit('.').next() == Some(DONE);
-    names_in(&directory)?.iter().filter(is_done).map(read).collect()
+    let is_wanted = |name: &&String| name.rsplit('.').next() == Some(extension);
+    names_in(directory)?.iter().filter(is_wanted).map(read).collect()
 }
 
 /// Removes the disk move records of a VM that is being deleted.
@@ -100,7 +130,7 @@ mod tests {
         }
         let found_after_start_on = |disk: &str| {
             confirm(storage, vm, [Path::new(disk)]).unwrap();
-            of_storage(storage).unwrap().moves
+            of_storage(storage, Vec::new()).unwrap().moves
         };
         assert_eq!(found_after_start_on("/a/old.raw"), []);
         let [aborted, moved] = ["/b/web-1.raw", "/b/web-2.raw"].map(|to| v1::RecordedDiskMove {

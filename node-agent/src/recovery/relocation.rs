@@ -5,9 +5,10 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::sync_parent;
+use bellwether_broker::fs::{refresh_name, sync_parent};
 use bellwether_member::write_atomic;
 use bellwether_volume::{MOVED_TO, VolumeError};
 
@@ -45,6 +46,22 @@ pub fn unmark(dir: &Path, to: &Path) -> Result<(), VolumeError> {
     }
 }
 
+/// Removes the mark if it has the version `remove`. Returns the version of the mark that is left.
+pub fn check_mark(dir: &Path, remove: Option<&str>) -> Result<Option<String>, StorageError> {
+    let path = dir.join(MOVED_TO);
+    refresh_name(&path);
+    let version = match std::fs::metadata(&path) {
+        Ok(it) => format!("{}.{}.{}", it.ino(), it.mtime(), it.mtime_nsec()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(StorageError::Io { operation: "read", path, source }),
+    };
+    if remove != Some(version.as_str()) {
+        return Ok(Some(version));
+    }
+    let removed = std::fs::remove_file(&path).and_then(|()| sync_parent(&path));
+    removed.map(|()| None).map_err(|source| StorageError::Io { operation: "remove", path, source })
+}
+
 pub fn new_path(dir: &Path) -> Option<PathBuf> {
     std::fs::read_to_string(dir.join(MOVED_TO)).ok().filter(|it| !it.is_empty()).map(PathBuf::from)
 }
@@ -65,6 +82,18 @@ pub fn require_current(storage: &Path) -> Result<(), StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_delayed_request_does_not_remove_the_mark_of_a_later_move() {
+        let old = tempfile::tempdir().unwrap();
+        mark(old.path(), "/new".as_ref()).unwrap();
+        let aborted = check_mark(old.path(), None).unwrap();
+        mark(old.path(), "/new".as_ref()).unwrap();
+        let later = check_mark(old.path(), aborted.as_deref()).unwrap();
+        assert!(later.is_some() && require_current(old.path()).is_err());
+        assert_eq!(check_mark(old.path(), later.as_deref()).unwrap(), None);
+        require_current(old.path()).unwrap();
+    }
 
     #[test]
     fn a_directory_is_refused_until_its_own_move_is_given_up() {

@@ -7,7 +7,7 @@ use bellwether_claim::{Claim, ClaimError, claim_path};
 use bellwether_proto::v1;
 use bellwether_types::{Arbiter, VmId};
 
-use super::{hardware, moves, names_in};
+use super::{contents, hardware, moves, names_in};
 use crate::node::Node;
 use crate::runtime_dir::{Home, IncarnationRecord};
 use crate::storage::{StorageError, state_dir};
@@ -49,14 +49,27 @@ fn vmm(home: &Home, record: &IncarnationRecord, seen: &Observation) -> v1::Surve
     }
 }
 
-pub fn of_storage(storage: &Path) -> Result<v1::StorageSurvey, StorageError> {
+/// `disks` are the paths that checkpoints may have been taken of.
+pub fn of_storage(
+    storage: &Path,
+    mut disks: Vec<String>,
+) -> Result<v1::StorageSurvey, StorageError> {
     let ids = ids_in(&storage.join("claims"), ".claim")?;
     let claims = ids.into_iter().map(|vm| claim(storage, vm)).collect::<Result<_, _>>()?;
-    let mut moves = Vec::new();
+    let (mut moves, mut fills) = (Vec::new(), Vec::new());
     for vm in ids_in(&storage.join("claims"), ".moves")? {
         moves.extend(moves::committed(storage, vm)?);
+        fills.extend(moves::fills(storage, vm)?);
     }
-    Ok(v1::StorageSurvey { claims, state_names: names_in(&state_dir(storage))?, moves })
+    disks.extend(moves.iter().map(|it| it.from.clone()));
+    let copies = contents::copies(storage, &disks)?;
+    Ok(v1::StorageSurvey {
+        claims,
+        state_names: names_in(&state_dir(storage))?,
+        moves,
+        fills,
+        copies,
+    })
 }
 
 fn claim(storage: &Path, vm: VmId) -> Result<v1::SurveyedClaim, StorageError> {

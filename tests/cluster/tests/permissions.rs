@@ -65,7 +65,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ("operator admin", "SuspendFailover ResumeFailover Balance"),
     ("admin", "PlanMaintenance StartMaintenance"),
     ("admin", "SetStorageEncryption CheckDiskKeys ExportDiskKey RunBackupPolicy"),
-    ("admin", "CreateRecoveryKey BackUpConfiguration"),
+    ("admin", "CreateRecoveryKey BackUpConfiguration ListSuspendedAccess ConfirmAccess"),
     ("admin pool", "Download ExportVm DownloadExport"),
     ("admin", "EditRepository CopyBackups ListGuestFiles GetGuestFile"),
     ("admin", "ImportUrl GetSupportBundle AddCephDisk RemoveCephDisk"),

@@ -43,9 +43,11 @@ impl State {
         self.removed.remove(&(MemberRole::Controller, sole.id));
         self.notifications.lost_controllers.clear();
         self.auth.web_urls.retain(|id, _| *id == sole.id);
+        let suspends = self.version >= crate::version::ADOPTION;
+        let revoked = if suspends { "certificates" } else { "users, tokens and certificates" };
         let text = format!(
-            "the cluster is recovering, with {} as its only controller. Recent changes may be lost: users, tokens \
-             and certificates that were revoked may be valid again",
+            "the cluster is recovering, with {} as its only controller. Recent changes may be lost: {revoked} that \
+             were revoked may be valid again",
             sole.name
         );
         let raft_of = |it: &Member| {
@@ -73,6 +75,9 @@ impl State {
         recovery.summary.clear();
         self.index = Index::of(self);
         self.event(at, Level::Warn, EventSubject::default(), text);
+        if suspends {
+            self.suspend_access(at);
+        }
     }
 
     /// Ends the cluster tasks. They may have progressed further than the old state shows, so none may continue
@@ -110,6 +115,11 @@ impl State {
             }
             RecoveryChange::NoteBackup { error } => self.note_configuration_backup(at, error),
             RecoveryChange::Settle(verdict) => return Ok(self.settle_recovered(at, *verdict)),
+            RecoveryChange::EndFills { disks } => self.end_fills(at, &disks),
+            RecoveryChange::Adopt(adoption) => self.adopt(at, adoption),
+            RecoveryChange::ConfirmAccess { access, by } => {
+                return self.confirm_access(at, &access, &by);
+            }
             RecoveryChange::Surveyed { nodes, spared, arrived, next_task, summary } => {
                 arrived.into_iter().for_each(|vm| self.end_outdated_replication(at, vm));
                 self.next_task = self.next_task.max(next_task);
@@ -239,7 +249,10 @@ impl State {
         let found = &verdict.checkpoints;
         vm.checkpoints
             .retain(|it| it.is_coming_back || it.taken.is_some() && found.contains(&it.task));
-        let unknown = found.iter().filter(|task| vm.checkpoints.iter().all(|it| it.task != **task));
+        let adopted = BTreeSet::from_iter(vm.adopted_checkpoints());
+        let unknown = found.iter().filter(|task| {
+            !adopted.contains(*task) && vm.checkpoints.iter().all(|it| it.task != **task)
+        });
         self.recovery.kept_checkpoints.extend(unknown.map(|task| (vm.id, *task)));
     }
 

@@ -1,7 +1,7 @@
 //! Recovery from a lost quorum, and the record of configuration backups (ADR 0049).
 //!
 //! ```text
-//!   old state -- begin_recovery, offline --> recovering -- Settle for each VM, then Surveyed --> running
+//!   old state -- begin_recovery, offline --> recovering -- Settle each VM, Adopt, Surveyed ----> running
 //!                                                                                                 |   ^
 //!                                             a node that was away: Settle, Surveyed for that node \--/
 //! ```
@@ -10,12 +10,15 @@
 //! [`Survey`] of the nodes and the storage, and commits the commands that [`reconcile`] derives from it. After a crash
 //! it starts over: a VM that is settled twice gets the same place again.
 
+mod access;
+mod adopt;
 pub(crate) mod apply;
+mod contents;
 mod hardware;
 mod reconstruct;
 mod survey;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::vm::Spec;
 use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId};
@@ -25,6 +28,9 @@ use crate::command::{Change, Rejection};
 use crate::state::{Desired, Place, State, Vm};
 use crate::storage::disk_move::DiskMove;
 
+pub use access::{AccessList, SuspendedAccess};
+pub use adopt::{Adoption, Fill, FoundCopy};
+pub use contents::{Contents, FoundFile};
 pub use reconstruct::reconcile;
 pub use survey::{
     ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, is_overdue,
@@ -71,6 +77,9 @@ pub struct Recovery {
     pub kept_checkpoints: BTreeSet<(VmId, TaskId)>,
     /// A summary of what the last recovery found.
     pub summary: String,
+    pub suspended: SuspendedAccess,
+    /// The incomplete disks that a recovery found, and that still lack a VM or their source, by path.
+    pub unfed: BTreeMap<String, Fill>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -82,7 +91,16 @@ pub enum RecoveryChange {
     NoteBackup {
         error: Option<String>,
     },
+    /// These disks, which the state counts as incomplete, are complete or gone.
+    EndFills {
+        disks: BTreeSet<String>,
+    },
     Settle(Box<ReconstructedVm>),
+    Adopt(Adoption),
+    ConfirmAccess {
+        access: AccessList,
+        by: String,
+    },
     /// The state now reflects all VMs on these nodes. The first such command ends the recovery.
     Surveyed {
         nodes: BTreeSet<NodeId>,
@@ -124,8 +142,33 @@ impl RecoveryChange {
     pub(crate) fn vm(&self) -> Option<VmId> {
         match self {
             Self::Settle(verdict) => Some(verdict.vm),
-            Self::SetKey { .. } | Self::NoteBackup { .. } | Self::Surveyed { .. } => None,
+            Self::SetKey { .. }
+            | Self::NoteBackup { .. }
+            | Self::EndFills { .. }
+            | Self::Adopt(_)
+            | Self::ConfirmAccess { .. }
+            | Self::Surveyed { .. } => None,
         }
+    }
+
+    pub(crate) fn min_version(&self) -> u32 {
+        match self {
+            Self::EndFills { .. } | Self::Adopt(_) | Self::ConfirmAccess { .. } => {
+                crate::version::ADOPTION
+            }
+            Self::SetKey { .. }
+            | Self::NoteBackup { .. }
+            | Self::Settle(_)
+            | Self::Surveyed { .. } => crate::version::MAINTENANCE,
+        }
+    }
+}
+
+impl Vm {
+    /// The checkpoints with memory that a recovery has adopted as checkpoints of the disks, by the task that took each.
+    fn adopted_checkpoints(&self) -> impl Iterator<Item = TaskId> {
+        let copies = self.profile.checkpoints.iter().flat_map(|it| it.copies.values());
+        copies.filter_map(|path| contents::task_of_copy(path)).map(TaskId)
     }
 }
 
@@ -156,10 +199,11 @@ impl State {
         self.recovery.term > 0 && vm.halted.is_some()
     }
 
-    /// The VM's checkpoints that exist on the storage, but were recorded only in the lost part of the log.
+    /// The VM's checkpoints with memory that exist on the storage, but were recorded only in the lost part of the log.
     pub fn unknown_checkpoints(&self, vm: VmId) -> impl Iterator<Item = TaskId> {
         let of_vm = (vm, TaskId(0))..=(vm, TaskId(u64::MAX));
-        self.recovery.kept_checkpoints.range(of_vm).map(|(_, task)| *task)
+        let adopted = self.vms.get(&vm).into_iter().flat_map(|it| it.adopted_checkpoints());
+        self.recovery.kept_checkpoints.range(of_vm).map(|(_, task)| *task).chain(adopted)
     }
 
     /// Refuses commands that would act on an outdated state during a recovery. Members can still join, and users can

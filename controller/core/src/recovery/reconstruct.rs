@@ -21,16 +21,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_types::vm::Spec;
 use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState, VmmReason};
 
+use super::contents::{adoption, ended_fills};
 use super::hardware::{actual_spec, moved_spec, open_move};
 use super::survey::{ClaimSeen, Claimed, Incarnation, Survey};
-use super::{EPOCH_MARGIN, ReconstructedVm, RecoveryChange};
+use super::{Adoption, EPOCH_MARGIN, ReconstructedVm, RecoveryChange};
 use crate::command::Change;
 use crate::dr::Role;
 use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::tasks::task::{Step, Task};
 use crate::vm::state_file;
 
-/// The commands that bring the state in line with a survey. The last one must be committed after all others.
+/// The commands that bring the state in line with a survey. They must be committed in order, except that those which
+/// settle VMs may overtake each other.
 ///
 /// A node that was unreachable during the recovery is surveyed after the recovery has ended. Such a late survey affects
 /// only the VMs that run on the surveyed nodes.
@@ -62,8 +64,19 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
         spared,
         arrived: arrived(state, survey),
     };
-    let settled = verdicts.into_iter().map(|verdict| RecoveryChange::Settle(Box::new(verdict)));
-    settled.chain([surveyed]).map(Change::Recovery).collect()
+    let adopts = state.version >= crate::version::ADOPTION;
+    let found = adoption(state, survey, &verdicts.iter().map(|it| it.vm).collect());
+    let disks = ended_fills(state, &survey.storage.contents);
+    let mut changes = Vec::new();
+    if adopts && state.is_recovering() && !disks.is_empty() {
+        changes.push(RecoveryChange::EndFills { disks });
+    }
+    changes.extend(verdicts.into_iter().map(|verdict| RecoveryChange::Settle(Box::new(verdict))));
+    if adopts && found != Adoption::default() {
+        changes.push(RecoveryChange::Adopt(found));
+    }
+    changes.push(surveyed);
+    changes.into_iter().map(Change::Recovery).collect()
 }
 
 /// The replicated VMs that may have run at this site. A site has a claim for a replicated VM only if the site has owned

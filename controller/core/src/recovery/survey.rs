@@ -8,6 +8,7 @@ use bellwether_types::{
     Arbiter, BootId, Epoch, Handover, NodeId, StateFileRef, TaskId, VmId, VmState,
 };
 
+use super::contents::Contents;
 use crate::config::Timing;
 use crate::observe::NodeReport;
 use crate::state::{Liveness, Runner, State};
@@ -55,13 +56,14 @@ pub struct Incarnation {
     pub moving: Option<(Relocation, MoveVerb)>,
 }
 
-/// The contents of the directories `claims` and `state` on the shared storage.
+/// What the shared storages hold.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct StorageSurvey {
     pub claims: BTreeMap<VmId, ClaimSeen>,
     pub state_files: BTreeSet<PathBuf>,
     pub checkpoints: BTreeSet<(VmId, TaskId)>,
     pub moves: BTreeMap<VmId, Vec<Moved>>,
+    pub contents: Contents,
 }
 
 /// A disk move that was committed.

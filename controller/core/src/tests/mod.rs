@@ -1,6 +1,7 @@
 //! Tests of the core against a model of nodes, storage and faults.
 
 mod access;
+mod adoption;
 mod auth;
 mod backup;
 mod balance;

@@ -18,8 +18,8 @@ use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile};
 /// A recovering cluster whose state has one VM, and the evidence that a test adds.
 pub struct Case {
     pub model: Model,
-    vm: VmId,
-    recorded: Runner,
+    pub vm: VmId,
+    pub recorded: Runner,
     pub survey: Survey,
 }
 
@@ -29,7 +29,7 @@ impl Case {
         Self::after(|_, _| {})
     }
 
-    fn after(more: impl FnOnce(&mut Model, VmId)) -> Self {
+    pub fn after(more: impl FnOnce(&mut Model, VmId)) -> Self {
         let (mut model, vm, _) = running();
         let recorded = model.place(vm).runner().unwrap().clone();
         more(&mut model, vm);
@@ -98,7 +98,7 @@ impl Case {
         case
     }
 
-    fn spec(&self) -> Spec {
+    pub fn spec(&self) -> Spec {
         self.model.state.vms[&self.vm].spec.clone()
     }
 }

@@ -17,6 +17,7 @@ use tonic::Status;
 use crate::backup::mover::{Access, Job, Mover, Output};
 use crate::backup::{self, Activity};
 use crate::base::controller::Controller;
+use crate::storage::fill_records;
 use crate::tasks::Progress;
 
 /// The minimum interval between two scans for VMs in an instant restore, so that a burst of commits causes only one
@@ -80,7 +81,17 @@ fn target(controller: &Controller, id: VmId) -> Option<Target> {
 async fn feed(controller: Arc<Controller>, vm: VmId) {
     let progress = controller.part::<Activity>().begin_feed(vm);
     let (mut backoff, mut good_at) = (RETRY, Instant::now());
+    let mut is_recorded = false;
     while let Some(target) = target(&controller, vm) {
+        if !is_recorded {
+            // A failure must not keep the guest from its blocks. Only a recovery needs the record.
+            match fill_records::record(&controller, &target.node, vm, &target.mark).await {
+                Ok(()) => is_recorded = true,
+                Err(status) => {
+                    tracing::debug!(vm_id = %vm, error = status.message(), "cannot record the source of a restore");
+                }
+            }
+        }
         let before = progress.latest().bytes;
         let Err(status) = attempt(&controller, vm, &target, &progress).await else { return };
         let error = status.message();

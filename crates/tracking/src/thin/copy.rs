@@ -359,6 +359,15 @@ pub struct Usage {
     pub is_full: bool,
 }
 
+/// The [`path_hash`] of a copy's disk. `None` if the copy's map is damaged or missing.
+pub fn disk_hash(path: &Path) -> io::Result<Option<u64>> {
+    match open(&map_path(path), Open::read()).and_then(|map| Header::read(&map)) {
+        Ok(header) => Ok(Some(header.disk)),
+        Err(error) if Invalid::of(&error).is_some() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Checks a copy without its data, and without a lock: its VM may be running.
 pub fn inspect(path: &Path, disk: &Path) -> io::Result<Usage> {
     let once = || {

@@ -18,7 +18,8 @@ use bellwether_broker::fs;
 use serde::{Deserialize, Serialize};
 
 pub use self::copies::ThinCopies;
-pub use self::copy::{ThinCopy, Usage, inspect};
+pub use self::copy::{ThinCopy, Usage, disk_hash, inspect};
+pub use self::map::path_hash;
 use crate::files::remove_file;
 use crate::record::Version;
 

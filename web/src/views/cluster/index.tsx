@@ -4,7 +4,7 @@ import { can } from '../../state/session';
 import { Loaded, Page } from '../../ui';
 import { Buttons, dialogItem } from '../shared/actions';
 import { Balance, Maintain, ShutDown, SuspendFailover } from './operations';
-import { Authority, ConfigurationBackup } from './recovery';
+import { Authority, ConfigurationBackup, SuspendedAccess } from './recovery';
 import { Settings } from './settings';
 
 export default function Cluster() {
@@ -27,6 +27,7 @@ export default function Cluster() {
           <div class="columns">
             {settings && <Settings settings={settings} />}
             <div class="stack">
+              {recovery && recovery.suspended_access > 0 && can('access.manage') && <SuspendedAccess />}
               {recovery && <ConfigurationBackup status={recovery} />}
               {can('access.manage') && <Authority />}
             </div>

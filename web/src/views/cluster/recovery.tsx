@@ -79,6 +79,40 @@ function RecoveryKey({ replace }: { replace: boolean }) {
   );
 }
 
+/** The users, API tokens and directories that a recovery has suspended. */
+export function SuspendedAccess() {
+  const query = useQuery(() => ok(api.GET('/cluster/suspended-access')));
+  return (
+    <Card title="Suspended access" description="It may have been revoked in the changes that the recovery lost.">
+      <Loaded query={query}>
+        {(suspended) => (
+          <>
+            <Facts
+              items={[
+                suspended.users.length > 0 && ['Users', suspended.users.join(', ')],
+                suspended.tokens.length > 0 && ['API tokens', suspended.tokens.join(', ')],
+                suspended.directories.length > 0 && ['Directories', suspended.directories.join(', ')],
+              ]}
+            />
+            <div class="row">
+              <Buttons items={[dialogItem('Confirm all', 'check', <ConfirmAccess suspended={suspended} />)]} />
+            </div>
+          </>
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function ConfirmAccess({ suspended: { users, tokens, directories } }: { suspended: Schema<'SuspendedAccess'> }) {
+  const confirm = () => api.POST('/cluster/confirm-access', { body: { users, tokens, directories } });
+  return (
+    <Confirm title="Confirm the suspended access" action="Confirm" onSubmit={confirm}>
+      First delete the users and tokens, and revoke the roles, that must not work again.
+    </Confirm>
+  );
+}
+
 const PHASES = {
   '': 'None is under way',
   trust: 'The members are learning the new CA',

@@ -284,6 +284,11 @@ impl State {
                 vm.spec.name
             )));
         }
+        if let Some(disk) = self.unfed_disk_of(path) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete {kind} {name}: the incomplete disk {disk} needs it; start a VM with that disk, or delete it"
+            )));
+        }
         if self.is_being_moved(path) {
             return Err(Rejection::conflict(format!(
                 "cannot delete {kind} {name}: a disk move uses it; wait for that, or cancel it (see `bell task list`)"

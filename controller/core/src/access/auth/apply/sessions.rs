@@ -16,6 +16,7 @@ impl State {
         session: Session,
         proof: Option<PasswordProof>,
     ) -> Applied {
+        self.check_user_confirmed(&session.user)?;
         match session.method {
             LoginMethod::Local => self.auth.accept_proof(at, &session.user, proof)?,
             LoginMethod::Ldap | LoginMethod::Oidc => {

@@ -1,0 +1,285 @@
+//! Adds to the state what a recovery has found on the storages: volumes, checkpoints, and disks that still lack blocks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bellwether_types::{TaskId, VmId};
+
+use super::contents::{FileName, found_volume, in_words, task_of_copy};
+use crate::apply::EventSubject;
+use crate::backup::Restoring;
+use crate::command::Outcome;
+use crate::state::{Index, Level, State, Vm};
+use crate::storage::catalog::{
+    DEFAULT_STORAGE, NAME_LEN_MAX, Volume, VolumeKind, VolumeState, check_name,
+};
+use crate::vm::profile::DiskCheckpoint;
+
+/// How the storages differ from the state. Applying it twice changes no more than applying it once.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub struct Adoption {
+    /// The files that are not volumes yet, by path.
+    pub volumes: BTreeMap<String, Volume>,
+    /// The volumes whose files are gone.
+    pub missing: BTreeSet<String>,
+    /// The incomplete disks that the state takes for complete, by path.
+    pub unfed: BTreeMap<String, Fill>,
+    /// The copies that belong to none of their VM's checkpoints.
+    pub copies: Vec<FoundCopy>,
+    /// For the event log: what cannot be adopted.
+    pub notes: Vec<String>,
+}
+
+/// Where the missing blocks of an incomplete disk come from. See [`Restoring`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Fill {
+    /// The ID of the repository, whose name may have changed; `None` for an image.
+    pub repository_id: Option<String>,
+    pub backup: String,
+    pub file: String,
+}
+
+/// A checkpoint's copy of one disk.
+#[derive(Clone, PartialEq, Debug)]
+pub struct FoundCopy {
+    pub vm: VmId,
+    /// What the file names of one checkpoint have in common.
+    pub checkpoint: String,
+    pub path: String,
+    /// The paths that its disk has had, the oldest first. Empty if they are unknown.
+    pub disks: Vec<String>,
+    /// The slot of its disk, if nothing else tells which disk it is.
+    pub slot: Option<u32>,
+    pub bytes: u64,
+    /// When the checkpoint was taken, by the storage's clock.
+    pub at: u64,
+}
+
+impl State {
+    /// Stops counting these disks as incomplete.
+    ///
+    /// This must precede any other correction of their VMs, because an incomplete disk that leaves its VM is deleted.
+    pub(super) fn end_fills(&mut self, at: u64, disks: &BTreeSet<String>) {
+        self.recovery.unfed.retain(|path, _| !disks.contains(path));
+        let mut ended = Vec::new();
+        for vm in self.vms.values_mut() {
+            let Some(mark) = &mut vm.profile.restoring else { continue };
+            mark.files.retain(|path, _| !disks.contains(path));
+            if mark.files.is_empty() {
+                ended.push((vm.id, format!("recovery: VM {} was {}", vm.spec.name, mark.origin())));
+                vm.profile.restoring = None;
+            }
+        }
+        self.index = Index::of(self);
+        for (id, text) in ended {
+            self.event(at, Level::Info, EventSubject::vm(id), text);
+        }
+    }
+
+    pub(super) fn adopt(&mut self, at: u64, adoption: Adoption) {
+        let Adoption { volumes, missing, unfed, copies, notes } = adoption;
+        self.forget_missing(at, &missing);
+        self.adopt_volumes(at, volumes);
+        let mut checkpoints: BTreeMap<(VmId, String), Vec<FoundCopy>> = BTreeMap::new();
+        for copy in copies {
+            if !self.catalog.volumes.contains_key(&copy.path) {
+                checkpoints.entry((copy.vm, copy.checkpoint.clone())).or_default().push(copy);
+            }
+        }
+        for ((vm, checkpoint), copies) in checkpoints {
+            self.change_and_settle(at, Some(vm), |state| {
+                state.adopt_checkpoint(at, vm, &checkpoint, &copies);
+                Ok(Outcome::Done)
+            });
+        }
+        self.recovery.unfed.extend(unfed);
+        self.resume_fills(at);
+        self.report_unfed(at);
+        for note in notes {
+            self.event(at, Level::Warn, EventSubject::default(), format!("recovery: {note}"));
+        }
+    }
+
+    /// Forgets the volumes without a file. One that is still in use stays, so that its user's errors can name it.
+    fn forget_missing(&mut self, at: u64, missing: &BTreeSet<String>) {
+        let mut forgotten = BTreeSet::new();
+        for path in missing {
+            let is_used = self.users_of(path).next().is_some()
+                || self.is_being_moved(path)
+                || self.replica_with(|file| file.path == *path).is_some();
+            if is_used {
+                continue;
+            }
+            // This releases the volume's share of its pool's quota.
+            self.edit_volume(path, |volume| volume.state = VolumeState::Deleting);
+            self.catalog.quarantined.remove(path);
+            let Some(volume) = self.catalog.volumes.remove(path) else { continue };
+            if volume.kind.is_named() {
+                forgotten.insert(format!("{} {}", volume.kind.as_str(), volume.name));
+            }
+        }
+        if !forgotten.is_empty() {
+            let list = in_words(&forgotten);
+            let text = format!("recovery: these were deleted since the recorded state: {list}");
+            self.event(at, Level::Warn, EventSubject::default(), text);
+        }
+    }
+
+    fn adopt_volumes(&mut self, at: u64, volumes: BTreeMap<String, Volume>) {
+        let mut volumes = Vec::from_iter(volumes);
+        volumes.retain(|(path, _)| !self.catalog.volumes.contains_key(path));
+        // Of two disks with one name, that which a VM uses keeps it.
+        volumes.sort_by_key(|(path, _)| self.users_of(path).next().is_none());
+        let (mut adopted, mut users) = (BTreeSet::new(), BTreeSet::new());
+        for (path, mut volume) in volumes {
+            let used_by = Vec::from_iter(self.users_of(&path).map(|vm| vm.id));
+            if used_by.is_empty() && !volume.kind.is_named() {
+                // Only as a disk can an operator see it, attach it and delete it.
+                volume.source = format!("{} {}", volume.kind.as_str(), volume.source);
+                volume.kind = VolumeKind::Disk;
+            } else if used_by.is_empty() && self.is_being_moved(&path) {
+                volume.source = format!("unfinished disk move {}", volume.source);
+            }
+            if volume.kind.is_named() {
+                volume.name = self.free_volume_name(&path, &volume);
+                adopted.insert(format!("{} {}", volume.kind.as_str(), volume.name));
+            }
+            users.extend(used_by);
+            self.put_volume(path, Volume { created_at: at, ..volume });
+        }
+        // This moves the volumes into the pools of their VMs.
+        for vm in users {
+            self.change_and_settle(at, Some(vm), |_| Ok(Outcome::Done));
+        }
+        if !adopted.is_empty() {
+            let list = in_words(&adopted);
+            let text = format!("recovery: these were not recorded, and are adopted: {list}");
+            self.event(at, Level::Warn, EventSubject::default(), text);
+        }
+    }
+
+    fn free_volume_name(&self, path: &str, volume: &Volume) -> String {
+        let is_valid = check_name(volume.kind.as_str(), &volume.name).is_ok();
+        if is_valid && self.find_volume(volume.kind, &volume.name).is_none() {
+            return volume.name.clone();
+        }
+        let random = FileName::of(path).map_or("", |name| name.random);
+        let stem = if is_valid { volume.name.as_str() } else { "recovered" };
+        let stem: String = stem.chars().take(NAME_LEN_MAX - 1 - random.len()).collect();
+        format!("{stem}-{random}")
+    }
+
+    /// Adopts a checkpoint without its memory, which cannot be resumed without the record that was lost.
+    fn adopt_checkpoint(&mut self, at: u64, id: VmId, checkpoint: &str, copies: &[FoundCopy]) {
+        let Some(vm) = self.vms.get(&id) else { return };
+        let mut name = format!("recovered-{checkpoint}");
+        while vm.checkpoint_names().any(|it| it == name) {
+            name.push('_');
+        }
+        let (vm_name, ext) = (vm.spec.name.clone(), &vm.spec.ext);
+        let adopted = DiskCheckpoint {
+            name: name.clone(),
+            at: copies.iter().map(|it| it.at).min().unwrap_or(at),
+            by: "recovery".into(),
+            copies: copies.iter().map(|it| (disk_of(vm, it), it.path.clone())).collect(),
+            secure_firmware: ext.keeps_firmware.then_some(ext.secure_boot),
+        };
+        let disks = in_words(&adopted.copies.keys().cloned().collect());
+        for copy in copies {
+            let volume = found_volume(VolumeKind::Snapshot, &vm_name, DEFAULT_STORAGE, copy.bytes);
+            self.put_volume(copy.path.clone(), Volume { created_at: at, ..volume });
+            // From now on the checkpoint protects these files, until it is deleted.
+            if let Some(task) = task_of_copy(&copy.path) {
+                self.recovery.kept_checkpoints.remove(&(id, TaskId(task)));
+            }
+        }
+        if let Some(vm) = self.vms.get_mut(&id) {
+            vm.profile.checkpoints.push(adopted);
+        }
+        let text = format!(
+            "recovery: VM {vm_name} has a checkpoint that was not recorded. It is adopted as {name}, without memory, \
+             and reverts these disks: {disks}"
+        );
+        self.event(at, Level::Warn, EventSubject::vm(id), text);
+    }
+
+    /// Continues to fill each incomplete disk that has both a VM and its source. Either can appear later: with a node
+    /// that was away, or by an operator's request.
+    pub(crate) fn resume_fills(&mut self, at: u64) {
+        for (path, fill) in self.recovery.unfed.clone() {
+            if self.catalog.volumes.get(&path).is_none_or(|it| it.state != VolumeState::Ready) {
+                self.recovery.unfed.remove(&path);
+                continue;
+            }
+            let Some(vm) = self.marked_user(&path, &fill) else { continue };
+            let (id, origin) = (vm.id, vm.profile.restoring.as_ref().map(Restoring::origin));
+            let text = format!(
+                "recovery: disk {path} of VM {} is incomplete, and continues to be {}",
+                vm.spec.name,
+                origin.unwrap_or_default()
+            );
+            self.recovery.unfed.remove(&path);
+            self.change_and_settle(at, Some(id), |state| {
+                state.vms.insert(id, vm);
+                state.event(at, Level::Warn, EventSubject::vm(id), text);
+                Ok(Outcome::Done)
+            });
+        }
+    }
+
+    /// The VM of an incomplete disk, with that disk added to its restore. `None` if the restore cannot run now.
+    fn marked_user(&self, path: &str, fill: &Fill) -> Option<Vm> {
+        let has_disk = |vm: &&Vm| vm.spec.disks.iter().any(|it| it.path == Path::new(path));
+        let mut vm = self.users_of(path).find(has_disk)?.clone();
+        let repository = match &fill.repository_id {
+            Some(id) => self.backups.repositories.iter().find(|(_, it)| it.id == *id)?.0.clone(),
+            None => String::new(),
+        };
+        let mark = vm.profile.restoring.get_or_insert_with(|| Restoring {
+            repository: repository.clone(),
+            backup: fill.backup.clone(),
+            files: BTreeMap::new(),
+            error: None,
+        });
+        if mark.repository != repository || mark.backup != fill.backup {
+            return None;
+        }
+        mark.files.insert(path.to_owned(), fill.file.clone());
+        self.check_restoring(&vm).ok()?;
+        Some(vm)
+    }
+
+    fn report_unfed(&mut self, at: u64) {
+        for (path, fill) in self.recovery.unfed.clone() {
+            let source = match &fill.repository_id {
+                Some(id) => format!("backup {} in the repository with the ID {id}", fill.backup),
+                None => format!("the image {}", fill.file),
+            };
+            let text = format!(
+                "recovery: disk {path} is incomplete; it is filled once it has a running VM, and the cluster has {source}"
+            );
+            self.event(at, Level::Error, EventSubject::default(), text);
+        }
+    }
+
+    /// An incomplete disk that is waiting to be filled from this image.
+    pub(crate) fn unfed_disk_of(&self, image: &str) -> Option<&String> {
+        let mut unfed = self.recovery.unfed.iter();
+        unfed.find(|(_, it)| it.repository_id.is_none() && it.file == image).map(|(path, _)| path)
+    }
+}
+
+/// The path of the disk that a copy reverts. If the VM no longer has that disk, a revert is refused.
+fn disk_of(vm: &Vm, copy: &FoundCopy) -> String {
+    for path in &copy.disks {
+        if vm.spec.disks.iter().any(|disk| disk.path == Path::new(path)) {
+            return path.clone();
+        }
+    }
+    for (index, disk) in vm.spec.disks.iter().enumerate() {
+        if copy.slot.is_some_and(|slot| slot as usize == disk.slot_at(index)) && !disk.read_only {
+            return disk.path.display().to_string();
+        }
+    }
+    copy.disks.last().unwrap_or(&copy.path).clone()
+}

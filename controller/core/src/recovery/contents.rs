@@ -1,0 +1,219 @@
+//! Compares the files on the storages with an outdated state. The storages are right.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bellwether_types::encryption::KeyId;
+use bellwether_types::{VmId, thin};
+
+use super::adopt::{Adoption, Fill, FoundCopy};
+use super::survey::{Moved, Survey};
+use crate::state::{State, Vm};
+use crate::storage::catalog::{Volume, VolumeKind, VolumeState};
+
+/// The directories of a storage that hold complete volumes.
+const DIRECTORIES: [(&str, VolumeKind); 6] = [
+    ("disks", VolumeKind::Disk),
+    ("images", VolumeKind::Image),
+    ("seeds", VolumeKind::Seed),
+    ("snapshots", VolumeKind::Snapshot),
+    ("kernels", VolumeKind::Kernel),
+    ("nvram", VolumeKind::Nvram),
+];
+/// The most paths that one event names.
+const PATHS_SHOWN_MAX: usize = 20;
+
+/// What the storages hold besides claims and state files.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub struct Contents {
+    /// The files of each storage that could be listed, by the storage's name and then by path.
+    pub files: BTreeMap<String, BTreeMap<String, FoundFile>>,
+    /// Why a storage could not be listed, by its name.
+    pub unlisted: BTreeMap<String, String>,
+    /// The encrypted files that none of the state's recovery keys opens.
+    pub locked: BTreeSet<String>,
+    /// The disks' copies in all checkpoints below `state`.
+    pub copies: Vec<FoundCopy>,
+    /// The source of every disk that was ever filled while its VM ran, by the disk's path.
+    pub fills: BTreeMap<String, Fill>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Debug)]
+pub struct FoundFile {
+    /// The size of the disk in the file.
+    pub bytes: u64,
+    /// Whether it has a restore map, and so lacks blocks.
+    pub is_incomplete: bool,
+}
+
+/// The name of a volume's file, `STEM-RANDOM.raw` or `STEM-RANDOM.KEY.luks`.
+pub(super) struct FileName<'a> {
+    pub kind: VolumeKind,
+    pub stem: &'a str,
+    pub random: &'a str,
+}
+
+impl<'a> FileName<'a> {
+    /// `None` for a file that the cluster has not created as a volume.
+    pub(super) fn of(path: &'a str) -> Option<Self> {
+        let directory = Path::new(path).parent()?.file_name()?.to_str()?;
+        let (_, kind) = DIRECTORIES.into_iter().find(|(name, _)| *name == directory)?;
+        let name = Path::new(path).file_name()?.to_str()?;
+        let name = match KeyId::of(path) {
+            Some(key) => name.strip_suffix(key.name("").as_str())?,
+            None => name.strip_suffix(".raw")?,
+        };
+        let (stem, random) = name.rsplit_once('-')?;
+        if random.len() != 8 || !random.bytes().all(|it| it.is_ascii_hexdigit()) {
+            return None;
+        }
+        Some(Self { kind, stem, random })
+    }
+}
+
+/// The disks that the state counts as incomplete, although they are complete or gone.
+pub(super) fn ended_fills(state: &State, contents: &Contents) -> BTreeSet<String> {
+    let marked = state.restoring().flat_map(|(_, mark)| mark.files.keys());
+    let mut ended = BTreeSet::new();
+    for path in marked.chain(state.recovery.unfed.keys()) {
+        let Some(files) = contents.files.get(state.storage_of(Path::new(path))) else { continue };
+        if files.get(path).is_none_or(|file| !file.is_incomplete) {
+            ended.insert(path.clone());
+        }
+    }
+    ended
+}
+
+/// What the state lacks. `settled` are the VMs that the survey adds to the state, or corrects.
+///
+/// After the recovery has ended, files come and go again. A late survey therefore adopts only the checkpoints of the VMs
+/// that it adds.
+pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>) -> Adoption {
+    let contents = &survey.storage.contents;
+    let (mut adoption, mut ownerless) = (Adoption::default(), BTreeSet::new());
+    for copy in &contents.copies {
+        let vm = state.vms.get(&copy.vm);
+        if vm.is_some_and(|vm| !state.is_recovering() || knows(vm, copy)) {
+            continue;
+        }
+        if settled.contains(&copy.vm) {
+            let moves = survey.storage.moves.get(&copy.vm).map_or(&[][..], Vec::as_slice);
+            adoption.copies.push(FoundCopy { disks: followed(&copy.disks, moves), ..copy.clone() });
+        } else {
+            ownerless.insert(copy.path.clone());
+        }
+    }
+    if !state.is_recovering() {
+        return adoption;
+    }
+    adoption
+        .note("these files belong to checkpoints of unknown VMs, and are left alone", &ownerless);
+    compare_volumes(state, contents, &mut adoption);
+    adoption.note(
+        "these encrypted files need a newer recovery key, which `bell cluster recovery-key --replace --from-file \
+         FILE` adds",
+        &contents.locked,
+    );
+    for (storage, why) in &contents.unlisted {
+        adoption.notes.push(format!("the files on storage {storage} were not compared: {why}"));
+    }
+    adoption
+}
+
+fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) {
+    let (mut others, mut sourceless) = (BTreeSet::new(), BTreeSet::new());
+    let marked = BTreeSet::from_iter(state.restoring().flat_map(|(_, mark)| mark.files.keys()));
+    for (storage, files) in &contents.files {
+        for (path, file) in files {
+            if file.is_incomplete && !marked.contains(path) {
+                if let Some(fill) = contents.fills.get(path) {
+                    adoption.unfed.insert(path.clone(), fill.clone());
+                } else {
+                    sourceless.insert(path.clone());
+                }
+            }
+            if state.catalog.volumes.contains_key(path) {
+                continue;
+            }
+            if let Some(name) = FileName::of(path) {
+                let volume = found_volume(name.kind, name.stem, storage, file.bytes);
+                adoption.volumes.insert(path.clone(), volume);
+            } else if state.users_of(path).next().is_none() {
+                others.insert(path.clone());
+            }
+        }
+    }
+    for (path, volume) in &state.catalog.volumes {
+        let Some(files) = contents.files.get(&volume.storage) else { continue };
+        if FileName::of(path).is_some() && !files.contains_key(path) {
+            adoption.missing.insert(path.clone());
+        }
+    }
+    adoption.note("these files are unfinished or not the cluster's, and are left alone", &others);
+    adoption.note(
+        "these disks are incomplete and their source is unknown, so restore or create their VMs again",
+        &sourceless,
+    );
+}
+
+pub(super) fn found_volume(kind: VolumeKind, name: &str, storage: &str, bytes: u64) -> Volume {
+    Volume {
+        name: name.into(),
+        kind,
+        storage: storage.into(),
+        bytes,
+        state: VolumeState::Ready,
+        created_at: 0,
+        source: "found by a recovery".into(),
+        pool: String::new(),
+        peak_bytes: 0,
+        is_from_host: false,
+        exported_vm: None,
+        has_large_sectors: false,
+    }
+}
+
+/// Whether the copy belongs to one of the VM's complete checkpoints.
+fn knows(vm: &Vm, copy: &FoundCopy) -> bool {
+    let task = task_of_copy(&copy.path);
+    let mut copies = vm.profile.checkpoints.iter().flat_map(|it| it.copies.values());
+    copies.any(|path| *path == copy.path)
+        || vm.checkpoints.iter().any(|it| it.taken.is_some() && Some(it.task.0) == task)
+}
+
+/// The task that took the checkpoint with memory to which a disk's copy belongs.
+pub(super) fn task_of_copy(path: &str) -> Option<u64> {
+    let path = Path::new(path);
+    if thin::is_thin(path) {
+        return thin::task_of(path.file_name()?.to_str()?);
+    }
+    let directory = path.parent()?.file_name()?.to_str()?;
+    directory.split_once(".checkpoint.")?.1.parse().ok()
+}
+
+/// Extends the paths of a disk by the targets of its later moves.
+fn followed(paths: &[String], moves: &[Moved]) -> Vec<String> {
+    let mut paths = paths.to_vec();
+    for _ in moves {
+        let from_last = moves.iter().filter(|it| paths.last() == Some(&it.disk.from));
+        let Some(next) = from_last.max_by_key(|it| it.epoch) else { break };
+        paths.push(next.disk.to.clone());
+    }
+    paths
+}
+
+impl Adoption {
+    fn note(&mut self, text: &str, paths: &BTreeSet<String>) {
+        if !paths.is_empty() {
+            self.notes.push(format!("{text}: {}", in_words(paths)));
+        }
+    }
+}
+
+pub(super) fn in_words(items: &BTreeSet<String>) -> String {
+    let shown = Vec::from_iter(items.iter().take(PATHS_SHOWN_MAX).map(String::as_str)).join(", ");
+    match items.len().saturating_sub(PATHS_SHOWN_MAX) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}

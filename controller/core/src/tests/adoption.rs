@@ -1,0 +1,221 @@
+//! A recovery adopts or lists what the storages hold, and suspends the access that the old state grants.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{TaskId, VmId};
+
+use super::model::Model;
+use super::recovery::Case;
+use crate::access::auth::{ApiToken, AuthChange, LoginMethod, PasswordHash, PasswordProof};
+use crate::backup::{BackupChange, Repository, Restoring};
+use crate::command::Change;
+use crate::recovery::{AccessList, Fill, FoundCopy, FoundFile, Moved, RecoveryChange};
+use crate::state::Index;
+use crate::storage::catalog::{CatalogChange, Volume, VolumeKind, VolumeState};
+use crate::storage::disk_move::Relocation;
+use crate::vm::profile::ProfileChange;
+use crate::{Outcome, version};
+
+const DISK: &str = "/s/disks/web-0000000a.raw";
+const ENCRYPTED: &str = "/s/disks/web-0000000b.00000000000000ff.luks";
+const IMAGE: &str = "/s/images/base-0000000c.raw";
+
+fn case_after(more: impl FnOnce(&mut Model, VmId)) -> Case {
+    Case::after(|model, vm| {
+        model.state.version = version::LATEST;
+        more(model, vm);
+        model.state.index = Index::of(&model.state);
+    })
+}
+
+fn add_volume(model: &mut Model, kind: VolumeKind, name: &str, path: &str) {
+    let volume = Volume {
+        name: name.into(),
+        kind,
+        storage: "default".into(),
+        bytes: 512,
+        state: VolumeState::Ready,
+        created_at: 0,
+        source: String::new(),
+        pool: String::new(),
+        peak_bytes: 0,
+        is_from_host: false,
+        exported_vm: None,
+        has_large_sectors: false,
+    };
+    model.state.put_volume(path.into(), volume);
+}
+
+/// The survey finds the VM running on `disk`, and these complete files.
+fn finds(case: &mut Case, disk: &str, files: &[&str]) {
+    let spec = case.spec().map(|it| VmSpec { disks: vec![DiskSpec::raw(disk)], ..it });
+    let (vm, runner) = (case.vm, case.recorded.clone());
+    case.runs(vm, &runner, Some(spec));
+    let file = FoundFile { bytes: 512, is_incomplete: false };
+    let files = files.iter().map(|path| ((*path).to_owned(), file)).collect();
+    case.survey.storage.contents.files.insert("default".into(), files);
+}
+
+fn finds_incomplete(case: &mut Case, fill: Fill) {
+    finds(case, DISK, &[DISK, IMAGE]);
+    let contents = &mut case.survey.storage.contents;
+    contents.files.get_mut("default").unwrap().get_mut(DISK).unwrap().is_incomplete = true;
+    contents.fills.insert(DISK.into(), fill);
+}
+
+fn mark(case: &Case) -> Option<&Restoring> {
+    case.model.state.vms[&case.vm].profile.restoring.as_ref()
+}
+
+fn has_event(case: &Case, text: &str) -> bool {
+    case.model.state.events.iter().any(|it| it.text.contains(text))
+}
+
+#[test]
+fn a_disk_in_mid_copy_is_filled_further_and_keeps_its_image() {
+    let mut case = case_after(|_, _| {});
+    finds_incomplete(
+        &mut case,
+        Fill { repository_id: None, backup: "base".into(), file: IMAGE.into() },
+    );
+    case.settle();
+    assert_eq!(mark(&case).unwrap().files[DISK], IMAGE);
+    let deletion = Change::Catalog(CatalogChange::DeleteVolume { path: IMAGE.into() });
+    assert!(matches!(case.model.apply(deletion), Outcome::Rejected(_)));
+}
+
+#[test]
+fn a_restore_from_an_unknown_repository_continues_once_that_is_added() {
+    let mut case = case_after(|_, _| {});
+    let fill =
+        Fill { repository_id: Some("1d".into()), backup: "b1".into(), file: "disk-0".into() };
+    finds_incomplete(&mut case, fill);
+    case.settle();
+    assert!(mark(&case).is_none() && has_event(&case, "the repository with the ID 1d"));
+    let mut repository = Repository { id: "1d".into(), ..Repository::default() };
+    repository.location.path = "/backups".into();
+    repository.secrets.key = vec![1; 32];
+    let add = BackupChange::AddRepository { name: "nas".into(), repository };
+    assert_eq!(case.model.apply(Change::Backup(add)), Outcome::Done);
+    assert_eq!(mark(&case).unwrap().repository, "nas");
+    assert!(case.model.state.recovery.unfed.is_empty());
+}
+
+#[test]
+fn a_stale_mark_ends_and_its_disk_is_kept_even_if_it_was_detached() {
+    for attached in [DISK, "/s/other.raw"] {
+        let mut case = case_after(|model, vm| {
+            add_volume(model, VolumeKind::Disk, "web", DISK);
+            add_volume(model, VolumeKind::Image, "base", IMAGE);
+            let vm = model.state.vms.get_mut(&vm).unwrap();
+            vm.spec.disks = vec![DiskSpec::raw(DISK)];
+            vm.profile.restoring = Some(Restoring {
+                repository: String::new(),
+                backup: "base".into(),
+                files: [(DISK.to_owned(), IMAGE.to_owned())].into(),
+                error: None,
+            });
+        });
+        finds(&mut case, attached, &[DISK]);
+        case.settle();
+        assert_eq!(mark(&case), None);
+        let volumes = &case.model.state.catalog.volumes;
+        assert_eq!(volumes[DISK].state, VolumeState::Ready);
+        assert!(!volumes.contains_key(IMAGE));
+    }
+}
+
+#[test]
+fn a_disk_that_was_encrypted_since_is_managed_and_other_files_are_listed() {
+    let mut case = case_after(|model, _| add_volume(model, VolumeKind::Disk, "web", DISK));
+    let (seed, own) = ("/s/seeds/web-0000000d.raw", "/s/disks/mine.raw");
+    finds(&mut case, ENCRYPTED, &[ENCRYPTED, seed, own]);
+    case.survey.storage.contents.locked.insert(ENCRYPTED.into());
+    case.settle();
+    let volumes = &case.model.state.catalog.volumes;
+    let names = Vec::from_iter(volumes.values().map(|it| (it.kind, it.name.as_str())));
+    assert_eq!(names, [(VolumeKind::Disk, "web"), (VolumeKind::Disk, "web-0000000d")]);
+    assert!(volumes.contains_key(ENCRYPTED));
+    assert!(has_event(&case, own) && has_event(&case, "need a newer recovery key"));
+}
+
+#[test]
+fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
+    let mut case = case_after(|_, _| {});
+    let vm = case.vm;
+    finds(&mut case, ENCRYPTED, &[ENCRYPTED]);
+    let path = format!("/s/state/{vm}.thin/disk-77-0.raw");
+    let storage = &mut case.survey.storage;
+    storage.checkpoints.insert((vm, TaskId(77)));
+    let disk = Relocation { from: DISK.into(), to: ENCRYPTED.into() };
+    storage.moves.insert(vm, vec![Moved { epoch: case.recorded.epoch, disk }]);
+    storage.contents.copies.push(FoundCopy {
+        vm,
+        checkpoint: "77".into(),
+        path: path.clone(),
+        disks: vec![DISK.into()],
+        slot: None,
+        bytes: 512,
+        at: 5,
+    });
+    case.settle();
+    let state = &case.model.state;
+    assert!(state.vms[&vm].checkpoint_names().eq(["recovered-77"]));
+    let copies = state.thin_copies(&state.vms[&vm]);
+    assert_eq!((copies[0].disk.as_str(), &copies[0].path), (ENCRYPTED, &path));
+    assert!(state.unknown_checkpoints(vm).eq([TaskId(77)]), "an agent would remove its files");
+    let change = ProfileChange::DeleteCheckpoint { name: "recovered-77".into() };
+    assert_eq!(case.model.apply(Change::Profile { vm, change }), Outcome::Done);
+    assert_eq!(case.model.state.catalog.volumes[&path].state, VolumeState::Deleting);
+    assert_eq!(case.model.state.unknown_checkpoints(vm).count(), 0);
+}
+
+fn create_user(model: &mut Model, name: &str) {
+    let (description, password) = (String::new(), PasswordHash::default());
+    let change = AuthChange::CreateUser { name: name.into(), description, password, grant: None };
+    assert_eq!(model.apply(Change::Auth(change)), Outcome::Done);
+}
+
+fn logs_in(model: &mut Model, user: &str) -> bool {
+    let change = AuthChange::OpenSession {
+        key: user.into(),
+        user: user.into(),
+        method: LoginMethod::Local,
+        groups: Vec::new(),
+        proof: Some(PasswordProof::default()),
+    };
+    model.apply(Change::Auth(change)) == Outcome::Done
+}
+
+#[test]
+fn users_and_tokens_are_suspended_until_they_are_confirmed() {
+    let Case { mut model, .. } = case_after(|model, _| {
+        create_user(model, "ann");
+        create_user(model, "bob");
+        assert!(logs_in(model, "ann"));
+        let token =
+            ApiToken { name: "ci".into(), owner: Some("ann".into()), ..ApiToken::default() };
+        model.state.auth.tokens.insert("hash".into(), token);
+    });
+    let confirm = |model: &mut Model, access| {
+        model.apply(Change::Recovery(RecoveryChange::ConfirmAccess { access, by: "root".into() }))
+    };
+    let named = |name: &str| BTreeSet::from([name.to_owned()]);
+    assert!(model.state.auth.sessions.is_empty() && !logs_in(&mut model, "ann"));
+    let mistyped = AccessList { users: named("ann"), tokens: named("cj"), ..AccessList::default() };
+    assert!(matches!(confirm(&mut model, mistyped), Outcome::Rejected(_)));
+    assert!(!logs_in(&mut model, "ann"));
+
+    let ann = AccessList { users: named("ann"), ..AccessList::default() };
+    assert_eq!(confirm(&mut model, ann), Outcome::Done);
+    assert!(logs_in(&mut model, "ann") && !logs_in(&mut model, "bob"));
+    assert!(model.state.check_token_confirmed("hash").is_err());
+    let token = AccessList { tokens: named("ci"), ..AccessList::default() };
+    assert_eq!(confirm(&mut model, token), Outcome::Done);
+    assert_eq!(model.state.check_token_confirmed("hash"), Ok(()));
+
+    model.apply(Change::Auth(AuthChange::DeleteUser { name: "bob".into() }));
+    create_user(&mut model, "bob");
+    assert!(logs_in(&mut model, "bob"), "a new user is not the suspended one");
+}

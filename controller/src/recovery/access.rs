@@ -1,0 +1,46 @@
+//! Lists and confirms the access that a recovery has suspended.
+
+use bellwether_core::command::Change;
+use bellwether_core::recovery::{AccessList, RecoveryChange};
+use bellwether_core::version;
+use bellwether_proto::v1;
+use tonic::Status;
+
+use super::backups::BackupsApi;
+use crate::base::commit::{commit, refusal};
+
+impl BackupsApi {
+    pub(super) async fn list_suspended_access(
+        &self,
+        _: v1::ListSuspendedAccessRequest,
+    ) -> Result<v1::SuspendedAccess, Status> {
+        Ok(self.suspended())
+    }
+
+    pub(super) async fn confirm_access(
+        &self,
+        request: v1::ConfirmAccessRequest,
+        by: String,
+    ) -> Result<v1::SuspendedAccess, Status> {
+        let controller = &self.controller;
+        version::require(&controller.state(), &controller.support(None), version::ADOPTION)
+            .map_err(refusal)?;
+        let v1::ConfirmAccessRequest { users, tokens, directories, all } = request;
+        let mut access =
+            if all { controller.state().suspended_access() } else { AccessList::default() };
+        access.users.extend(users.iter().map(|name| name.to_lowercase()));
+        access.tokens.extend(tokens);
+        access.directories.extend(directories);
+        commit(controller, Change::Recovery(RecoveryChange::ConfirmAccess { access, by })).await?;
+        Ok(self.suspended())
+    }
+
+    fn suspended(&self) -> v1::SuspendedAccess {
+        let AccessList { users, tokens, directories } = self.controller.state().suspended_access();
+        v1::SuspendedAccess {
+            users: Vec::from_iter(users),
+            tokens: Vec::from_iter(tokens),
+            directories: Vec::from_iter(directories),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Has the nodes list the files on all storages, for a recovery.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bellwether_core::recovery::{Contents, Fill, FoundCopy, FoundFile, NodeSurvey};
+use bellwether_core::storage::catalog::Storage;
+use bellwether_proto::v1;
+use bellwether_types::NodeId;
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::survey::parse;
+use crate::base::agents::{on_any_node, within};
+use crate::base::controller::Controller;
+use crate::base::files::storage_ref;
+use crate::storage::keys;
+
+/// How long one storage may hold the recovery up.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+
+struct Listing {
+    files: BTreeMap<String, FoundFile>,
+    locked: Vec<String>,
+}
+
+/// Lists the files. With `may_skip`, a storage that cannot be listed is only noted.
+pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Contents, Status> {
+    let storages = controller.state().storages();
+    let calls: Vec<_> = storages.values().map(|storage| list(controller, storage)).collect();
+    let listings = join_all(calls).await;
+    let mut contents = Contents::default();
+    for (name, listing) in storages.keys().zip(listings) {
+        match listing {
+            Ok(Listing { files, locked }) => {
+                contents.files.insert(name.clone(), files);
+                contents.locked.extend(locked);
+            }
+            Err(status) if may_skip => {
+                contents.unlisted.insert(name.clone(), status.message().to_owned());
+            }
+            Err(status) => {
+                return Err(Status::unavailable(format!("storage {name}: {}", status.message())));
+            }
+        }
+    }
+    Ok(contents)
+}
+
+async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Status> {
+    let listed = on_any_node(controller, |mut agent| {
+        let request = within(LIST_TIMEOUT, storage_ref(storage));
+        async move { agent.survey_files(request).await }
+    });
+    let listed = timeout(LIST_TIMEOUT, listed).await;
+    let listed = listed.map_err(|_| Status::unavailable("it does not answer"))??;
+    let mut files = BTreeMap::new();
+    for v1::SurveyedFile { path, bytes, is_incomplete } in listed.files {
+        files.insert(path, FoundFile { bytes, is_incomplete });
+    }
+    let mut locked = Vec::new();
+    if files.keys().any(bellwether_types::encryption::is_encrypted) {
+        locked = keys::under_unknown_key(controller, storage).await?;
+    }
+    Ok(Listing { files, locked })
+}
+
+/// Every path that a checkpoint may have been taken of.
+pub fn disk_paths(
+    controller: &Controller,
+    nodes: &BTreeMap<NodeId, NodeSurvey>,
+    contents: &Contents,
+) -> Vec<String> {
+    let state = controller.state();
+    let mut paths = BTreeSet::from_iter(state.catalog.volumes.keys().cloned());
+    paths.extend(contents.files.values().flat_map(|files| files.keys().cloned()));
+    let vmms = nodes.values().flat_map(|node| node.incarnations.values());
+    let specs = vmms.filter_map(|it| it.spec.as_ref()).chain(state.vms.values().map(|it| &it.spec));
+    paths.extend(specs.flat_map(|spec| &spec.disks).map(|disk| disk.path.display().to_string()));
+    Vec::from_iter(paths)
+}
+
+/// Adds the checkpoints, and the sources of incomplete disks, which the default storage records.
+pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<(), Status> {
+    for copy in &read.copies {
+        contents.copies.push(FoundCopy {
+            vm: parse(&copy.vm_id)?,
+            checkpoint: copy.checkpoint.clone(),
+            path: copy.path.clone(),
+            disks: Vec::from_iter(copy.disk.clone()),
+            slot: copy.slot,
+            bytes: copy.bytes,
+            at: copy.created_at_ms,
+        });
+    }
+    for v1::RecordedFill { disk, repository_id, backup, file } in read.fills.iter().cloned() {
+        contents.fills.insert(disk, Fill { repository_id, backup, file });
+    }
+    Ok(())
+}
