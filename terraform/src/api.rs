@@ -1,15 +1,12 @@
 //! The client of the REST API.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::http::{Request, Response};
 
 use crate::schema::Attribute;
 use crate::schema::Mode::Free;
@@ -91,14 +88,13 @@ impl Api {
         let token = setting("token")
             .context("set `token`, or BELLWETHER_TOKEN; `bell token create` makes one")?;
         let config = ureq::Agent::config_builder()
-            .tls_config(tls(setting("ca_file"))?)
             .http_status_as_error(false)
             .max_redirects(0)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(REPLY_TIMEOUT));
         let token = token.trim().to_owned();
         Ok(Self {
-            agent: config.build().into(),
+            agent: crate::tls::agent(config.build(), setting("ca_file"))?,
             servers,
             preferred: 0.into(),
             token,
@@ -150,8 +146,18 @@ impl Api {
         result
     }
 
+    fn run(
+        &self,
+        mut request: Request<impl ureq::AsSendBody>,
+    ) -> Result<Response<ureq::Body>, ureq::Error> {
+        if bellwether_proxy::is_exempt_by_environment(request.uri().host().unwrap_or_default()) {
+            request = self.agent.configure_request(request).proxy(None).build();
+        }
+        self.agent.run(request)
+    }
+
     fn send_to(&self, server: &str, method: &str, path: &str, body: &Value) -> Result<Value> {
-        let request = ureq::http::Request::builder()
+        let request = Request::builder()
             .method(method)
             .uri(format!("{server}/api/v1{path}"))
             .header("Authorization", format!("Bearer {}", self.token))
@@ -173,9 +179,9 @@ impl Api {
             }
         };
         let sent = if body.is_null() {
-            self.agent.run(request.body(())?)
+            self.run(request.body(())?)
         } else {
-            self.agent.run(request.body(body.to_string())?)
+            self.run(request.body(body.to_string())?)
         };
         let mut response = sent.map_err(failed)?;
         let (status, bytes) = (
@@ -188,24 +194,4 @@ impl Api {
             ["code", "message", "remedy"].map(|it| text(&reply["error"][it]).to_owned());
         if status.is_success() { Ok(reply) } else { Err(Refusal { code, message, remedy }.into()) }
     }
-}
-
-#[allow(deprecated, reason = "rustls prefers aws-lc, but ring is our only provider")]
-fn tls(ca_file: Option<String>) -> Result<TlsConfig> {
-    let roots = match ca_file {
-        None => rustls_native_certs::load_native_certs().certs,
-        Some(path) => {
-            let pem = bellwether_input::read_text(path.as_ref())
-                .with_context(|| format!("read {path}"))?;
-            let found = Vec::from_iter(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-            ensure!(!found.is_empty(), "{path} has no certificate; give the cluster's ca.pem");
-            found
-        }
-    };
-    let roots = Vec::from_iter(roots.iter().map(|der| Certificate::from_der(der).to_owned()));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    Ok(TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(provider)
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .build())
 }

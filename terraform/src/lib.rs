@@ -10,6 +10,7 @@ pub mod kinds;
 pub mod lifecycle;
 pub mod schema;
 pub mod server;
+mod tls;
 pub mod value;
 mod vm;
 pub mod wanted;

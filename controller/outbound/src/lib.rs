@@ -9,6 +9,7 @@ pub mod ldap;
 pub mod mail;
 mod notice;
 pub mod oidc;
+mod smtp;
 mod tls;
 pub mod webhook;
 

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use bellwether_proto::v1::MailSettings;
 use bellwether_types::text::{excerpt, needs_escape};
+use lettre::Message;
 use lettre::message::Mailbox;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
-use lettre::transport::smtp::extension::ClientId;
-use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
 
-use crate::{Error, Notice, Result, Server, tls, within};
+use crate::smtp::{Client, Recipients};
+use crate::{Error, Notice, Result, within};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for a test mail. It is shorter than `TIMEOUT`, because an operator waits for the result.
@@ -20,46 +18,24 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// Checks the settings without connecting.
 pub fn check(settings: &MailSettings, ca_pem: &str) -> Result<()> {
     message(settings, &Notice::default())?;
-    transport(settings, ca_pem, true).map(drop)
+    client(settings, ca_pem).map(drop)
 }
 
 pub async fn send(settings: &MailSettings, ca_pem: &str, notice: &Notice) -> Result<()> {
     let message = message(settings, notice)?;
-    let transport = transport(settings, ca_pem, notice.is_test())?;
+    let client = client(settings, ca_pem)?;
+    let needed = if notice.is_test() { Recipients::All } else { Recipients::Any };
     let operation = format!("send mail through {}", settings.server);
-    let send =
-        async { transport.send(message).await.map_err(|error| Error::failed(&operation, &error)) };
-    within(if notice.is_test() { TEST_TIMEOUT } else { TIMEOUT }, send).await.map(drop)
+    let send = async {
+        client.send(&message, needed).await.map_err(|error| Error::failed(&operation, &*error))
+    };
+    within(if notice.is_test() { TEST_TIMEOUT } else { TIMEOUT }, send).await
 }
 
-fn transport(
-    settings: &MailSettings,
-    ca_pem: &str,
-    needs_all_recipients: bool,
-) -> Result<AsyncSmtpTransport<Tokio1Executor>> {
-    let server = Server::parse(&settings.server, "smtp")?;
-    let (tls, port) = match (server.is_tls, settings.insecure) {
-        (true, _) => (Tls::Wrapper(tls_parameters(&server.host, ca_pem)?), 465),
-        (false, false) => (Tls::Required(tls_parameters(&server.host, ca_pem)?), 587),
-        (false, true) => (Tls::None, 25),
-    };
+fn client(settings: &MailSettings, ca_pem: &str) -> Result<Client> {
     let (host, from) = (rustix::system::uname(), mailbox(&settings.from)?);
     let name = hello_name(&host.nodename().to_string_lossy(), from.email.domain());
-    let builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(server.host)
-        .hello_name(ClientId::Domain(name))
-        .port(server.port.unwrap_or(port))
-        .tls(tls)
-        // One rejected recipient must not prevent delivery to the others.
-        .allow_partial_recipients(!needs_all_recipients);
-    match (settings.user.as_str(), settings.password.as_str()) {
-        ("", "") => Ok(builder.build()),
-        ("", _) | (_, "") => {
-            Err(Error::Invalid("give both a user and a password, or neither".into()))
-        }
-        (user, password) => {
-            Ok(builder.credentials(Credentials::new(user.into(), password.into())).build())
-        }
-    }
+    Client::new(settings, ca_pem, name)
 }
 
 /// The name for EHLO. Some relays refuse `localhost` and `[127.0.0.1]`, and others any name without a domain.
@@ -72,17 +48,6 @@ fn hello_name(host: &str, sender_domain: &str) -> String {
     } else {
         format!("{host}.{sender_domain}")
     }
-}
-
-fn tls_parameters(host: &str, ca_pem: &str) -> Result<TlsParameters> {
-    let failed = |error: lettre::transport::smtp::Error| Error::failed("set up TLS", &error);
-    let mut builder = TlsParameters::builder(host.to_owned());
-    if !ca_pem.is_empty() {
-        tls::roots(ca_pem)?;
-        let ca = Certificate::from_pem(ca_pem.as_bytes()).map_err(failed)?;
-        builder = builder.certificate_store(CertificateStore::None).add_root_certificate(ca);
-    }
-    builder.build_rustls().map_err(failed)
 }
 
 fn message(settings: &MailSettings, notice: &Notice) -> Result<Message> {
@@ -115,13 +80,14 @@ fn mailbox(text: &str) -> Result<Mailbox> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+
     use super::*;
     use crate::notice::tests::notice;
+    use crate::tls::tests::self_signed;
 
     #[tokio::test]
     async fn ehlo_sends_a_fully_qualified_host_name() {
-        use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-
         let names = ["n1", "n1.lab.example", "localhost"].map(|it| hello_name(it, "example.com"));
         assert_eq!(names, ["n1.example.com", "n1.lab.example", "example.com"]);
 
@@ -142,6 +108,77 @@ mod tests {
         let (greeting, _refused) = tokio::join!(serve, send(&settings, "", &notice));
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         assert_eq!(greeting, format!("EHLO {}", hello_name(&host, "example.com")));
+    }
+
+    /// Answers as a mail server that has no mailbox `gone`, until STARTTLS or QUIT. Returns what it has received.
+    async fn converse(stream: impl AsyncRead + AsyncWrite + Unpin) -> String {
+        let (mut stream, mut received) = (BufReader::new(stream), String::new());
+        let mut is_in_text = false;
+        loop {
+            let mut line = String::new();
+            if stream.read_line(&mut line).await.unwrap_or(0) == 0 {
+                return received;
+            }
+            received += &line;
+            let reply = match line.trim_end() {
+                "." => "250 queued",
+                _ if is_in_text => continue,
+                "STARTTLS" => "220 ready",
+                "DATA" => "354 ready",
+                "QUIT" => "221 bye",
+                "RCPT TO:<gone@example.com>" => "550 no such mailbox",
+                line if line.starts_with("EHLO") => "250-test\r\n250-STARTTLS\r\n250 AUTH PLAIN",
+                line if line.starts_with("AUTH") => "235 welcome",
+                _ => "250 ok",
+            };
+            is_in_text = reply.starts_with("354");
+            stream.write_all(format!("{reply}\r\n").as_bytes()).await.unwrap();
+            stream.flush().await.unwrap();
+            if reply.starts_with("22") {
+                return received;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_trusted_server_gets_the_password_and_the_mail() {
+        let (own, acceptor) = self_signed();
+        let (other, _) = self_signed();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for scheme in ["smtp", "smtps"] {
+            let settings = MailSettings {
+                server: format!("{scheme}://{}", listener.local_addr().unwrap()),
+                user: "lab".into(),
+                password: "hunter2".into(),
+                from: "lab@example.com".into(),
+                to: vec!["gone@example.com".into(), "ops@example.com".into()],
+                ..MailSettings::default()
+            };
+            let serve = async || {
+                let mut plain = listener.accept().await.unwrap().0;
+                if scheme == "smtp" {
+                    plain.write_all(b"220 ready\r\n").await.unwrap();
+                    converse(&mut plain).await;
+                }
+                let mut stream = acceptor.accept(plain).await.unwrap();
+                if scheme == "smtps" {
+                    stream.write_all(b"220 ready\r\n").await.unwrap();
+                    stream.flush().await.unwrap();
+                }
+                converse(stream).await
+            };
+            let (event, test) = (notice(&[("warn", "lost")]), Notice::default());
+            let (received, sent) = tokio::join!(serve(), send(&settings, &own, &event));
+            assert_eq!(sent, Ok(()));
+            assert!(received.contains("AUTH") && received.contains("warn lost"), "{received}");
+            let (_, sent) = tokio::join!(serve(), send(&settings, &own, &test));
+            assert!(sent.unwrap_err().to_string().contains("no such mailbox"));
+            for ca_pem in [other.as_str(), ""] {
+                let (received, sent) = tokio::join!(serve(), send(&settings, ca_pem, &event));
+                assert!(sent.unwrap_err().to_string().contains("--ca-file"));
+                assert!(received.lines().all(|line| line.starts_with("EHLO")), "{received}");
+            }
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use bellwether_proxy::Trust;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 
@@ -15,24 +16,21 @@ static HOST_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     Arc::new(roots)
 });
 
-#[allow(deprecated, reason = "rustls prefers aws-lc, but ring is our only provider")]
 pub fn config(ca_pem: &str) -> Result<ClientConfig> {
-    let roots = if ca_pem.is_empty() { Arc::clone(&HOST_ROOTS) } else { Arc::new(roots(ca_pem)?) };
-    let builder =
-        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-    let builder = builder.with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| Error::failed("set up TLS", &error))?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+    trust(ca_pem)?.client_config().map_err(|error| Error::failed("set up TLS", &error))
 }
 
 /// Parses the CA certificates. A private key in `ca_pem` is refused, because the CA is shown in listings.
-pub fn roots(ca_pem: &str) -> Result<RootCertStore> {
+pub fn trust(ca_pem: &str) -> Result<Trust> {
+    if ca_pem.is_empty() {
+        return Ok(Trust::new(Arc::clone(&HOST_ROOTS), Vec::new()));
+    }
     let certificates: Vec<_> =
         CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map_while(|it| it.ok()).collect();
     let mut roots = RootCertStore::empty();
-    let (added, _) = roots.add_parsable_certificates(certificates);
+    let (added, _) = roots.add_parsable_certificates(certificates.iter().cloned());
     if added > 0 && added == ca_pem.matches("-----BEGIN ").count() {
-        Ok(roots)
+        Ok(Trust::new(Arc::new(roots), certificates))
     } else {
         Err(Error::Invalid("the CA must be certificates in PEM format, and nothing else".into()))
     }
@@ -52,7 +50,7 @@ pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str>
                 )
             }
             CertificateError::Other(_) => Some(
-                "the server needs an X.509 version 3 certificate that is not a CA's, with its name as subjectAltName",
+                "the server needs an X.509 version 3 certificate; if it is self-signed, give it with --ca-file",
             ),
             _ => None,
         };
@@ -61,5 +59,29 @@ pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str>
     match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
         Some(wrapped) => remedy(wrapped),
         None => remedy(error.source()?),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+    use rustls::pki_types::PrivateKeyDer;
+    use tokio_rustls::TlsAcceptor;
+
+    use super::*;
+
+    /// A certificate for 127.0.0.1 like that of `openssl req -x509`, in PEM, and a server that presents it.
+    #[allow(deprecated, reason = "rustls prefers aws-lc, but ring is our only provider")]
+    pub fn self_signed() -> (String, TlsAcceptor) {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.self_signed(&key).unwrap();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = rustls::ServerConfig::builder_with_provider(provider);
+        let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+        let config = config.with_single_cert(vec![certificate.der().clone()], key).unwrap();
+        (certificate.pem(), TlsAcceptor::from(Arc::new(config)))
     }
 }

@@ -175,7 +175,8 @@ impl Reach {
             // Bypass the proxy for local addresses, because the proxy would connect to its own loopback interface.
             let is_local =
                 host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
-            return Ok(config(Proxy::try_from_env().filter(|_| !is_local)).new_agent());
+            let is_direct = is_local || bellwether_proxy::is_exempt_by_environment(host);
+            return Ok(config(if is_direct { None } else { Proxy::try_from_env() }).new_agent());
         };
         let port =
             url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 });

@@ -1,7 +1,9 @@
-//! The section `[proxy]` of a host's settings, and connections that follow it.
+//! The section `[proxy]` of a host's settings, connections that follow it, and the servers that they trust.
 //!
 //! Only HTTPS goes through the proxy, in a CONNECT tunnel, so the proxy sees neither requests nor credentials.
 #![forbid(unsafe_code)]
+
+mod trust;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -19,6 +21,7 @@ use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use tokio::net::TcpStream;
 use tower::{BoxError, Service, ServiceExt};
+pub use trust::Trust;
 
 /// The settings for an outbound HTTPS proxy. By default there is no proxy.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -34,9 +37,22 @@ impl ProxySettings {
     pub fn for_destination(&self, destination: &Uri) -> Option<&ProxyUrl> {
         let host = destination.host()?.trim_matches(['[', ']']).to_ascii_lowercase();
         let is_direct = destination.scheme_str() != Some("https")
-            || self.except.iter().any(|exception| covers(exception, &host));
+            || self.except.iter().any(|exception| covers(exception.trim(), &host));
         self.url.as_ref().filter(|_| !is_direct)
     }
+}
+
+/// Whether the variable `no_proxy` or `NO_PROXY` exempts a host. Only the programs on an operator's machine ask this.
+pub fn is_exempt_by_environment(host: &str) -> bool {
+    let mut lists = ["no_proxy", "NO_PROXY"].into_iter().filter_map(|it| std::env::var(it).ok());
+    lists.any(|list| is_listed(&list, host))
+}
+
+/// Whether a list of exceptions covers a host. As for curl, commas and spaces separate them, and `*` covers all.
+fn is_listed(list: &str, host: &str) -> bool {
+    let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
+    let mut exceptions = list.split([',', ' ', '\t']).filter(|it| !it.is_empty());
+    exceptions.any(|exception| exception == "*" || covers(exception, &host))
 }
 
 fn covers(exception: &str, host: &str) -> bool {
@@ -167,6 +183,18 @@ mod tests {
         ] {
             assert!(!is_proxied(direct), "{direct}");
         }
+    }
+
+    #[test]
+    fn no_proxy_may_have_spaces_domains_and_subnets() {
+        let list = "a.test, b.test ,, 10.0.0.0/8 ::1";
+        for host in ["a.test", "B.test", "www.b.test", "10.1.2.3", "[::1]"] {
+            assert!(is_listed(list, host), "{host}");
+        }
+        for host in ["c.test", "ab.test", "c.test.", "11.0.0.1"] {
+            assert!(!is_listed(list, host), "{host}");
+        }
+        assert!(is_listed(" * ", "c.test"));
     }
 
     #[test]

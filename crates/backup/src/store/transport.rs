@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bellwether_proxy::{Connector, ProxySettings};
+use bellwether_proxy::{Connector, ProxySettings, Trust};
 use bytes::Bytes;
 use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
@@ -21,8 +21,8 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
     HttpResponse, HttpService,
 };
+use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::Notify;
 
 use super::{READ_BYTES_MAX, S3Location};
@@ -76,18 +76,10 @@ impl std::fmt::Debug for Transport {
 }
 
 impl Transport {
-    #[allow(deprecated, reason = "rustls prefers aws-lc, but ring is our only provider")]
     pub fn new(uses_tls: bool, location: &S3Location, stall_timeout: Duration) -> Result<Self> {
-        let mut roots = extra_roots(&location.ca_pem)?;
-        if uses_tls {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| Error::invalid(format!("set up TLS: {error}")))?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let tls = trust(&location.ca_pem, uses_tls)?
+            .client_config()
+            .map_err(|error| Error::invalid(format!("set up TLS: {error}")))?;
         let tcp = Connector(ProxySettings { url: location.proxy.clone(), except: Vec::new() });
         let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
         let client =
@@ -148,13 +140,22 @@ impl HttpConnector for Transport {
     }
 }
 
-fn extra_roots(pem: &str) -> Result<RootCertStore> {
+/// Trusts the certificates in `pem`, besides the system's.
+fn trust(pem: &str, uses_tls: bool) -> Result<Trust> {
     let bad = || Error::invalid("the CA file for S3 must hold certificates in PEM format");
-    let mut roots = RootCertStore::empty();
+    let (mut roots, mut given) = (RootCertStore::empty(), Vec::new());
     for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        roots.add(certificate.map_err(|_| bad())?).map_err(|_| bad())?;
+        let certificate = certificate.map_err(|_| bad())?;
+        roots.add(certificate.clone()).map_err(|_| bad())?;
+        given.push(certificate);
     }
-    if roots.is_empty() && !pem.is_empty() { Err(bad()) } else { Ok(roots) }
+    if given.is_empty() && !pem.is_empty() {
+        return Err(bad());
+    }
+    if uses_tls {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    Ok(Trust::new(Arc::new(roots), given))
 }
 
 /// A request body that is sent in small frames. Each frame that is sent shows that the connection has not stalled.
