@@ -79,7 +79,7 @@ impl State {
     pub(super) fn adopt(&mut self, at: u64, adoption: Adoption) {
         let Adoption { volumes, missing, unfed, copies, notes } = adoption;
         self.forget_missing(at, &missing);
-        self.adopt_volumes(at, volumes);
+        self.adopt_found_volumes(at, volumes);
         let mut checkpoints: BTreeMap<(VmId, String), Vec<FoundCopy>> = BTreeMap::new();
         for copy in copies {
             if !self.catalog.volumes.contains_key(&copy.path) {
@@ -125,7 +125,7 @@ impl State {
         }
     }
 
-    fn adopt_volumes(&mut self, at: u64, volumes: BTreeMap<String, Volume>) {
+    fn adopt_found_volumes(&mut self, at: u64, volumes: BTreeMap<String, Volume>) {
         let mut volumes = Vec::from_iter(volumes);
         volumes.retain(|(path, _)| !self.catalog.volumes.contains_key(path));
         // Of two disks with one name, that which a VM uses keeps it.
