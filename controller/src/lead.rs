@@ -79,6 +79,7 @@ const LOOPS: &[Loop] = &[
     ("disk-keys", |it| Box::pin(storage::keys::rewrap_keys(it))),
     ("export-expiry", |it| Box::pin(transfer::export::expire(it))),
     ("clone-clean-up", |it| Box::pin(vms::clone::clean_up(it))),
+    ("test-vm-clean-up", |it| Box::pin(vms::temporary::clean_up(it))),
     ("thin-checkpoints", |it| Box::pin(storage::thin::watch(it))),
     ("storage-space", |it| Box::pin(monitor::space::watch_space(it))),
     ("backup-policies", |it| Box::pin(backup::policies::run_policies(it))),

@@ -90,6 +90,8 @@ pub const AUTOMATIC_RETURNS: u32 = 4;
 pub const SITE_SAFEGUARDS: u32 = 4;
 /// From this version on, a recovery adopts the files on the storages, and suspends users and tokens.
 pub const ADOPTION: u32 = 4;
+/// From this version on, the temporary VM of a test is marked as such.
+pub const TEST_VMS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -132,6 +134,7 @@ impl Change {
     /// The lowest cluster version at which this change may be proposed.
     pub fn min_version(&self) -> u32 {
         match self {
+            Self::Provision { profile, .. } if profile.test_task.is_some() => TEST_VMS,
             _ if self.needs_revisions() => REVISIONS,
             _ if self.needs_fault_tolerance() => FAULT_TOLERANCE,
             Self::BeginThinCheckpoint { .. }

@@ -205,7 +205,7 @@ message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
     cpu_weight, cpu_limit_percent, affinity, disk_move, generation_seed, seed_before_revert, monitor, application,
-    fault_tolerance, restore_test, invalid_copies,
+    fault_tolerance, test_task, restore_test, invalid_copies,
 });
 enumeration!(FaultTolerance { Off, SlowDown, Drop });
 message!(Attachment => Attachment { mac, network, address });

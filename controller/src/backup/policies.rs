@@ -1,6 +1,6 @@
 //! Runs backup policies, and corrects the VMs' last good backups after interrupted deletions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -248,8 +248,10 @@ impl Run {
     /// Tests the restore of one VM after the other. Each test outlives the leader, because it must delete its VM.
     async fn test(&self, settings: &PolicySettings) -> Vec<String> {
         let (groups, mut problems) = groups(&self.controller.state(), settings);
-        for id in groups.into_iter().flatten() {
-            // Wait for a test that the previous leader began, and for a run that could prune the chosen backup.
+        let mut untested = VecDeque::from_iter(groups.into_iter().flatten());
+        while let Some(id) = untested.pop_front() {
+            // Wait for a test that the previous leader began, for a run that could prune the chosen backup, and for the
+            // start of a cluster that was shut down.
             let is_free = |state: &State| {
                 let is_backing_up = state
                     .backups
@@ -258,7 +260,7 @@ impl Run {
                     .is_some_and(|it| it.backups.is_running);
                 let is_testing =
                     state.running_work().any(|it| it.operation == Operation::TestRestore);
-                (!is_backing_up && !is_testing).then_some(())
+                (!is_backing_up && !is_testing && state.shutdown.cluster.is_none()).then_some(())
             };
             let waited = until(&self.controller, is_free).await;
             let Some(settings) =
@@ -282,9 +284,12 @@ impl Run {
             let api = self.api(Permission::BackupRestore);
             let task = Task::new(&api, Operation::TestRestore, true);
             api.spawn_job(&trial::TEST, request.encode_to_vec(), &task);
-            problems.extend(
-                task.ended().await.err().map(|it| format!("{}: {}", vm.spec.name, it.message())),
-            );
+            let Err(status) = task.ended().await else { continue };
+            if self.controller.state().shutdown.cluster.is_some() {
+                untested.push_front(id);
+            } else {
+                problems.push(format!("{}: {}", vm.spec.name, status.message()));
+            }
         }
         problems
     }

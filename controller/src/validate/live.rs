@@ -27,6 +27,7 @@ use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{NewVolumes, volume};
 use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::vms::temporary;
 
 pub const VALIDATE: Job = job!(Validate, AdminApi::test_with_guest);
 
@@ -42,6 +43,7 @@ impl AdminApi {
         request: v1::ValidateLiveRequest,
     ) -> Result<BoxStream<v1::WorkProgress>, Status> {
         self.require_tasks()?;
+        self.check_can_test()?;
         self.run_task(&VALIDATE, &request).await
     }
 
@@ -66,7 +68,8 @@ impl AdminApi {
         task.note(Step::new(test.vm(), &())).await?;
         let checks = async {
             test.create(&name).await?;
-            task.unless_cancelled(test.run()).await
+            let run = self.unless_interrupted(temporary::shut_down, Box::pin(test.run()));
+            task.unless_cancelled(run).await
         };
         let checks = checks.await;
         let notes = Vec::from_iter(
@@ -129,6 +132,7 @@ impl Test<'_> {
             let request = v1::CreateVmRequest { spec: Some(spec), ..Default::default() };
             let mut vm = self.api.draft(self.id, request, &[])?;
             vm.profile.description = "The test VM of `bell cluster validate --live`".into();
+            self.api.mark_test_vm(&mut vm, self.task);
             self.api.commit_provision(vm, &new, None, Step::new("create", &())).await
         };
         let created = created.await;

@@ -27,4 +27,4 @@ pub mod settings;
 pub mod sharing;
 pub mod standby;
 pub mod start;
-mod temporary;
+pub mod temporary;

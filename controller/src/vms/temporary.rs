@@ -1,25 +1,80 @@
-//! Ends the VMs that tasks create for a test.
+//! Marks and deletes the VMs that tasks create for a test.
+//!
+//! A task deletes its own VM. If it cannot, or a recovery of the cluster has ended the task, [`clean_up`] does so later.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::State;
+use bellwether_core::access::auth::Permission;
+use bellwether_core::version::TEST_VMS;
+use bellwether_core::{Node, Place, State, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
+use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::base::commit::until;
+use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::scope::handler::AdminApi;
 use crate::tasks::Task;
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const DELETION_MAX: Duration = Duration::from_secs(180);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Why no test can run now, if the cluster is shut down.
+pub fn shut_down(state: &State) -> Option<String> {
+    state.is_shut_down().then(|| "the cluster is shut down".to_owned())
+}
+
+/// Why the VM is out of reach, if its node does not answer.
+pub fn lost_node(state: &State, vm: &Vm) -> Option<String> {
+    let (Place::Runner(runner) | Place::Revoked(runner)) = &vm.place else { return None };
+    if state.nodes.get(&runner.node).is_some_and(Node::is_online) {
+        return None;
+    }
+    Some(format!("node {} is unreachable", state.node_name(runner.node)))
+}
 
 impl AdminApi {
+    pub fn check_can_test(&self) -> Result<(), Status> {
+        match shut_down(&self.controller.state()) {
+            Some(why) => {
+                Err(Status::failed_precondition(format!("{why}; run `bell cluster start` first")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Marks a VM that is about to be created as this task's, if the cluster version allows it.
+    pub fn mark_test_vm(&self, vm: &mut Vm, task: &Task) {
+        if self.controller.state().version >= TEST_VMS {
+            vm.profile.test_task = Some(task.suffix());
+        }
+    }
+
+    /// Runs `test`, and fails with ABORTED as soon as `interruption` returns a cause.
+    pub async fn unless_interrupted<T>(
+        &self,
+        interruption: impl FnMut(&State) -> Option<String>,
+        test: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        tokio::select! {
+            biased;
+            why = until(&self.controller, interruption) => Err(Status::aborted(why?)),
+            result = test => result,
+        }
+    }
+
     pub async fn stop_test_vm(&self, id: VmId) -> Result<(), Status> {
         loop {
             let vm = self.find_vm(&id.to_string())?;
-            if self.controller.state().check_stopped(&vm).is_ok() {
+            // A shutdown of the cluster or of its host may have saved the VM.
+            let is_saved = matches!(vm.place, Place::Sealed { .. }) && vm.task.is_none();
+            if is_saved || self.controller.state().check_stopped(&vm).is_ok() {
                 return Ok(());
             }
             let stopped =
@@ -37,26 +92,101 @@ impl AdminApi {
         }
     }
 
-    /// Deletes the VM if it exists, with the disks that are named after the task. Someone may have attached others.
+    /// Deletes the task's VM, if it exists.
     pub async fn delete_test_vm(&self, id: VmId, task: &Task) -> Result<(), Status> {
         task.progress.step("deleting the test VM");
-        let delete = async {
-            self.stop_test_vm(id).await?;
-            let disks = self.find_vm(&id.to_string())?.spec.base.disks;
-            let paths = disks.iter().map(|it| it.path.display().to_string());
-            // An empty list would select all disks.
-            let only_disks =
-                paths.filter(|it| it.contains(&task.suffix())).chain([String::new()]).collect();
-            self.purge_vm(v1::PurgeRequest { vm: id.to_string(), only_disks }).await.map(drop)
+        let Ok(vm) = self.find_vm(&id.to_string()) else { return Ok(()) };
+        let is_marked = vm.profile.test_task.is_some();
+        let lost = lost_node(&self.controller.state(), &vm);
+        let deleted = match lost {
+            Some(why) if is_marked => Err(Status::aborted(why)),
+            _ => self.delete_in_time(id, &task.suffix()).await,
         };
-        let deleted = timeout(DELETION_MAX, Box::pin(delete)).await;
-        let Ok(left) = self.find_vm(&id.to_string()) else { return Ok(()) };
-        deleted.unwrap_or_else(|_| Err(Status::aborted("it takes too long"))).map_err(|status| {
-            Status::aborted(format!(
-                "cannot delete the test VM: {}; run `bell vm delete {} --delete-disks` later",
-                status.message(),
-                left.spec.name
-            ))
+        deleted.map_err(|status| {
+            let (name, why) = (&vm.spec.name, status.message());
+            Status::aborted(if is_marked {
+                format!("cannot delete the test VM {name} yet: {why}; the cluster keeps trying")
+            } else {
+                format!(
+                    "cannot delete the test VM: {why}; run `bell vm delete {name} --delete-disks` later"
+                )
+            })
         })
+    }
+
+    async fn delete_in_time(&self, id: VmId, suffix: &str) -> Result<(), Status> {
+        let deleted = timeout(DELETION_MAX, Box::pin(self.stop_and_delete(id, suffix))).await;
+        if !self.controller.state().vms.contains_key(&id) {
+            return Ok(());
+        }
+        deleted.unwrap_or_else(|_| Err(Status::aborted("it takes too long")))
+    }
+
+    /// Deletes the VM with the disks that are named after its task. Someone may have attached others.
+    async fn stop_and_delete(&self, id: VmId, suffix: &str) -> Result<(), Status> {
+        // A stop could cancel the deletion that an earlier attempt has begun.
+        let is_not_being_deleted = |state: &State| {
+            let task = state.vms.get(&id).and_then(|vm| state.tasks.get(&vm.task?));
+            task.is_none_or(|task| task.kind != TaskKind::Delete).then_some(())
+        };
+        until(&self.controller, is_not_being_deleted).await?;
+        self.stop_test_vm(id).await?;
+        let disks = self.find_vm(&id.to_string())?.spec.base.disks;
+        let mut only_disks = Vec::from_iter(disks.iter().map(|it| it.path.display().to_string()));
+        only_disks.retain(|path| path.contains(suffix));
+        // An empty list would select all disks.
+        only_disks.push(String::new());
+        self.purge_vm(v1::PurgeRequest { vm: id.to_string(), only_disks }).await.map(drop)
+    }
+}
+
+/// A test VM whose task has ended.
+struct Abandoned {
+    id: VmId,
+    suffix: String,
+    /// The network that its task created for it.
+    network: Option<String>,
+}
+
+fn abandoned(state: &State) -> Vec<Abandoned> {
+    let mut found = Vec::new();
+    for vm in state.vms.values() {
+        let Some(suffix) = &vm.profile.test_task else { continue };
+        if state.running_work().any(|work| work.key.ends_with(suffix)) {
+            continue;
+        }
+        let mut networks = vm.profile.attachments.iter().map(|it| &it.network);
+        let network = networks.find(|name| name.ends_with(suffix)).cloned();
+        found.push(Abandoned { id: vm.id, suffix: suffix.clone(), network });
+    }
+    found
+}
+
+/// Deletes the test VMs whose tasks have ended, and then their networks. Runs while this controller leads.
+pub async fn clean_up(controller: Arc<Controller>) {
+    let api = AdminApi::on_behalf_of(&controller, "test clean-up".into(), Permission::VmEdit);
+    let mut changes = Changes::of(&controller);
+    // A deletion can end between two rounds, so the networks are remembered.
+    let mut networks = BTreeSet::new();
+    loop {
+        let vms = abandoned(&controller.state());
+        let mut deletions = Vec::new();
+        for vm in &vms {
+            networks.extend(vm.network.clone());
+            deletions.push(api.delete_in_time(vm.id, &vm.suffix));
+        }
+        for (vm, deleted) in vms.iter().zip(join_all(deletions).await) {
+            if let Err(status) = deleted {
+                tracing::warn!(vm_id = %vm.id, error = status.message(), "cannot delete a test VM");
+            }
+        }
+        if vms.is_empty() {
+            for name in std::mem::take(&mut networks) {
+                if let Err(status) = api.delete_network(v1::NetworkRequest { name }).await {
+                    tracing::warn!(error = status.message(), "cannot delete a test's network");
+                }
+            }
+        }
+        changes.rest(vms.is_empty(), CLEANUP_INTERVAL).await;
     }
 }

@@ -131,6 +131,56 @@ async fn a_restore_test_is_recorded_and_leaves_nothing_behind() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_interrupted_restore_test_blames_no_backup_and_its_vm_is_deleted() -> Result<()> {
+    let mut site = Site::start(Options::patient(1)).await?;
+    site.create_with("mute", &[]).await?;
+    site.back_up("mute").await?;
+
+    let task = begin_test(&site).await?;
+    site.bell("cluster shutdown --yes").await?;
+    site.refused(&format!("task wait {task}"), "has no result").await?;
+    site.refused("backup test mute --latest", "bell cluster start").await?;
+    site.bell("cluster start").await?;
+    left_no_trace(&site).await?;
+
+    let task = begin_test(&site).await?;
+    site.cluster.node(1).kill_agent();
+    site.refused(&format!("task wait {task}"), "the cluster keeps trying").await?;
+    site.cluster.node(1).start_agent()?;
+    left_no_trace(&site).await?;
+
+    site.bell("node drain node1").await?;
+    site.refused("backup test mute --latest", "no node can run the test VM").await?;
+    left_no_trace(&site).await?;
+    site.finish().await
+}
+
+/// Begins to test the VM `mute`, and returns the task once the test VM runs.
+async fn begin_test(site: &Site) -> Result<Value> {
+    let task = site.bell("backup test mute --latest --detach").await?["task_id"].clone();
+    let copy = wait_for("the test VM", SOON, async || {
+        let vms = site.bell("vm list").await?;
+        Ok(vms.as_array().into_iter().flatten().find(|it| it["state"] == "running").cloned())
+    })
+    .await?;
+    // The only host is a single point of failure, but not for a VM that is about to be deleted.
+    let name = copy["spec"]["name"].as_str().unwrap_or_default();
+    let shown = site.bell(&format!("protection {name}")).await?.to_string();
+    ensure!(shown.contains("the temporary VM of a test"), "{shown}");
+    Ok(task)
+}
+
+async fn left_no_trace(site: &Site) -> Result<()> {
+    wait_for("the test VM to go, and the backup to be ready", SOON, async || {
+        let (vms, status) = (site.bell("vm list").await?, site.status("mute").await?);
+        ensure!(status["last_test_ms"] == 0, "a result was recorded: {status}");
+        let is_gone = vms.as_array().is_some_and(|vms| vms.len() == 1);
+        Ok((is_gone && status["state"] == "ready").then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
 async fn a_policy_copies_and_tests_its_backups() -> Result<()> {
     let site = Site::start(Options::patient(1)).await?;
     let (web, far) = (Subject::run(&site, "web").await?, site.cluster.root().join("far"));

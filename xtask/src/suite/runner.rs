@@ -53,6 +53,7 @@ const SLOW_TESTS: &str = "\
     | test(standby::a_guest_that_outruns_its_standby_is_slowed_or_loses_it_loudly) \
     | test(standby::a_replicated_vm_is_taken_over_at_both_sites) \
     | test(backup_files::) \
+    | test(backup_recovery::an_interrupted_restore_test_blames_no_backup_and_its_vm_is_deleted) \
     | test(backup_recovery::a_policy_copies_and_tests_its_backups) \
     | test(torture::no_single_fault_reboots_a_guest_with_a_standby) \
     | test(torture::migration_torture_passes_for_thirty_seconds)";

@@ -293,6 +293,9 @@ fn displaced_dependencies<'a>(state: &'a State, vm: &Vm) -> Vec<&'a Vm> {
 }
 
 pub(super) fn why_off(vm: &Vm) -> Option<&'static str> {
+    if vm.profile.test_task.is_some() {
+        return Some("it is the temporary VM of a test");
+    }
     if vm.spec.restart == RestartPolicy::Never {
         return Some("it is set never to restart");
     }

@@ -109,6 +109,8 @@ impl Definition {
             checkpoints: _, reverting: _, checkpoint_reserve_bytes: _, last_backups: _, backup_error: _, restoring: _,
             seed_before_revert: _, restore_test: _,
             disk_move: _,
+            // A copy of a test's VM is not deleted with it.
+            test_task: _,
             // These fields only record which events were raised.
             heartbeat_lost: _, thaw_overdue: _, application: _,
         } = profile;

@@ -4,16 +4,20 @@
 //!   network --> restore all data --> start --> the guest agent answers --> record --> delete the VM and the network
 //! ```
 //!
-//! The last step also follows a failure or a cancellation. A new leader continues the test.
+//! The last step also follows a failure or a cancellation. A new leader continues the test. A test that
+//! fails because of the cluster, such as by its shutdown, records nothing about the backup.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::Desired;
 use bellwether_core::backup::{BackupChange, RestoreTest, check_test_wait};
 use bellwether_core::command::Change;
+use bellwether_core::placement::planner::{self, PlacementRequest};
 use bellwether_core::tasks::work::Target;
+use bellwether_core::version::TEST_VMS;
 use bellwether_core::vm::definition::{Definition, Purpose};
+use bellwether_core::{Desired, Place, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::capability::NETWORKS;
 use bellwether_types::{RestartPolicy, VmId};
@@ -22,14 +26,16 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::RESTORED_STEP;
-use crate::backup::mover::Access;
+use crate::backup::mover::{self, Access};
 use crate::backup::service::Reports;
 use crate::backup::{self, record, repository};
+use crate::base::agents;
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
 use crate::tasks::{self, Begin, Step, Task, job};
+use crate::vms::temporary;
 
 pub const TEST: tasks::Job = job!(TestRestore, AdminApi::boot_backup);
 
@@ -38,11 +44,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const BACKUP_STEP: &str = "backup";
 /// Its value is the test's error, or empty.
 const RECORDED_STEP: &str = "recorded";
+/// Its value is the error of a test that says nothing about the backup.
+const INCONCLUSIVE_STEP: &str = "inconclusive";
 
 impl AdminApi {
     pub async fn test_restore(&self, request: v1::TestRestoreRequest) -> Result<Reports, Status> {
         backup::require_recovery(&self.controller)?;
         check_test_wait(request.wait_s).map_err(refusal)?;
+        self.check_can_test()?;
         self.run_task(&TEST, &request).await
     }
 
@@ -60,9 +69,12 @@ impl AdminApi {
         let own = Self { by: self.by.clone(), ..Self::new(Arc::clone(&self.controller)) };
         let trial = Trial { caller: self, own, task, name, id: task.new_vm_id(0), backup };
         let wait_s = if request.wait_s == 0 { WAIT_S_DEFAULT } else { request.wait_s };
-        let error = match task.recall(RECORDED_STEP) {
-            Some(error) => Ok(error),
-            None => trial.record(Box::pin(trial.boot(wait_s, &mut notes)).await).await,
+        let error = if let Some(error) = task.recall::<String>(RECORDED_STEP) {
+            Ok(error)
+        } else if let Some(error) = task.recall::<String>(INCONCLUSIVE_STEP) {
+            Err(Status::failed_precondition(error))
+        } else {
+            trial.record(Box::pin(trial.boot(wait_s, &mut notes)).await).await
         };
         let outcome = error.and_then(|it: String| {
             if it.is_empty() { Ok(()) } else { Err(Status::failed_precondition(it)) }
@@ -125,7 +137,29 @@ impl Trial<'_> {
             self.own.start_restored((self.id, &self.name), self.task).await?;
             self.await_agent(wait_s).await
         };
-        self.task.unless_cancelled(run).await
+        let interruption = |state: &State| self.interruption(state);
+        self.task.unless_cancelled(self.own.unless_interrupted(interruption, run)).await
+    }
+
+    /// What keeps the test from running, whatever the backup holds.
+    fn interruption(&self, state: &State) -> Option<String> {
+        if let Some(why) = temporary::shut_down(state) {
+            return Some(why);
+        }
+        let Some(vm) = state.vms.get(&self.id) else {
+            if self.task.recall::<()>(RESTORED_STEP).is_some() {
+                return Some("the test VM was deleted".into());
+            }
+            return mover::nodes(state).is_empty().then(|| "no node is online".to_owned());
+        };
+        let is_saved = matches!(vm.place, Place::Sealed { .. }) && vm.task.is_none();
+        if is_saved || state.shutdown.parked.contains_key(&vm.id) {
+            return Some("the test VM was saved or shut down".into());
+        }
+        if vm.pending.is_some() && vm.place == Place::Stopped {
+            return why_no_node(state, vm);
+        }
+        temporary::lost_node(state, vm)
     }
 
     async fn restore(&self, notes: &mut Vec<String>) -> Result<(), Status> {
@@ -154,9 +188,16 @@ impl Trial<'_> {
             format!("A temporary copy of VM {}, for a restore test", backup.vm_name);
         (definition.spec.restart, definition.heartbeat_restart_s) = (RestartPolicy::default(), 0);
         restore.vm = definition.into_vm(self.id).0;
+        api.mark_test_vm(&mut restore.vm, task);
+        // A quarantine limits the nodes that can run the VM.
+        restore.settings.quarantine(api, &mut restore.vm, &task.by).await?;
         // No original file is reused, because the backup must be enough by itself.
         api.plan_files(&mut restore, &record, &[]).await?;
         api.check_restore(&restore).map_err(|it| Status::resource_exhausted(it.message()))?;
+        let no_node = why_no_node(&api.controller.state(), &restore.vm);
+        if let Some(why) = no_node {
+            return Err(Status::resource_exhausted(why));
+        }
         let mut new = NewVolumes::of_task(task);
         let created = async {
             task.unless_cancelled(api.write_files(&mut restore, &mut new, task)).await?;
@@ -205,7 +246,9 @@ impl Trial<'_> {
         while Instant::now() < deadline {
             let vm = self.own.find_vm(&self.id.to_string())?;
             if vm.desired != Desired::Running || vm.halted.is_some() {
-                return Err(Status::aborted("the guest stopped before its agent answered"));
+                return Err(Status::failed_precondition(
+                    "the guest stopped before its agent answered",
+                ));
             }
             let has_agent = |it: &bellwether_core::state::Runner| {
                 self.own
@@ -219,9 +262,33 @@ impl Trial<'_> {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(Status::aborted(format!(
+        self.check_node_answers().await?;
+        Err(Status::failed_precondition(format!(
             "the guest agent did not answer within {wait_s} s; check that the guest starts qemu-guest-agent, or allow \
              more time"
+        )))
+    }
+
+    /// Fails if the test VM's node was lost too recently for the cluster to know.
+    async fn check_node_answers(&self) -> Result<(), Status> {
+        let (controller, vm) = (&self.own.controller, self.own.find_vm(&self.id.to_string())?);
+        let node = vm.place.runner().and_then(|it| controller.state().nodes.get(&it.node).cloned());
+        let Some(node) = node else { return Ok(()) };
+        match agents::inspect_in_detail(controller, &node, &vm.spec).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Status::aborted(format!("node {} is unreachable", node.name))),
+        }
+    }
+
+    /// The test's error, if this failure says nothing about the backup.
+    fn inconclusive(&self, failure: &Status) -> Option<Status> {
+        let why = match failure.code() {
+            Code::PermissionDenied | Code::ResourceExhausted => return Some(failure.clone()),
+            Code::Aborted => failure.message().to_owned(),
+            _ => self.interruption(&self.own.controller.state())?,
+        };
+        Some(Status::failed_precondition(format!(
+            "the test was interrupted, and has no result: {why}; repeat it later"
         )))
     }
 
@@ -229,11 +296,16 @@ impl Trial<'_> {
     async fn record(&self, outcome: Result<(), Status>) -> Result<String, Status> {
         let error = match outcome {
             Err(cancelled) if self.task.has_given_up() => return Err(cancelled),
-            // A lack of rights or of room says nothing about the backup.
-            Err(it) if matches!(it.code(), Code::PermissionDenied | Code::ResourceExhausted) => {
-                return Err(it);
+            Err(failure) => {
+                if let Some(status) = self.inconclusive(&failure) {
+                    // Otherwise a new leader would find the VM stopped by the clean-up, and blame the guest.
+                    let step = Step::new(INCONCLUSIVE_STEP, &status.message().to_owned());
+                    self.task.note(step).await?;
+                    return Err(status);
+                }
+                Some(failure.message().to_owned())
             }
-            outcome => outcome.err().map(|it| it.message().to_owned()),
+            Ok(()) => None,
         };
         let text = error.clone().unwrap_or_default();
         let step = Step::new(RECORDED_STEP, &text);
@@ -254,8 +326,9 @@ impl Trial<'_> {
     }
 
     async fn clean_up(&self) -> Result<(), Status> {
-        let also =
-            self.has_network().then(|| format!(", and then `bell network delete {}`", self.name));
+        let is_marked = self.own.controller.state().version >= TEST_VMS;
+        let also = (self.has_network() && !is_marked)
+            .then(|| format!(", and then `bell network delete {}`", self.name));
         let deleted = self.own.delete_test_vm(self.id, self.task).await;
         deleted.map_err(|it| {
             Status::aborted(format!("{}{}", it.message(), also.unwrap_or_default()))
@@ -265,4 +338,14 @@ impl Trial<'_> {
         }
         Ok(())
     }
+}
+
+/// Why no node can run the test VM now, if none can. A node on which its start has failed counts as able, because the
+/// backup may be the cause.
+fn why_no_node(state: &State, vm: &Vm) -> Option<String> {
+    let tried = BTreeSet::new();
+    let request =
+        PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: vm.task };
+    let none = planner::choose(state, &request).err()?;
+    Some(format!("no node can run the test VM: {}", none.why()))
 }

@@ -76,6 +76,9 @@ pub struct Profile {
     pub seed_before_revert: u64,
     pub monitor: Option<Monitor>,
     pub application: Option<Verdict>,
+    /// For the temporary VM of a restore test or a live validation: the end of that task's key, after which the VM's
+    /// disks are named. The VM is deleted once the task has ended.
+    pub test_task: Option<String>,
     pub fault_tolerance: FaultTolerance,
 }
 
