@@ -235,6 +235,9 @@ pub async fn remove_member(
         let (controllers, nodes) = (status.controllers.len(), status.nodes_total);
         format!("{name} was removed; the cluster has {controllers} controllers and {nodes} nodes")
     })?;
+    for warning in &status.warnings {
+        session.output.warning(warning);
+    }
     session.output.note(&format!(
         "To reuse that host, first run on it:\n  \
          systemctl stop bellwether-{role}; rm -r /var/lib/bellwether/{role}"
@@ -262,6 +265,9 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
             client.set_cluster(request.clone()).await
         })
         .await?;
+    for warning in &status.warnings {
+        session.output.warning(warning);
+    }
     // An older controller ignores `reserve_domain`, and leaves it empty in its reply.
     let is_known = status.settings.as_ref().is_some_and(|it| !it.reserve_domain.is_empty());
     if request.reserve_domain.is_some() && !is_known {

@@ -34,6 +34,9 @@ pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Fail
                 client.drain_node(request).await
             });
             let reply = reply.await?;
+            for warning in &reply.warnings {
+                session.output.warning(warning);
+            }
             if session.global.no_wait {
                 finish(session, &cluster, reply).await
             } else {

@@ -92,6 +92,8 @@ pub const SITE_SAFEGUARDS: u32 = 4;
 pub const ADOPTION: u32 = 4;
 /// From this version on, the temporary VM of a test is marked as such.
 pub const TEST_VMS: u32 = 4;
+/// From this version on, the removal of a node has an event that names the VMs whose rules lose that node.
+pub const REMOVED_OWNERS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -363,12 +363,21 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
         destination: name(task.destination),
         requested_by: task.by.to_string(),
         results: task.results.clone(),
+        wait_reason: wait_reason(state, task).unwrap_or_default(),
         measures: measures(task),
         fence_proof: task.proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
         log: task_log(state.version, &task.log),
         subject: String::new(),
         via: if task.kind == TaskKind::Migrate { task.via.as_str() } else { "" }.into(),
     }
+}
+
+/// Why a task is waiting to try its step again.
+fn wait_reason(state: &State, task: &Task) -> Option<String> {
+    if task.outcome.is_some() || task.retry_at == 0 {
+        return None;
+    }
+    state.vms.get(&task.vm)?.pending.clone()
 }
 
 /// A task's measurements, without the leader's internal timestamps.

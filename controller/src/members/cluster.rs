@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
+use bellwether_core::placement::planner::reserve_warnings;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::placement::topology::{DomainKind, TopologyChange};
 use bellwether_core::{Member, State};
@@ -121,6 +122,7 @@ impl AdminApi {
             node_releases: node_releases(&state),
             failover_suspensions: view::suspensions(&state),
             shutdown: crate::maintenance::shutdown::status(&state),
+            warnings: Vec::new(),
         }
     }
 
@@ -224,7 +226,8 @@ impl AdminApi {
         if let Some(patch) = policy {
             commit(&self.controller, Change::Placement(PlacementChange::SetPolicy(patch))).await?;
         }
-        Ok(self.cluster_status())
+        let warnings = reserve_warnings(&self.controller.state());
+        Ok(v1::ClusterStatus { warnings, ..self.cluster_status() })
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bellwether_core::command::Change;
+use bellwether_core::maintenance::rolling::check_quorum;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::placement::topology::{Labels, TopologyChange};
 use bellwether_core::{Task, Timing, version};
@@ -12,6 +13,7 @@ use tonic::Status;
 
 use crate::base::commit::commit;
 use crate::base::view;
+use crate::maintenance::hosts;
 use crate::scope::handler::AdminApi;
 
 /// How long resuming a node waits for the drain's cancelled migrations to end.
@@ -63,7 +65,12 @@ impl AdminApi {
             })?;
         }
         commit(&self.controller, Change::Cordon { node, cordoned: true }).await?;
-        self.node(&request.node)
+        let mut reply = self.node(&request.node)?;
+        let (controllers, state) = (hosts::controllers(&self.controller), self.controller.state());
+        if let Err(why) = check_quorum(&state, &controllers, node) {
+            reply.warnings.push(format!("do not shut down {} yet: {why}", state.node_name(node)));
+        }
+        Ok(reply)
     }
 
     pub async fn resume_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
@@ -95,7 +102,7 @@ impl AdminApi {
         let tasks = state.active_tasks().filter(|task| task.source == Some(node.id));
         let tasks = tasks.map(|task| task.id.0).collect();
         let node = view::node(&state, &self.controller.observed(), self.times(), &node);
-        Ok(v1::NodeReply { node: Some(self.with_jail(node)), tasks })
+        Ok(v1::NodeReply { node: Some(self.with_jail(node)), tasks, warnings: Vec::new() })
     }
 
     fn with_jail(&self, node: v1::Node) -> v1::Node {

@@ -2,9 +2,10 @@
 
 use bellwether_core::Member;
 use bellwether_core::command::Change;
+use bellwether_core::placement::planner::reserve_warnings;
 use bellwether_member::not_started;
 use bellwether_proto::v1;
-use bellwether_types::MemberRole;
+use bellwether_types::{MemberRole, NodeId};
 use tonic::Status;
 
 use super::cluster;
@@ -29,8 +30,13 @@ impl AdminApi {
                 return Err(Status::invalid_argument(text));
             }
         };
+        let mut warnings = Vec::new();
+        if role == MemberRole::Agent {
+            warnings = self.controller.state().removal_warnings(NodeId(id));
+        }
         commit(&self.controller, Change::RemoveMember { role, id, by }).await?;
-        Ok(self.cluster_status())
+        warnings.extend(reserve_warnings(&self.controller.state()));
+        Ok(v1::ClusterStatus { warnings, ..self.cluster_status() })
     }
 
     /// Finds a controller that can be removed without losing the quorum. If that controller is the leader, this

@@ -112,7 +112,7 @@ pub struct Censor<'a> {
 impl Censor<'_> {
     pub fn task(&self, mut task: v1::Task) -> v1::Task {
         let log = task.log.iter_mut().map(|line| &mut line.text);
-        for text in log.chain(&mut task.results).chain([&mut task.error]) {
+        for text in log.chain(&mut task.results).chain([&mut task.error, &mut task.wait_reason]) {
             *text = self.text(text, &task.vm_name);
         }
         task.subject = self.text(&task.subject, "");

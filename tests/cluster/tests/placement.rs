@@ -10,7 +10,7 @@ const CONFLICT: i32 = 4;
 
 #[tokio::test]
 async fn affinity_group_is_enforced_migrates_together_and_returns_after_a_drain() -> Result<()> {
-    let cluster = Cluster::start(Options::default()).await?;
+    let mut cluster = Cluster::start(Options::default()).await?;
     let watches =
         [cluster.run(&cluster.guest("web")?).await?, cluster.run(&cluster.guest("db")?).await?];
     let mut cases = Cases::new();
@@ -23,6 +23,7 @@ async fn affinity_group_is_enforced_migrates_together_and_returns_after_a_drain(
         watch.check()?;
     }
     drop(watches);
+    warnings(&mut cluster).await?;
     cluster.finish()
 }
 
@@ -68,4 +69,30 @@ async fn drain_and_return(cluster: &Cluster) -> Result<()> {
     let resumed = bell.text(&["node", "resume", &home]).await?;
     ensure!(resumed.contains("2 of 2 drained VMs are back"), "{resumed}");
     Ok(())
+}
+
+/// An impossible reserve and a drain that the quorum would not survive have a warning, and a start says why it waits.
+async fn warnings(cluster: &mut Cluster) -> Result<()> {
+    let set = cluster.bell().run(&["cluster", "set", "--reserve-nodes", "5"]).await?;
+    ensure!(set.code == 0 && set.err.contains("would leave no node"), "{}", set.err);
+    cluster.bell().text(&["cluster", "set", "--reserve-nodes", "0"]).await?;
+
+    let leader = cluster.leader().await?;
+    let down = cluster.other_than(&[leader])?;
+    let drained = cluster.other_than(&[leader, down])?;
+    let name = cluster.node(drained).name.clone();
+    cluster.bell().text(&["vm", "stop", "db"]).await?;
+    let drain = cluster.bell().run(&["node", "drain", &name]).await?;
+    ensure!(drain.code == 0 && !drain.err.contains("do not shut down"), "{}", drain.err);
+    cluster.bell().text(&["vm", "set", "db", "--owner", &name]).await?;
+    let start = cluster.bell().run(&["vm", "start", "db", "--timeout", "2s"]).await?;
+    ensure!(start.err.contains("(draining or in maintenance)"), "{}", start.err);
+
+    cluster.node(down).kill_controller();
+    wait_for("the drain to warn of the quorum", SOON, async || {
+        let drain = cluster.bell().run(&["node", "drain", &name]).await?;
+        Ok(drain.err.contains("which is no quorum").then_some(()))
+    })
+    .await?;
+    cluster.node(down).start_controller()
 }

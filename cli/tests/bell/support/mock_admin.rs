@@ -156,7 +156,7 @@ impl Admin for MockAdmin {
             (1, name) => (draining(name, 1, "its VMs are moving away"), vec![7]),
             (_, name) => (in_maintenance(name, 1), vec![]),
         };
-        Ok(Response::new(NodeReply { node: Some(node), tasks }))
+        Ok(Response::new(NodeReply { node: Some(node), tasks, warnings: vec![] }))
     }
     async fn drain_node(&self, request: Request<NodeRequest>) -> Answer<NodeReply> {
         let name = request.into_inner().node;
@@ -165,15 +165,15 @@ impl Admin for MockAdmin {
             "empty" => in_maintenance("empty", 4),
             name => draining(name, 1, "its VMs are moving away"),
         };
-        Ok(Response::new(NodeReply { node: Some(node), tasks: vec![7, 8] }))
+        Ok(Response::new(NodeReply { node: Some(node), tasks: vec![7, 8], warnings: vec![] }))
     }
     async fn resume_node(&self, request: Request<NodeRequest>) -> Answer<NodeReply> {
         self.enter(format!("resume-node {}", request.get_ref().node)).await?;
-        Ok(Response::new(NodeReply { node: Some(node("n1", 1)), tasks: vec![] }))
+        Ok(Response::new(NodeReply { node: Some(node("n1", 1)), tasks: vec![], warnings: vec![] }))
     }
     async fn confirm_node_down(&self, request: Request<NodeRequest>) -> Answer<NodeReply> {
         self.enter(format!("confirm {}", request.get_ref().confirm)).await?;
-        Ok(Response::new(NodeReply { node: Some(node("n1", 1)), tasks: vec![] }))
+        Ok(Response::new(NodeReply { node: Some(node("n1", 1)), tasks: vec![], warnings: vec![] }))
     }
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Answer<VmReply> {
         let CreateVmRequest { spec, start, .. } = request.into_inner();
@@ -235,7 +235,7 @@ impl Admin for MockAdmin {
     }
     async fn unquarantine_node(&self, request: Request<NodeRequest>) -> Answer<NodeReply> {
         self.enter(format!("unquarantine {}", request.get_ref().node)).await?;
-        Ok(Response::new(NodeReply { node: Some(node("n1", 1)), tasks: vec![] }))
+        Ok(Response::new(NodeReply { node: Some(node("n1", 1)), tasks: vec![], warnings: vec![] }))
     }
     async fn set_node(&self, request: Request<SetNodeRequest>) -> Answer<HostLabels> {
         let SetNodeRequest { node, site, rack } = request.into_inner();

@@ -5,6 +5,11 @@ use bellwether_types::{MemberRole, NodeId};
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Index, Level, State, Vm, nodes_of};
+use crate::text::list_some;
+use crate::version;
+
+/// How many VMs the event of a removal names. The reply to the request names all.
+const NAMED_MAX: usize = 32;
 
 impl State {
     pub(crate) fn remove_member(
@@ -16,7 +21,7 @@ impl State {
     ) -> Applied {
         let name = match role {
             MemberRole::Controller => self.remove_controller(id)?,
-            MemberRole::Agent => self.remove_node(NodeId(id))?,
+            MemberRole::Agent => self.remove_node(at, NodeId(id))?,
         };
         self.removed.insert((role, id));
         self.forget_labels(&name);
@@ -46,7 +51,7 @@ impl State {
 
     /// Removes a node, provided that no VM runs or can start on it. This also applies to an unreachable node, because
     /// it may keep running its VMs indefinitely.
-    fn remove_node(&mut self, id: NodeId) -> Result<String, Rejection> {
+    fn remove_node(&mut self, at: u64, id: NodeId) -> Result<String, Rejection> {
         let Some(node) = self.nodes.get(&id) else {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         };
@@ -79,8 +84,45 @@ impl State {
                 vm.spec.name
             )));
         }
+        let affected = Vec::from_iter(self.vms_naming(id).map(|vm| format!("VM {}", vm.spec.name)));
+        if self.version >= version::REMOVED_OWNERS && !affected.is_empty() {
+            let text = format!(
+                "{name} is no longer a possible or preferred owner of {}; if it joins again, add it with `bell vm set`",
+                list_some(affected.iter().take(NAMED_MAX), affected.len(), ", ")
+            );
+            self.event(at, Level::Warn, EventSubject::node(&name), text);
+        }
         self.forget_node(id);
         Ok(name)
+    }
+
+    /// The VMs that have a node among their possible or preferred owners.
+    fn vms_naming(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        self.vms.values().filter(move |vm| {
+            vm.spec.possible_owners.contains(&node) || vm.rules.preferred_owners.contains(&node)
+        })
+    }
+
+    /// A warning for each VM whose owners the removal of a node changes, with the command that restores them. A host that
+    /// joins again is a new node, whatever its name.
+    pub fn removal_warnings(&self, node: NodeId) -> Vec<String> {
+        let names =
+            |nodes: &[NodeId]| Vec::from_iter(nodes.iter().map(|id| self.node_name(*id))).join(",");
+        let (host, mut warnings) = (self.node_name(node), Vec::new());
+        for vm in self.vms_naming(node) {
+            let (name, mut options) = (&vm.spec.name, String::new());
+            if vm.spec.possible_owners.contains(&node) {
+                let owners = Vec::from_iter(vm.spec.possible_owners.iter().copied());
+                options += &format!(" --owner {}", names(&owners));
+            }
+            if vm.rules.preferred_owners.contains(&node) {
+                options += &format!(" --prefer {}", names(&vm.rules.preferred_owners));
+            }
+            warnings.push(format!(
+                "{host} is no longer an owner of VM {name}; if it joins again, run `bell vm set {name}{options}`"
+            ));
+        }
+        warnings
     }
 
     fn forget_node(&mut self, id: NodeId) {

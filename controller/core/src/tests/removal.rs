@@ -1,10 +1,11 @@
 //! Permanent removal of hosts, and their replacement.
 
-use bellwether_types::{MemberRole, NodeId, Ports, VmId, VmPatch};
+use bellwether_types::{ClusterPatch, MemberRole, NodeId, Ports, VmId, VmPatch};
 
 use super::model::Model;
 use crate::command::{Change, Outcome};
-use crate::{Member, TaskKind};
+use crate::placement::planner::reserve_warnings;
+use crate::{Member, TaskKind, version};
 
 fn remove(model: &mut Model, role: MemberRole, id: u64) -> Result<(), String> {
     match model.apply(Change::RemoveMember { role, id, by: "kim".into() }) {
@@ -57,6 +58,39 @@ fn a_node_is_removed_only_when_no_vm_can_run_there() {
     remove_node(&mut model, 3).unwrap();
     assert_eq!(model.state.vms[&vm].rules.preferred_owners, [NodeId(1)]);
     assert!(remove_node(&mut model, 3).unwrap_err().contains("there is no node"));
+}
+
+#[test]
+fn a_removal_names_the_vms_that_lose_an_owner() {
+    for cluster_version in [version::REMOVED_OWNERS - 1, version::REMOVED_OWNERS] {
+        let mut model = Model::new(3);
+        model.state.version = cluster_version;
+        let [vm, _] = ["web", "other"].map(|name| model.create(name));
+        let patch = VmPatch {
+            possible_owners: Some([NodeId(2), NodeId(3)].into()),
+            preferred_owners: Some(vec![NodeId(3), NodeId(2)]),
+            ..VmPatch::default()
+        };
+        model.apply(Change::SetVm { vm, patch });
+        model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
+        let warnings = model.state.removal_warnings(NodeId(3));
+        let remedy = "`bell vm set web --owner n2,n3 --prefer n3,n2`";
+        assert!(warnings.len() == 1 && warnings[0].ends_with(remedy), "{warnings:?}");
+        remove_node(&mut model, 3).unwrap();
+        let is_named = model.state.events.iter().any(|it| it.text.contains("owner of VM web;"));
+        assert_eq!(is_named, cluster_version == version::REMOVED_OWNERS);
+    }
+}
+
+#[test]
+fn a_reserve_that_would_leave_no_node_has_a_warning() {
+    let mut model = Model::new(3);
+    let patch = ClusterPatch { reserve_nodes: Some(2), ..ClusterPatch::default() };
+    model.apply(Change::SetCluster { patch });
+    assert!(reserve_warnings(&model.state).is_empty());
+    model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
+    remove_node(&mut model, 3).unwrap();
+    assert!(reserve_warnings(&model.state)[0].contains("loss of 2 nodes"));
 }
 
 #[test]

@@ -1,6 +1,7 @@
-import { api } from '../../api/client';
+import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { can } from '../../state/session';
+import { toastWarnings } from '../../state/toasts';
 import { Card, Checkbox, Facts, FormDialog, NumberField, SelectField, TextField, useForm } from '../../ui';
 import { Buttons, dialogItem } from '../shared/actions';
 import { changed } from '../vms/requests';
@@ -52,7 +53,7 @@ function Edit({ old }: { old: Values }) {
     <FormDialog
       title="Cluster settings"
       action="Save"
-      onSubmit={() => api.PATCH('/cluster', { body: changed(old, values) })}
+      onSubmit={async () => toastWarnings((await ok(api.PATCH('/cluster', { body: changed(old, values) }))).warnings)}
     >
       {KEYS.map(field)}
     </FormDialog>

@@ -5,7 +5,7 @@ import { plural } from '../../format';
 import { useQuery } from '../../state/query';
 import { navigate } from '../../state/router';
 import { can } from '../../state/session';
-import { act, toast } from '../../state/toasts';
+import { act, toast, toastWarnings } from '../../state/toasts';
 import { Checkbox, Confirm, FormDialog, Loaded, Notice, openDialog, TextField, useForm, type MenuItem } from '../../ui';
 import { dialogItem } from '../shared/actions';
 import { ForecastView, useForecast, WhatIf } from './forecast';
@@ -57,8 +57,9 @@ function Drain({ node }: { node: Node }) {
   const ceph = useQuery(() => ok(api.GET('/ceph')), [], { live: false }).data;
   const [force, setForce] = useState(false);
   const drain = async () => {
-    await api.POST('/nodes/{node}/drain', { ...about(node), body: { force } });
+    const { warnings } = await ok(api.POST('/nodes/{node}/drain', { ...about(node), body: { force } }));
     toast(`Draining ${node.name}`);
+    toastWarnings(warnings);
   };
   return (
     <FormDialog
@@ -139,13 +140,12 @@ function Labels({ node }: { node: Node }) {
 }
 
 export function RemoveNode({ node: { name } }: { node: Node }) {
+  const remove = async () => {
+    toastWarnings((await ok(removeMember('agent', name))).warnings);
+    navigate('/nodes');
+  };
   return (
-    <Confirm
-      title={`Remove node ${name}?`}
-      action="Remove"
-      typed={name}
-      onSubmit={() => removeMember('agent', name).then(() => navigate('/nodes'))}
-    >
+    <Confirm title={`Remove node ${name}?`} action="Remove" typed={name} onSubmit={remove}>
       Drain it first, unless it is down. It can come back only by joining again. If the host is a controller too, remove
       that separately.
     </Confirm>

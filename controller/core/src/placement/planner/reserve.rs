@@ -30,6 +30,30 @@ pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
     check_reserve(state, vm, home)
 }
 
+/// A warning for each reserve that no VM can meet, because the loss that it provides for would leave no node.
+pub fn reserve_warnings(state: &State) -> Vec<String> {
+    let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
+    let mut impossible = Vec::new();
+    if lost > 0 && lost >= state.compute_nodes().count() {
+        impossible.push(Reserve::Nodes(lost));
+    }
+    if let Some(kind) = state.topology.reserve {
+        for domain in state.topology.domains(kind) {
+            let nodes = state.nodes_in(&domain);
+            if state.compute_nodes().all(|node| nodes.contains(&node.id)) {
+                impossible.push(Reserve::Domain(kind));
+                break;
+            }
+        }
+    }
+    let warning = |reserve: Reserve| {
+        format!(
+            "{reserve}, which would leave no node, so it refuses to start VMs; lower the reserve, or add nodes"
+        )
+    };
+    impossible.into_iter().map(warning).collect()
+}
+
 /// Checks that the failover reserve would hold with `vm` on the node `home`. `state` must not count the VM on any node.
 pub(crate) fn check_reserve(state: &State, vm: &Vm, home: NodeId) -> Result<(), String> {
     check(&Loss { state, newcomer: vm, home, is_standby: false })
