@@ -215,7 +215,9 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
     let has_networks = config.manage_networks && networks::is_supported();
-    capabilities.extend(has_networks.then(|| capability::NETWORKS.into()));
+    if has_networks {
+        capabilities.extend([capability::NETWORKS, capability::ADDRESS_FILTER].map(String::from));
+    }
     capabilities
 }
 

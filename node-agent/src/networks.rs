@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_network::{Config, Forward, Lease, Networks, NicFilter, Overlay, Policy};
+use bellwether_network::{Config, Forward, Lease, Networks, NicFilter, Overlay, Policy, Sources};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_networks_server::HostNetworks;
 use bellwether_types::network::{Cidr, Protocol};
@@ -168,7 +168,19 @@ fn filter(wire: &v1::NicFilter) -> Result<NicFilter, String> {
     } else {
         Policy::Rules(parse_all(&wire.rules)?)
     };
-    Ok(NicFilter { mac: parse(&wire.mac)?, policy })
+    let mut sources = None;
+    if !wire.filtered_subnet.is_empty() {
+        let (subnet, allowed): (Cidr, Vec<Cidr>) =
+            (parse(&wire.filtered_subnet)?, parse_all(&wire.sources)?);
+        if !allowed.iter().chain([&subnet]).all(|it| it.address().is_ipv4()) {
+            return Err(format!(
+                "the sources of NIC {} must be IPv4 addresses",
+                excerpt(&wire.mac)
+            ));
+        }
+        sources = Some(Sources { subnet, allowed });
+    }
+    Ok(NicFilter { mac: parse(&wire.mac)?, policy, sources })
 }
 
 fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
@@ -215,7 +227,8 @@ mod tests {
     #[test]
     fn one_bad_value_refuses_the_whole_network_configuration() {
         assert_eq!(config(&wire()).unwrap().overlays[0].node_address, None);
-        let damages: [fn(&mut v1::NetworkConfig); 5] = [
+        let damages: [fn(&mut v1::NetworkConfig); 6] = [
+            |it| it.filters[0].filtered_subnet = "fd00::/64".into(),
             |it| it.peers.push("192.0.2.2 dev eth0".into()),
             |it| it.overlays[0].subnet = "fd00::/64".into(),
             |it| it.overlays[0].forwards[0].port = 65_536,

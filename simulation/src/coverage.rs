@@ -106,6 +106,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "delete-volume",
             "forget-volume",
             "forward",
+            "filter-addresses",
             "recovery-key",
             "encrypt",
             "provision",

@@ -6,6 +6,7 @@
 
 use bellwether_core::access::auth::Secret;
 use bellwether_core::command::Change;
+use bellwether_core::network::address_filter::AddressException;
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::recovery::RecoveryChange;
 use bellwether_core::storage::catalog::{
@@ -101,6 +102,12 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
         5 => catalog("forget-volume", CatalogChange::ForgetVolume { path: path? }),
         6 => {
             let port = 8_000 + u16::try_from(rng.below(4)).ok()?;
+            if port == 8_000 && state.version >= version::ADDRESS_FILTER {
+                let addresses = format!("10.88.{index}.4").parse().ok()?;
+                let exceptions = vec![AddressException { vm: vm?.id, addresses }];
+                let change = CatalogChange::SetAddressFilter { name, is_on: true, exceptions };
+                return catalog("filter-addresses", change);
+            }
             let forward = PortForward { is_udp: false, port, vm: vm?.id, to_port: 80 };
             catalog("forward", CatalogChange::AddForward { name, forward })
         }

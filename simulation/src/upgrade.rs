@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use bellwether_core::version::{self, Support};
 use bellwether_types::capability::{
-    FAULT_TOLERANCE, IDENTITY, MOVED_CHECKPOINT, NETWORKS, PAUSED_START, STANDBY, STATE_DISK_FILES,
-    THIN_CHECKPOINTS, THIN_FILES,
+    ADDRESS_FILTER, FAULT_TOLERANCE, IDENTITY, MOVED_CHECKPOINT, NETWORKS, PAUSED_START, STANDBY,
+    STATE_DISK_FILES, THIN_CHECKPOINTS, THIN_FILES,
 };
 
 use crate::kernel::{HostId, MS};
@@ -59,7 +59,7 @@ impl World {
         let is_new = self.installed_on(host) > version::FIRST;
         [STATE_DISK_FILES, PAUSED_START, NETWORKS, MOVED_CHECKPOINT, STANDBY, FAULT_TOLERANCE]
             .into_iter()
-            .chain([THIN_CHECKPOINTS, THIN_FILES])
+            .chain([ADDRESS_FILTER, THIN_CHECKPOINTS, THIN_FILES])
             .chain(self.identities.borrow().is_some().then_some(IDENTITY))
             .chain(crate::pc::capabilities(&self.cluster, host).iter().copied())
             .filter(|_| is_new)

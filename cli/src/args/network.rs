@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use bellwether_proto::v1;
 use bellwether_types::Mac;
 use bellwether_types::network::{Cidr, FirewallRule};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
@@ -42,6 +43,32 @@ pub enum NetworkCommand {
         #[command(flatten)]
         rules: FirewallRuleArgs,
     },
+    FilterAddresses(FilterAddressesArgs),
+}
+
+/// Stop the VMs of a nat or isolated network from using addresses that are not their own
+///
+/// Each NIC may then send IPv4 and ARP only from the address that DHCP gives it, and from its VM's exceptions. A NIC
+/// with spoofing=allow is not filtered. The change takes effect at once; `bell network show` lists the exceptions.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  bell network filter-addresses lab on\n  \
+    bell network filter-addresses lab on --allow web-1=10.88.0.200 --allow web-2=10.88.0.200\n  \
+    bell network filter-addresses lab on --allow router=0.0.0.0/0")]
+pub struct FilterAddressesArgs {
+    /// Network name
+    pub network: String,
+    /// Whether to filter
+    #[arg(value_name = "on|off", action = clap::ArgAction::Set, value_parser = crate::parse::on_off)]
+    pub enabled: bool,
+    /// Replace all exceptions with these; repeat it for each (at most 128)
+    ///
+    /// The VM may also send from this address or subnet. A larger subnet than the network's, such as 0.0.0.0/0 for a
+    /// router, excludes the network's own addresses.
+    #[arg(long, value_name = "VM=CIDR", value_parser = address_exception)]
+    pub allow: Vec<v1::AddressException>,
+    /// Remove all exceptions
+    #[arg(long, conflicts_with = "allow")]
+    pub clear: bool,
 }
 
 /// Create a network on every node
@@ -73,6 +100,9 @@ pub struct NetworkCreateArgs {
     /// The MTU of the VMs, 1280 to 9000 [default: the largest that the links between the nodes carry]
     #[arg(long, value_name = "BYTES", conflicts_with = "bridge", value_parser = value_parser!(u32).range(1280..=9000))]
     pub mtu: Option<u32>,
+    /// Let each NIC send only from its own address; see `bell network filter-addresses`
+    #[arg(long, conflicts_with = "bridge")]
+    pub filter_addresses: bool,
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -173,6 +203,16 @@ pub struct QuarantineArgs {
     pub release: bool,
 }
 
+fn address_exception(text: &str) -> Result<v1::AddressException, String> {
+    let Some((vm, addresses)) = text.split_once('=') else {
+        return Err("give a VM and an address or subnet, such as web=10.88.0.200".to_owned());
+    };
+    Ok(v1::AddressException {
+        vm: vm.to_owned(),
+        addresses: addresses.parse::<Cidr>()?.to_string(),
+    })
+}
+
 fn address_range(text: &str) -> Result<(Ipv4Addr, Ipv4Addr), &'static str> {
     let parse = |(first, last): (&str, &str)| first.parse().ok().zip(last.parse().ok());
     let range = text.split_once('-').and_then(parse).filter(|(first, last)| first <= last);
@@ -193,6 +233,8 @@ mod tests {
             ("network create a --kind bridge --bridge br0 --mtu 1400", "cannot be used with"),
             ("network create a --range 10.0.0.9-10.0.0.2", "the first and the last"),
             ("network create a --subnet 10.0.0.0/40", "not an IP address or subnet"),
+            ("network filter-addresses a on --allow 10.0.0.9", "give a VM and an address"),
+            ("network filter-addresses a on --allow web=x", "not an IP address or subnet"),
             ("network forward add a 0 web", "invalid value"),
             ("network firewall a --rule in,drop,port=22", "needs tcp or udp"),
             ("vm firewall web --rule in,drop --clear", "cannot be used with"),

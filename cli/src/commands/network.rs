@@ -9,7 +9,10 @@ use serde_json::json;
 pub use firewall::{quarantine, vm_firewall};
 
 use super::Session;
-use crate::args::{ForwardCommand, ForwardedPort, NetworkCommand, NetworkCreateArgs, NetworkKind};
+use crate::args::{
+    FilterAddressesArgs, ForwardCommand, ForwardedPort, NetworkCommand, NetworkCreateArgs,
+    NetworkKind,
+};
 use crate::client::{Cluster, Networks};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, escape};
@@ -34,6 +37,7 @@ pub async fn run(session: &Session<'_>, command: NetworkCommand) -> Result<(), F
         NetworkCommand::Forward(ForwardCommand::Remove(from)) => {
             remove_forward(session, &cluster, &from).await
         }
+        NetworkCommand::FilterAddresses(args) => filter_addresses(session, &cluster, args).await,
         NetworkCommand::Firewall { network, rules } => {
             firewall::of_network(session, &cluster, network, &rules).await
         }
@@ -81,14 +85,48 @@ async fn create(
         range: args.range.map(|(first, last)| format!("{first}-{last}")).unwrap_or_default(),
         mtu: args.mtu.unwrap_or(0),
         firewall: Vec::new(),
+        filter_addresses: args.filter_addresses,
     };
     let what = format!("create network {}", request.name);
     let call = async |mut client: Networks| client.create_network(request.clone()).await;
     let network = cluster.change(&what, &Subject::Cluster, call).await?;
     let (name, place) = (&network.name, view::place(&network));
+    if request.filter_addresses && !network.filter_addresses {
+        let message = format!(
+            "the leader is too old for --filter-addresses; it created network {name} without the filter"
+        );
+        return Err(Failure::new(Exit::Conflict, message).remedy(format!(
+            "upgrade the controllers, then run `bell network filter-addresses {name} on`"
+        )));
+    }
     let text = format!(
         "Created {kind} network {name} on {place}. Connect a VM with `--nic network={name}`."
     );
+    report(session, &network, &text)
+}
+
+async fn filter_addresses(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    args: FilterAddressesArgs,
+) -> Result<(), Failure> {
+    let request = v1::SetAddressFilterRequest {
+        network: args.network,
+        enabled: args.enabled,
+        keep_exceptions: args.allow.is_empty() && !args.clear,
+        exceptions: args.allow,
+    };
+    let what = format!("set the address filter of network {}", request.network);
+    let call = async |mut client: Networks| client.set_address_filter(request.clone()).await;
+    let network = cluster.change(&what, &Subject::Cluster, call).await?;
+    let (name, count) = (&network.name, network.address_exceptions.len());
+    let text = if network.filter_addresses {
+        format!(
+            "The VMs of network {name} send only from their own addresses. Exceptions: {count}."
+        )
+    } else {
+        format!("The VMs of network {name} can send from any address.")
+    };
     report(session, &network, &text)
 }
 

@@ -94,6 +94,8 @@ pub const ADOPTION: u32 = 4;
 pub const TEST_VMS: u32 = 4;
 /// From this version on, the removal of a node has an event that names the VMs whose rules lose that node.
 pub const REMOVED_OWNERS: u32 = 4;
+/// From this version on, a network can limit its NICs to their own addresses.
+pub const ADDRESS_FILTER: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -147,6 +149,12 @@ impl Change {
                 THIN
             }
             Self::NoteCapabilities { .. } | Self::Topology(_) => 2,
+            Self::Catalog(CatalogChange::SetAddressFilter { .. }) => ADDRESS_FILTER,
+            Self::Catalog(CatalogChange::CreateNetwork { network, .. })
+                if network.overlay.as_ref().is_some_and(|it| it.filters_addresses) =>
+            {
+                ADDRESS_FILTER
+            }
             Self::Catalog(CatalogChange::RenameDisk { .. }) => BY_ID,
             Self::Catalog(CatalogChange::SetEncryption { .. }) => ENCRYPTION,
             Self::Backup(BackupChange::NoteDamage { .. } | BackupChange::ClearDamage { .. }) => {

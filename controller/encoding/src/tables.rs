@@ -10,6 +10,7 @@ use bellwether_core::backup::{
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::fencing::storage_access::{AccessUpdate, StorageAccess};
 use bellwether_core::fencing::watchdog::{NodeWatchdog, Promise};
+use bellwether_core::network::address_filter::AddressException;
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::placement::topology::{DomainKind, Labels, Topology, TopologyChange};
 use bellwether_core::standby::{FaultTolerance, Standby, Unprotected};
@@ -180,7 +181,8 @@ message!(Volume => Volume {
 });
 message!(CopiedAt => CopiedAt { vm, epoch });
 message!(Network => Network { bridge, vlan, overlay, firewall });
-message!(Overlay => Overlay { id, nat, subnet, first, last, mtu, gateway, nodes, forwards });
+message!(Overlay => Overlay { id, nat, subnet, first, last, mtu, gateway, nodes, forwards, filters_addresses, address_exceptions });
+message!(AddressException => AddressException { vm, addresses });
 pair!((NodeId, Ipv4Addr) => NodeAddress { node, address });
 message!(PortForward => PortForward { is_udp, port, vm, to_port });
 oneof!(CatalogChange => CatalogChange in catalog_change {
@@ -200,6 +202,7 @@ oneof!(CatalogChange => CatalogChange in catalog_change {
     AddForward { name, forward },
     RemoveForward { name, is_udp, port },
     SetFirewall { name, rules },
+    SetAddressFilter { name, is_on, exceptions },
 });
 message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,

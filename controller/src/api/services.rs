@@ -97,6 +97,7 @@ serve_scoped! {
         fn add_port_forward(v1::PortForwardRequest) -> v1::Network;
         fn remove_port_forward(v1::PortForwardRequest) -> v1::Network;
         fn set_firewall(v1::SetFirewallRequest) -> v1::Done;
+        fn set_address_filter(v1::SetAddressFilterRequest) -> v1::Network;
         fn quarantine_vm(v1::QuarantineRequest, by) -> v1::Done;
     }
 }

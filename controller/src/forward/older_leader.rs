@@ -50,6 +50,11 @@ const FIREWALL: Feature = Feature {
     version: version::INITIAL_FIREWALL,
     instead: "set the rules after creating the network",
 };
+const ADDRESS_FILTER: Feature = Feature {
+    what: "filtering a network's addresses",
+    version: version::ADDRESS_FILTER,
+    instead: "leave it off",
+};
 const CONVERSION: Feature = Feature {
     what: "converting an upload or verifying its checksum",
     version: version::TASKS,
@@ -149,6 +154,9 @@ fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Feature> {
 
 fn of_new_network(message: &[u8]) -> Option<Feature> {
     let request = v1::CreateNetworkRequest::decode(message).ok()?;
+    if request.filter_addresses {
+        return Some(ADDRESS_FILTER);
+    }
     (!request.firewall.is_empty()).then_some(FIREWALL)
 }
 

@@ -130,6 +130,23 @@ mod tests {
     }
 
     #[test]
+    fn a_nic_on_a_filtering_network_has_a_filter_unless_it_allows_spoofing() {
+        let (mut state, _) = computed();
+        let overlay = Overlay::new(false, "10.2.0.0/24".parse().unwrap(), None, 1_450).unwrap();
+        let overlay = Some(Overlay { filters_addresses: true, ..overlay });
+        state.catalog.networks.insert("lan".into(), Network { overlay, ..Default::default() });
+        let mut vm = state.vms[&VmId::MIN].clone();
+        let (mac, address) = (bellwether_core::all_nics(&vm)[0].0, Some([10, 2, 0, 7].into()));
+        vm.profile.attachments.push(Attachment { mac, network: "lan".into(), address });
+        vm.profile.quarantine = None;
+        let filter = filters(&state, &vm).remove(0);
+        assert_eq!(filter.filtered_subnet, "10.2.0.0/24");
+        assert_eq!(filter.sources, ["10.2.0.7"]);
+        vm.spec.nics[0].options.spoofing = bellwether_types::Spoofing::Allow;
+        assert!(filters(&state, &vm).is_empty());
+    }
+
+    #[test]
     fn a_start_gets_the_current_rules_networks_and_node_address() {
         let (mut state, mut computed) = computed();
         quarantine(&mut state, &["10.1.0.0/16"]);

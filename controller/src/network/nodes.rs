@@ -306,13 +306,24 @@ pub fn filters(state: &State, vm: &Vm) -> Vec<v1::NicFilter> {
         let network = vm.profile.attachment(mac).and_then(|it| state.network(&it.network).ok());
         let rules =
             vm.profile.firewall(mac).iter().chain(network.into_iter().flat_map(|it| &it.firewall));
+        let (mut filtered_subnet, mut sources) = (String::new(), Vec::new());
+        if let Some(allowed) = state.allowed_sources(vm, mac) {
+            filtered_subnet = allowed.subnet.to_string();
+            sources.extend(allowed.lease.map(|address| address.to_string()));
+            sources.extend(allowed.exceptions.iter().map(ToString::to_string));
+        }
         v1::NicFilter {
             mac: mac.to_string(),
+            filtered_subnet,
+            sources,
             rules: rules.map(ToString::to_string).collect(),
             quarantined: quarantine.is_some(),
             allow: quarantine.iter().flat_map(|it| &it.allow).map(ToString::to_string).collect(),
         }
     };
     let macs = BTreeMap::from_iter(all_nics(vm)).into_keys();
-    macs.map(filter).filter(|filter| filter.quarantined || !filter.rules.is_empty()).collect()
+    let restricts = |it: &v1::NicFilter| {
+        it.quarantined || !it.rules.is_empty() || !it.filtered_subnet.is_empty()
+    };
+    macs.map(filter).filter(restricts).collect()
 }

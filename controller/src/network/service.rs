@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use bellwether_core::network::address_filter::AddressException;
 use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_network};
 use bellwether_core::storage::catalog::CatalogChange;
 use bellwether_core::vm::profile::{ProfileChange, Quarantine};
 use bellwether_core::{Node, Place, State, Vm, version};
 use bellwether_proto::v1;
-use bellwether_types::capability::NETWORKS;
+use bellwether_types::capability::{ADDRESS_FILTER, NETWORKS};
 use bellwether_types::network::{Cidr, RULES_MAX, is_overlay_bridge};
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{NicOptions, NicSpec};
@@ -71,6 +72,14 @@ impl AdminApi {
         let network = network.ok_or_else(|| refusal(no_network(name)))?;
         let nodes =
             state.compute_nodes().filter(|node| node.is_online() && self.scope.sees_nodes());
+        let mut problems = self.problems(nodes.clone());
+        if network.overlay.as_ref().is_some_and(|it| it.filters_addresses) {
+            for node in nodes.filter(|node| node.capabilities.contains(NETWORKS)) {
+                if !node.capabilities.contains(ADDRESS_FILTER) {
+                    problems.push(format!("{}: it cannot filter addresses; upgrade it", node.name));
+                }
+            }
+        }
         let overlay = network.overlay.as_ref().map(|overlay| view(&self.scope, state, overlay));
         Ok(v1::Network {
             name: name.into(),
@@ -79,7 +88,7 @@ impl AdminApi {
             vlan: network.vlan.into(),
             firewall: network.firewall.iter().map(ToString::to_string).collect(),
             members: members.get(name).cloned().unwrap_or_default(),
-            problems: self.problems(nodes),
+            problems,
             ..overlay.unwrap_or_default()
         })
     }
@@ -169,7 +178,8 @@ impl AdminApi {
             return Err(Status::invalid_argument(text));
         }
         let mtu = if request.mtu == 0 { largest } else { request.mtu };
-        Overlay::new(request.kind == "nat", subnet, range(&request.range)?, mtu).map_err(refusal)
+        let overlay = Overlay::new(request.kind == "nat", subnet, range(&request.range)?, mtu);
+        Ok(Overlay { filters_addresses: request.filter_addresses, ..overlay.map_err(refusal)? })
     }
 
     pub async fn delete_network(&self, request: v1::NetworkRequest) -> Result<v1::Done, Status> {
@@ -221,6 +231,35 @@ impl AdminApi {
             !request.rules.is_empty(),
         )
         .await
+    }
+
+    pub async fn set_address_filter(
+        &self,
+        request: v1::SetAddressFilterRequest,
+    ) -> Result<v1::Network, Status> {
+        let name = request.network;
+        let mut exceptions = Vec::new();
+        if request.keep_exceptions {
+            let state = self.controller.state();
+            if let Some(overlay) = &state.network(&name).map_err(refusal)?.overlay {
+                exceptions.clone_from(&overlay.address_exceptions);
+            }
+        } else {
+            for exception in &request.exceptions {
+                let addresses =
+                    exception.addresses.parse::<Cidr>().map_err(Status::invalid_argument)?;
+                exceptions
+                    .push(AddressException { vm: self.find_vm(&exception.vm)?.id, addresses });
+            }
+        }
+        let is_on = request.enabled;
+        self.change_network(CatalogChange::SetAddressFilter {
+            name: name.clone(),
+            is_on,
+            exceptions,
+        })
+        .await?;
+        self.network(&name).await
     }
 
     pub async fn quarantine_vm(
@@ -310,7 +349,16 @@ fn view(scope: &Scope, state: &State, overlay: &Overlay) -> v1::Network {
         vm: state.vm_name(forward.vm),
         to_port: forward.to_port.into(),
     };
+    let mut address_exceptions = Vec::new();
+    for exception in &overlay.address_exceptions {
+        if let Some(vm) = state.vms.get(&exception.vm).filter(|vm| scope.sees(&vm.profile.pool)) {
+            let addresses = exception.addresses.to_string();
+            address_exceptions.push(v1::AddressException { vm: vm.spec.name.clone(), addresses });
+        }
+    }
     v1::Network {
+        filter_addresses: overlay.filters_addresses,
+        address_exceptions,
         subnet: overlay.subnet.to_string(),
         gateway_address: overlay.gateway_address().to_string(),
         gateway_node: gateway.map(|node| state.node_name(node)).unwrap_or_default(),
@@ -328,12 +376,15 @@ fn is_overlay(request: &v1::CreateNetworkRequest) -> Result<bool, Status> {
     // it.
     let names_bridge = !request.bridge.is_empty() && !is_overlay_bridge(&request.bridge);
     let for_bridge = names_bridge || request.vlan != 0;
-    let for_overlay = !request.subnet.is_empty() || !request.range.is_empty() || request.mtu != 0;
+    let for_overlay = !request.subnet.is_empty()
+        || !request.range.is_empty()
+        || request.mtu != 0
+        || request.filter_addresses;
     match request.kind.as_str() {
         "bridge" if !for_overlay => Ok(false),
         "nat" | "isolated" if !for_bridge => Ok(true),
         _ => Err(Status::invalid_argument(
-            "give the kind bridge with a bridge and a VLAN, or nat or isolated with a subnet, range and MTU",
+            "give the kind bridge with a bridge and a VLAN, or nat or isolated with a subnet, range, MTU and address filter",
         )),
     }
 }

@@ -112,6 +112,17 @@ pub struct Forward {
 pub struct NicFilter {
     pub mac: Mac,
     pub policy: Policy,
+    /// `None` if the NIC may send from any address.
+    pub sources: Option<Sources>,
+}
+
+/// The IPv4 addresses from which a NIC may send.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Sources {
+    /// The subnet of the NIC's network.
+    pub subnet: Cidr,
+    /// An entry that is larger than `subnet` allows only its addresses outside `subnet`.
+    pub allowed: Vec<Cidr>,
 }
 
 /// The traffic that a NIC may send and receive, besides ARP, neighbour discovery and DHCP.

@@ -1,4 +1,4 @@
-//! The table `bridge bellwether`: the firewall rules and quarantines of NICs, on any bridge.
+//! The table `bridge bellwether`: the firewall rules, quarantines and address filters of NICs, on any bridge.
 //!
 //! A VM's outgoing traffic is filtered before the bridge forwards it, and its incoming traffic afterwards. So the rules
 //! also cover traffic between the VM and the host. For TCP, only the first SYN is filtered. A connection therefore
@@ -10,7 +10,7 @@ use bellwether_types::Mac;
 use bellwether_types::network::{Cidr, Direction, FirewallRule, Protocol, tap_prefix};
 
 use crate::nft::{chain, header_of, set};
-use crate::{Config, Policy};
+use crate::{Config, NicFilter, Policy, sources};
 
 /// How the rules match one direction of a NIC's traffic.
 struct Side {
@@ -56,6 +56,7 @@ pub fn chains(config: &Config, has_conntrack: bool) -> String {
         return String::new();
     }
     let mut chains = overlay_chains(config);
+    chains.extend(sources::chain_of(&config.filters));
     if !config.filters.is_empty() {
         chains.extend(SIDES.iter().map(|side| side.chains(config, has_conntrack)));
     }
@@ -91,7 +92,7 @@ impl Side {
         let mut targets = BTreeMap::<Mac, String>::new();
         for filter in &config.filters {
             let next = numbers.len();
-            let number = numbers.entry(self.rules(&filter.policy, has_conntrack)).or_insert(next);
+            let number = numbers.entry(self.rules(filter, has_conntrack)).or_insert(next);
             targets.insert(filter.mac, format!("goto {direction}_{number}"));
         }
         // List each tap name in full, because nft 1.0.6 prints adjacent wildcards in a form that it cannot read again.
@@ -131,8 +132,12 @@ impl Side {
         chain(&format!("{direction}_essentials"), rules)
     }
 
-    fn rules(&self, policy: &Policy, has_conntrack: bool) -> Vec<String> {
-        let mut lines = vec![format!("jump {}_essentials", self.direction)];
+    fn rules(&self, filter: &NicFilter, has_conntrack: bool) -> Vec<String> {
+        let (policy, mut lines) = (&filter.policy, Vec::new());
+        if self.direction == Direction::Out && filter.sources.is_some() {
+            lines.push(format!("jump {}", sources::CHAIN));
+        }
+        lines.push(format!("jump {}_essentials", self.direction));
         match policy {
             Policy::Quarantine(allow) => {
                 lines.extend(allow.iter().map(|cidr| format!("{} accept", self.address(*cidr))));

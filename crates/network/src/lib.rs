@@ -29,12 +29,13 @@ mod links;
 mod nft;
 mod program;
 mod routing;
+mod sources;
 
 use std::fs;
 use std::path::PathBuf;
 
 pub use bridges::{firewall_problems, vlan_problems};
-pub use config::{Config, Forward, Lease, NicFilter, Overlay, Policy};
+pub use config::{Config, Forward, Lease, NicFilter, Overlay, Policy, Sources};
 pub use error::Error;
 pub use host::{is_supported, link_mtu, routes};
 use links::Links;

@@ -89,6 +89,8 @@ pub const VOLUMES: &str = "volumes";
 pub const RESUMABLE_FILES: &str = "resumable-files";
 /// The agent manages networks and firewalls: it serves `HostNetworks`, and has the programs that this needs.
 pub const NETWORKS: &str = "networks";
+/// The agent limits NICs to their own source addresses, on networks that ask for that.
+pub const ADDRESS_FILTER: &str = "address-filter";
 /// The agent relays what guest agents report: it serves `HostGuests`.
 pub const GUEST_SERVICES: &str = "guest-services";
 /// The agent runs data movers: it serves `HostBackups`.

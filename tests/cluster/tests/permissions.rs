@@ -56,7 +56,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ),
     (
         "operator admin",
-        "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload GetUpload SetFirewall
+        "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload GetUpload SetFirewall SetAddressFilter
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
         RunRecoveryPlan PlanImport PlanStandby TestRestore ValidateLive",
     ),

@@ -112,6 +112,7 @@ fn request(entry: &NetworkEntry) -> Result<v1::CreateNetworkRequest, String> {
         mtu: entry.mtu.unwrap_or(0),
         // The firewall rules are set in a later step, because older leaders do not support them in this request.
         firewall: Vec::new(),
+        filter_addresses: false,
     })
 }
 

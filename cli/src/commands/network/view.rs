@@ -58,6 +58,12 @@ pub fn sheet(network: &v1::Network) -> String {
         .add("Gateway", gateway)
         .add("DHCP range", &network.range)
         .add("MTU", if network.mtu == 0 { String::new() } else { network.mtu.to_string() });
+    if !network.subnet.is_empty() {
+        sheet.add("Address filter", if network.filter_addresses { "on" } else { "off" });
+    }
+    for v1::AddressException { vm, addresses } in &network.address_exceptions {
+        sheet.add("Exception", format!("VM {vm} may send from {addresses}"));
+    }
     for v1::NetworkMember { vm, mac, address } in &network.members {
         sheet.add("VM", format!("{vm}  {mac}  {address}").trim_end());
     }

@@ -10,7 +10,7 @@ use crate::client::{Cluster, Networks};
 use crate::exit::{Exit, Failure, Subject};
 
 const NAME: &str = "default";
-const CREATE_COMMAND: &str = "`bell network create default --kind nat`";
+const CREATE_COMMAND: &str = "`bell network create default --kind nat --filter-addresses`";
 
 /// Explains why the network `default` cannot be created on this node, and what to do about it. Returns `None` if it can
 /// be created.
@@ -46,6 +46,7 @@ pub async fn create(cluster: &Cluster, subnet: Option<Cidr>) -> Result<v1::Netwo
         name: NAME.to_owned(),
         kind: "nat".to_owned(),
         subnet: subnet.map(|subnet| subnet.to_string()).unwrap_or_default(),
+        filter_addresses: true,
         ..Default::default()
     };
     cluster

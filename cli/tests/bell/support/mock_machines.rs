@@ -197,6 +197,9 @@ impl Networks for MockMachines {
     async fn set_firewall(&self, _: Request<SetFirewallRequest>) -> Answer<Done> {
         not_for_vms()
     }
+    async fn set_address_filter(&self, _: Request<SetAddressFilterRequest>) -> Answer<Network> {
+        not_for_vms()
+    }
     async fn quarantine_vm(&self, _: Request<QuarantineRequest>) -> Answer<Done> {
         not_for_vms()
     }

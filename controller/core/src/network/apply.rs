@@ -92,7 +92,7 @@ impl State {
         self.done(at, format!("network {name} was deleted"))
     }
 
-    fn overlay_mut(&mut self, name: &str) -> Option<&mut Overlay> {
+    pub(super) fn overlay_mut(&mut self, name: &str) -> Option<&mut Overlay> {
         self.catalog.networks.get_mut(name)?.overlay.as_mut()
     }
 
@@ -198,7 +198,7 @@ impl State {
 
     /// Updates a VM's network attachments, and the settings that depend on them, to match its NICs.
     pub(crate) fn attach(&mut self, id: VmId) {
-        let Some(vm) = self.vms.get(&id) else { return self.drop_forwards(id, &[]) };
+        let Some(vm) = self.vms.get(&id) else { return self.forget_in_left_networks(id, &[]) };
         if self.catalog.networks.is_empty() && vm.profile.firewalls.is_empty() {
             return;
         }
@@ -214,19 +214,21 @@ impl State {
             vm.profile.attachments.iter().filter(may_return).filter(|it| !attachments.contains(it));
         attachments.extend(kept.cloned().collect::<Vec<_>>());
         let macs: Vec<Mac> = all_nics(vm).into_iter().chain(past).map(|(mac, _)| mac).collect();
-        self.drop_forwards(id, &attachments);
+        self.forget_in_left_networks(id, &attachments);
         self.vms.entry(id).and_modify(|vm| {
             vm.profile.attachments = attachments;
             vm.profile.firewalls.retain(|(mac, _)| macs.contains(mac));
         });
     }
 
-    fn drop_forwards(&mut self, id: VmId, attachments: &[Attachment]) {
+    /// Removes a VM's port forwards and address exceptions from the networks on which it has no NIC.
+    fn forget_in_left_networks(&mut self, id: VmId, attachments: &[Attachment]) {
         for (name, network) in &mut self.catalog.networks {
             if let Some(overlay) = &mut network.overlay
                 && attachments.iter().all(|attachment| attachment.network != *name)
             {
                 overlay.forwards.retain(|forward| forward.vm != id);
+                overlay.address_exceptions.retain(|exception| exception.vm != id);
             }
         }
     }
@@ -293,7 +295,8 @@ impl State {
     fn free_address(&self, overlay: &Overlay, new: &[Attachment]) -> Option<Ipv4Addr> {
         let all = self.vms.values().flat_map(|vm| &vm.profile.attachments).chain(new);
         let used: BTreeSet<Ipv4Addr> = all.filter_map(|attachment| attachment.address).collect();
-        (overlay.first..=overlay.last).find(|address| !used.contains(address))
+        (overlay.first..=overlay.last)
+            .find(|address| !used.contains(address) && !overlay.is_floating(*address))
     }
 }
 

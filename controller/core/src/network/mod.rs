@@ -7,6 +7,7 @@
 //!   subnet:  .0 | .1 gateway | range: VMs, from the bottom | nodes, from the top | broadcast
 //! ```
 
+pub mod address_filter;
 pub(crate) mod apply;
 pub mod containment;
 
@@ -17,6 +18,7 @@ use bellwether_types::network::{Cidr, FirewallRule};
 use bellwether_types::vm::NicSpec;
 use bellwether_types::{NodeId, VmId};
 
+use self::address_filter::AddressException;
 use crate::command::{Change, Rejection};
 use crate::state::{Liveness, Node, State, Vm};
 use crate::storage::catalog::CatalogChange;
@@ -65,6 +67,9 @@ pub struct Overlay {
     /// The addresses from which nodes reach the VMs of a `nat` network.
     pub nodes: Vec<(NodeId, Ipv4Addr)>,
     pub forwards: Vec<PortForward>,
+    /// Whether NICs may send only from their own addresses; see [`address_filter`].
+    pub filters_addresses: bool,
+    pub address_exceptions: Vec<AddressException>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,8 +116,19 @@ impl Overlay {
         if !(1280..=9000).contains(&mtu) {
             return Err(Rejection::invalid(format!("the MTU is {mtu}; give 1280 to 9000")));
         }
-        let (nodes, forwards) = (Vec::new(), Vec::new());
-        Ok(Self { id: 0, nat, subnet, first, last, mtu, gateway: None, nodes, forwards })
+        Ok(Self {
+            id: 0,
+            nat,
+            subnet,
+            first,
+            last,
+            mtu,
+            gateway: None,
+            nodes: Vec::new(),
+            forwards: Vec::new(),
+            filters_addresses: false,
+            address_exceptions: Vec::new(),
+        })
     }
 
     fn bounds(&self) -> (u32, u32) {

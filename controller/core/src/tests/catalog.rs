@@ -8,7 +8,9 @@ use bellwether_types::{Arbiter, NodeId, VmId};
 
 use super::model::Model;
 use crate::command::Change;
+use crate::network::address_filter::AddressException;
 use crate::network::{Network, Overlay, PortForward};
+use crate::placement::explain::next_place;
 use crate::storage::catalog::{CatalogChange, CopiedAt, Finished, Volume, VolumeKind, VolumeState};
 use crate::tasks::task::TaskRequest;
 use crate::vm::profile::{DiskCheckpoint, Edit, Profile, ProfileChange};
@@ -359,4 +361,33 @@ fn a_purge_deletes_a_vm_its_checkpoints_and_its_disks_in_one_commit_or_nothing()
     model.settle(4);
     assert!(model.state.vms.is_empty() && model.state.catalog.purged_by.is_empty());
     assert_eq!(states(&model), [VolumeState::Deleting, VolumeState::Deleting, VolumeState::Ready]);
+}
+
+#[test]
+fn an_address_filter_allows_each_nic_its_lease_and_its_exceptions() {
+    let mut model = with_network(&[1]);
+    let (web, _) = provision(&mut model, "web", &[], None);
+    let mac = model.state.vms[&web].profile.attachments[0].mac;
+    let sources = |model: &Model| model.state.allowed_sources(&model.state.vms[&web], mac);
+    let filter = |vm, addresses: &str| CatalogChange::SetAddressFilter {
+        name: "lan".into(),
+        is_on: true,
+        exceptions: vec![AddressException { vm, addresses: addresses.parse().unwrap() }],
+    };
+    assert_eq!(sources(&model), None);
+    assert_refused(change(&mut model, filter(web, "fd00::1")), "only IPv4");
+    let stranger = model.create("stranger");
+    assert_refused(change(&mut model, filter(stranger, "10.88.0.3")), "no NIC on network lan");
+    assert_eq!(change(&mut model, filter(web, "10.88.0.3")), Outcome::Done);
+    let allowed = sources(&model).unwrap();
+    assert_eq!(allowed.lease, Some(Ipv4Addr::new(10, 88, 0, 2)));
+    assert_eq!(allowed.exceptions[0].to_string(), "10.88.0.3/32");
+    let place = next_place(&model.state, web).unwrap();
+    assert!(place.contains("n1 (its release lacks `address-filter`"), "{place}");
+
+    let (db, _) = provision(&mut model, "db", &[], None);
+    let (db, floating) = (&model.state.vms[&db], Ipv4Addr::new(10, 88, 0, 3));
+    assert!(db.profile.attachments[0].address.is_some_and(|it| it != floating));
+    delete(&mut model, web);
+    assert!(overlay(&model).filters_addresses && overlay(&model).address_exceptions.is_empty());
 }

@@ -1,6 +1,6 @@
-//! Firewall rules and quarantine.
+//! Firewall rules, quarantine and address filters.
 
-use bellwether_network::{NicFilter, Policy};
+use bellwether_network::{NicFilter, Policy, Sources};
 use bellwether_types::network::tap_prefix;
 
 use crate::world::{World, isolated, mac};
@@ -17,7 +17,8 @@ fn quarantine(allow: &[&str]) -> Policy {
 /// `vm2` get a policy that accepts everything.
 fn filter(world: &mut World, policy: &Policy) -> Vec<String> {
     let policies = [(1, rules(&[])), (2, policy.clone()), (3, rules(&[]))];
-    let filters = policies.map(|(last, policy)| NicFilter { mac: mac(1, last), policy });
+    let filters =
+        policies.map(|(last, policy)| NicFilter { mac: mac(1, last), policy, sources: None });
     let nodes = world.nodes.iter_mut();
     nodes
         .flat_map(|node| {
@@ -134,5 +135,57 @@ fn a_quarantine_cuts_open_connections_except_to_its_list() {
 
         world.change(|config| config.filters.clear());
         assert!(escapes());
+    });
+}
+
+/// Limits `vm2` to its lease and these exceptions, on every node.
+fn limit_sources(world: &mut World, exceptions: &[&str]) {
+    let allowed = ["10.88.1.2"].iter().chain(exceptions).map(|it| it.parse().unwrap()).collect();
+    let sources = Some(Sources { subnet: "10.88.1.0/24".parse().unwrap(), allowed });
+    let filter = NicFilter { mac: mac(1, 2), policy: rules(&["out,drop,tcp,port=25"]), sources };
+    world.change(|config| config.filters = vec![filter.clone()]);
+}
+
+#[test]
+#[ignore = "needs root and the network programs"]
+fn a_guest_sends_only_from_its_lease_and_its_exceptions() {
+    isolated(|mut world| {
+        world.add_network(1, true);
+        limit_sources(&mut world, &[]);
+        let (guest, other) = (world.guest(0, 1, 2), world.guest(1, 1, 3));
+        guest.connect("192.0.2.100:80", &world.outside.listen(80)).assert_works();
+        assert!(guest.is_blocked("10.88.1.3:25"), "its firewall rules still apply");
+
+        let (neighbour, floating, routed) = ("10.88.1.4", "10.88.1.200", "172.16.0.9");
+        for address in [neighbour, floating, routed] {
+            guest.sh(&format!("ip address add {address}/32 dev eth0"));
+        }
+        // A fixed neighbour entry keeps the tests of IP and of ARP apart.
+        guest.sh(&format!("ip neighbour replace 10.88.1.3 lladdr {} dev eth0", mac(1, 3)));
+        let receiver = other.udp(5000);
+        let sends_from = |address: &str| {
+            let socket = guest.enter(|| std::net::UdpSocket::bind((address, 0)).unwrap());
+            socket.send_to(b"x", "10.88.1.3:5000").unwrap();
+            receiver.recv(&mut [0]).is_ok()
+        };
+        let answers_for = |address: &str| {
+            other.try_sh(&format!("busybox arping -c 1 -w 1 -I eth0 {address}")).is_ok()
+        };
+        assert!(sends_from("10.88.1.2") && answers_for("10.88.1.2"));
+        assert_eq!([neighbour, floating, routed].map(sends_from), [false; 3]);
+        assert_eq!([neighbour, floating].map(answers_for), [false; 2]);
+
+        limit_sources(&mut world, &[floating, "0.0.0.0/0"]);
+        world.nodes[1]
+            .host
+            .sh("nft list ruleset > /run/saved; nft flush ruleset; nft -f /run/saved");
+        world.migrate(&guest, 1, 2);
+        assert_eq!([neighbour, floating, routed].map(sends_from), [false, true, true]);
+        assert_eq!([neighbour, floating].map(answers_for), [false, true]);
+
+        limit_sources(&mut world, &["10.88.1.0/24"]);
+        assert_eq!([neighbour, routed].map(sends_from), [true, false]);
+        world.change(|config| config.filters.clear());
+        assert!(sends_from(routed));
     });
 }

@@ -56,7 +56,8 @@ fn removal_leaves_the_hosts_own_configuration() {
         let inventory = || host.sh("nft list ruleset; ls /proc/sys/net/ipv4/conf; ss -Hlnut");
         let before = inventory();
         world.add_network(1, true);
-        let filter = NicFilter { mac: mac(1, 2), policy: Policy::Quarantine(Vec::new()) };
+        let filter =
+            NicFilter { mac: mac(1, 2), policy: Policy::Quarantine(Vec::new()), sources: None };
         world.change(|config| config.filters = vec![filter.clone()]);
         world.change(|config| (config.overlays, config.filters) = (Vec::new(), Vec::new()));
         assert_eq!(inventory(), before);

@@ -2,7 +2,7 @@ import { useState } from 'preact/hooks';
 import { api } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { lines, plural } from '../../format';
-import { FormDialog, Notice, NumberField, SelectField, TextArea, TextField, useForm } from '../../ui';
+import { Checkbox, FormDialog, Notice, NumberField, SelectField, TextArea, TextField, useForm } from '../../ui';
 import { NameField } from '../shared/fields';
 
 export type Network = Schema<'Network'>;
@@ -13,6 +13,7 @@ export const KINDS: Record<string, { label: string; text: string }> = {
   bridge: { label: 'Bridge', text: 'An existing bridge of the nodes, which connects VMs to your own network.' },
 };
 
+const FILTER_HINT = 'A VM can send only from the address that DHCP gives it. Routers need an exception.';
 const DEFAULT_KIND = 'nat' as Network['kind'];
 const DEFAULT_PROTOCOL = 'tcp' as 'tcp' | 'udp';
 
@@ -25,9 +26,10 @@ export function CreateNetwork() {
     subnet: '',
     range: '',
     mtu: 0,
+    filter_addresses: true,
   });
-  const { name, kind, bridge, vlan, subnet, range, mtu } = values;
-  const body = kind === 'bridge' ? { name, kind, bridge, vlan } : { name, kind, subnet, range, mtu };
+  const { name, kind, bridge, vlan, subnet, range, mtu, filter_addresses } = values;
+  const body = kind === 'bridge' ? { name, kind, bridge, vlan } : { name, kind, subnet, range, mtu, filter_addresses };
   return (
     <FormDialog title="Create a network" action="Create" onSubmit={() => api.POST('/networks', { body })}>
       <NameField {...bind('name')} />
@@ -49,6 +51,7 @@ export function CreateNetwork() {
             <NumberField label="MTU" placeholder="Automatic" {...bind('mtu')} />
           </div>
           <TextField label="Addresses for VMs" placeholder="Most of the subnet" hint="FIRST-LAST" {...bind('range')} />
+          <Checkbox label="Filter addresses" hint={FILTER_HINT} {...bind('filter_addresses')} />
         </>
       )}
     </FormDialog>
@@ -74,6 +77,30 @@ export function EditFirewall({ network: { name, firewall, members } }: { network
       {members.length > 0 && (
         <Notice tone="warn">The rules apply at once to {plural(members.length, 'NIC')}, after each NIC's own.</Notice>
       )}
+    </FormDialog>
+  );
+}
+
+export function EditAddressFilter({ network }: { network: Network }) {
+  const [enabled, setEnabled] = useState(network.filter_addresses);
+  const [text, setText] = useState(network.address_exceptions.map((it) => `${it.vm}=${it.addresses}`).join('\n'));
+  const exceptions = lines(text).map((line) => {
+    const [vm = '', addresses = ''] = line.split('=');
+    return { vm: vm.trim(), addresses: addresses.trim() };
+  });
+  const params = { path: { network: network.name } };
+  const apply = () => api.PUT('/networks/{network}/address-filter', { params, body: { enabled, exceptions } });
+  return (
+    <FormDialog title={`Address filter of ${network.name}`} action="Apply" onSubmit={apply}>
+      <Checkbox label="Filter addresses" hint={FILTER_HINT} value={enabled} onChange={setEnabled} />
+      <TextArea
+        label="Exceptions"
+        rows={4}
+        placeholder={'web-1=10.88.0.200\nrouter=0.0.0.0/0'}
+        hint="One on each line: a VM, and another address or subnet that it may send from."
+        value={text}
+        onChange={setText}
+      />
     </FormDialog>
   );
 }

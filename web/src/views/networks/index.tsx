@@ -7,7 +7,7 @@ import { can } from '../../state/session';
 import { Badge, Button, Card, Empty, Facts, Loaded, Menu, NotFound, Notice, openDialog, Page, Table } from '../../ui';
 import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { vmLink } from '../shared/lists';
-import { AddForward, CreateNetwork, EditFirewall, KINDS, type Network } from './dialogs';
+import { AddForward, CreateNetwork, EditAddressFilter, EditFirewall, KINDS, type Network } from './dialogs';
 
 export default function Networks() {
   const [, name] = usePath();
@@ -93,6 +93,9 @@ function actions(network: Network) {
       : 'It is removed from every node, with its DHCP and DNS service.';
   return [
     can('network.firewall') && dialogItem('Edit firewall', 'shield', <EditFirewall network={network} />),
+    can('network.firewall') &&
+      kind !== 'bridge' &&
+      dialogItem('Edit address filter', 'shield', <EditAddressFilter network={network} />),
     can('network.manage') &&
       confirmItem({
         action: 'Delete',
@@ -108,6 +111,7 @@ function actions(network: Network) {
 
 function Detail({ network }: { network: Network }) {
   const routed = network.kind !== 'bridge';
+  const exceptions = network.address_exceptions.map((it) => `${it.vm}: ${it.addresses}`);
   return (
     <Page
       title={network.name}
@@ -136,6 +140,8 @@ function Detail({ network }: { network: Network }) {
               routed && ['Gateway', network.gateway_address],
               routed && ['Served by node', network.gateway_node],
               routed && ['MTU', network.mtu],
+              routed && ['Address filter', network.filter_addresses ? 'On' : 'Off'],
+              exceptions.length > 0 && ['Exceptions', exceptions.join(', ')],
             ]}
           />
         </Card>

@@ -30,7 +30,7 @@ mod together;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::capability::{FAULT_TOLERANCE, NETWORKS};
+use bellwether_types::capability::{ADDRESS_FILTER, FAULT_TOLERANCE, NETWORKS};
 use bellwether_types::{NodeId, Processor, Strength, TaskId, VmId};
 
 use self::spread::Spread;
@@ -174,6 +174,7 @@ struct Demand<'a> {
     processor: Need<'a>,
     dirty_permyriad: u64,
     needs_networks: bool,
+    needs_address_filter: bool,
     avoided: Option<&'a BTreeSet<NodeId>>,
     /// The node whose load includes the VM already.
     reserved_on: Option<NodeId>,
@@ -425,6 +426,7 @@ impl<'a> Planner<'a> {
             processor: vm.cpu_need(self.state.version),
             dirty_permyriad: vm.dirty_permyriad(),
             needs_networks: self.state.needs_networks(vm),
+            needs_address_filter: self.state.needs_address_filter(vm),
             avoided: matches!(vm.place, Place::Revoked(_)).then_some(&self.limited_to_locks),
             reserved_on: self
                 .going
@@ -507,6 +509,9 @@ impl<'a> Candidate<'a> {
         }
         if demand.needs_networks && !node.capabilities.contains(NETWORKS) {
             return Err(Reason::NoNetworks);
+        }
+        if demand.needs_address_filter && !node.capabilities.contains(ADDRESS_FILTER) {
+            return Err(Reason::TooOld { capability: ADDRESS_FILTER.to_owned() });
         }
         let finding = demand.findings.and_then(|it| it.get(&node.id));
         let is_optional = request.task.is_none() && request.leaving.is_some();

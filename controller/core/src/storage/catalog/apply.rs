@@ -45,6 +45,9 @@ impl State {
             To::RemoveForward { name, is_udp, port } => {
                 self.remove_forward(at, &name, is_udp, port)
             }
+            To::SetAddressFilter { name, is_on, exceptions } => {
+                self.set_address_filter(at, &name, is_on, exceptions)
+            }
             To::SetFirewall { name, rules } => self.set_network_firewall(at, &name, rules),
         }
     }

@@ -22,6 +22,7 @@ use bellwether_types::vm::{DiskBus, DiskSpec, Spec};
 use bellwether_types::{Epoch, NodeId, VmId};
 
 use crate::command::Rejection;
+use crate::network::address_filter::AddressException;
 use crate::network::{Network, PortForward};
 use crate::state::{State, Vm};
 use crate::vm::hardware::HardwareChange;
@@ -220,6 +221,11 @@ pub enum CatalogChange {
     SetFirewall {
         name: String,
         rules: Vec<FirewallRule>,
+    },
+    SetAddressFilter {
+        name: String,
+        is_on: bool,
+        exceptions: Vec<AddressException>,
     },
 }
 
