@@ -87,6 +87,7 @@ const LOOPS: &[Loop] = &[
     ("repository-probes", |it| Box::pin(backup::health::probe_regularly(it))),
     ("backup-damage", |it| Box::pin(backup::damage::record_findings(it))),
     ("damaged-repositories", |it| Box::pin(backup::damage::verify_after_damage(it))),
+    ("backup-pins", |it| Box::pin(backup::pins::reconcile_pins(it))),
     ("instant-restores", |it| Box::pin(backup::restore::feeds::supervise_feeds(it))),
     ("disaster-recovery", |it| Box::pin(dr::run_loops(it))),
     ("expiry", |it| Box::pin(identity::expire_credentials(it))),

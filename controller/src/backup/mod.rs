@@ -8,6 +8,7 @@ pub mod create;
 pub mod damage;
 pub mod health;
 pub mod mover;
+pub mod pins;
 pub mod policies;
 pub mod record;
 pub mod repository;

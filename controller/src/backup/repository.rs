@@ -196,7 +196,8 @@ async fn follow_prune(
     }
 }
 
-fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
+/// The backups that this cluster is reading or restoring.
+pub fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
     // A pinned backup is being read, and must not be deleted. Read the pins before the replicated state. A restore
     // unpins its backup only after the commit that marks the VM as restoring, so one of the two reads sees that the
     // backup is in use.

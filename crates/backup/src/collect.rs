@@ -57,6 +57,7 @@ impl Repository {
         let fenced = fence_silent_writers(self)?;
         let mut collector = Collector::new(self, progress);
         collector.remove_leftovers()?;
+        self.remove_deletion_marks()?;
         if self.store.locks().is_some() {
             self.remove_other_keys()?;
         }

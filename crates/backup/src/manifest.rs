@@ -219,7 +219,7 @@ impl Repository {
         self.keys.blob_id(manifest) as u64
     }
 
-    fn no_backup(&self, id: &str) -> Error {
+    pub(crate) fn no_backup(&self, id: &str) -> Error {
         Error::new(ErrorKind::NotFound, format!("{} has no backup {id:?}", self.store))
     }
 }

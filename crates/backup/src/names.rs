@@ -21,6 +21,10 @@ pub const FENCED: Folder<BackupId> = Folder::new("fenced");
 pub const ABORTED: Folder<BackupId> = Folder::new("aborted");
 pub const CONDEMNED: Folder<PackId> = Folder::new("condemned");
 pub const PENDING: Folder<u128> = Folder::new("pending");
+/// Each ID is that of a backup, followed by 64 random bits.
+pub const DELETING: Folder<u128> = Folder::new("deleting");
+/// The folder of pins, whose names are `BACKUP.CLUSTER`.
+pub const PINS: &str = "pins";
 
 /// Identifies a backup. The writer that creates the backup has the same ID, except in a locked repository.
 pub type BackupId = u64;

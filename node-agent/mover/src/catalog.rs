@@ -8,6 +8,7 @@ use tonic::Status;
 
 use crate::failure::Result;
 use crate::link::{Inputs, Link};
+use crate::pins;
 
 /// Limits on the lists in a result, which keep it within the size of a gRPC message.
 pub const REPORTED_MAX: usize = 1000;
@@ -130,22 +131,46 @@ impl Catalog {
             self.select(job)?.into_iter().partition(|it| job.pinned.contains(&it.id));
         let note = |it: &Manifest| format!("backup {} is kept while it is being restored", it.id);
         let mut notes: Vec<_> = pinned.iter().map(note).collect();
+        let doomed = self.unpinned(doomed, &job.cluster_id, &mut notes)?;
         let doomed = self.unlocked(doomed, &mut notes)?;
-        if let (false, Some(note)) = (job.delete_id.is_empty(), notes.first()) {
-            return Err(Status::failed_precondition(format!("{note}; try again later")).into());
-        }
+        check_deleted(job, &notes)?;
         if job.dry_run {
             return Ok(self.result(&doomed, notes));
         }
         ask_to_delete(&doomed, inputs, link)?;
-        for backup in &doomed {
+        let mut deleted = Vec::new();
+        for backup in doomed {
             link.check()?;
-            self.repository.delete(&backup.id)?;
+            match self.repository.delete_unless_pinned(&backup.id, &job.cluster_id)? {
+                Some(pin) => notes.push(pins::note(&pin)),
+                None => deleted.push(backup),
+            }
         }
+        check_deleted(job, &notes)?;
         link.check()?;
         let collected = self.repository.collect_garbage(&link.meter.counted)?;
         notes.extend(collected.notes);
-        Ok(v1::BackupProgress { freed_bytes: collected.freed_bytes, ..self.result(&doomed, notes) })
+        Ok(v1::BackupProgress {
+            freed_bytes: collected.freed_bytes,
+            ..self.result(&deleted, notes)
+        })
+    }
+
+    /// Leaves out the backups that other clusters have pinned, with a note for each.
+    fn unpinned(
+        &self,
+        backups: Vec<Manifest>,
+        own_cluster: &str,
+        notes: &mut Vec<String>,
+    ) -> Result<Vec<Manifest>> {
+        let (all, mut free) = (self.repository.pins()?, Vec::new());
+        for backup in backups {
+            match all.iter().find(|it| it.backup == backup.id && it.cluster != own_cluster) {
+                Some(pin) => notes.push(pins::note(pin)),
+                None => free.push(backup),
+            }
+        }
+        Ok(free)
     }
 
     /// Leaves out the backups that are still locked, with a note.
@@ -252,6 +277,16 @@ pub fn probe(job: &v1::MoverJob, expected: &[String], link: &Link) -> Result<v1:
         link.send(mover_output::Kind::Listed(v1::Backup { id: id.clone(), ..<_>::default() }))?;
     }
     Ok(<_>::default())
+}
+
+/// Fails the deletion of a single backup if a note says why it is kept.
+fn check_deleted(job: &v1::PruneJob, notes: &[String]) -> Result<()> {
+    match notes.first() {
+        Some(note) if !job.delete_id.is_empty() => {
+            Err(Status::failed_precondition(format!("{note}; try again later")).into())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Tells the leader which backups are about to be deleted, and waits until the leader has recorded the list. After

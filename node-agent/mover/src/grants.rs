@@ -36,7 +36,9 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
     match kind {
         Kind::Open(open) if open.probe => to.add(repository, Reach::Tree, Read),
         // A verification needs write access: it repairs the repository's config, and marks damaged packs.
-        Kind::Open(_) | Kind::Verify(_) | Kind::Key(_) => to.add(repository, Reach::Tree, Write),
+        Kind::Open(_) | Kind::Verify(_) | Kind::Key(_) | Kind::Pin(_) => {
+            to.add(repository, Reach::Tree, Write)
+        }
         Kind::Copy(copy) => {
             let source = copy.source.as_ref().and_then(|it| it.location.as_ref());
             to.add(source.map_or("", |it| it.path.as_str()), Reach::Tree, Read);

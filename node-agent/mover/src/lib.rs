@@ -19,6 +19,7 @@ mod images;
 pub mod keys;
 mod link;
 mod memory;
+mod pins;
 pub mod pipe;
 mod point;
 pub mod process;
@@ -133,6 +134,7 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
             let (catalog, choice) = (catalog()?, browse.choice.clone().unwrap_or_default());
             damage::report(&catalog, &choice.id, link, browse::run(&catalog, browse, inputs, link))
         }
+        Kind::Pin(pin) => pins::run(&catalog()?, pin, link),
         Kind::List(list) => catalog()?.list(list, link),
         Kind::Verify(verify) => catalog()?.verify(verify, link),
         Kind::Prune(prune) => catalog()?.prune(prune, inputs, link),

@@ -107,6 +107,18 @@ async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     let pack = new_files.max_by_key(|file| fs::metadata(file).map_or(0, |it| it.len()));
     flip_a_bit(&pack.context("nothing was stored")?)?;
 
+    // A restore finds the damage in one backup. The cluster then finds the other one, which is the newest.
+    let restore = format!("backup restore web --id {} --as broken", damaged[0].id());
+    site.refused(&restore, "damaged").await?;
+    site.refused("protection web", "repository main").await?;
+    site.event(&["verification of repository main", damaged[1].id()]).await?;
+    site.add_repository("far", &site.cluster.root().join("far")).await?;
+    let copy = site.bell("backup copy --from main --to far --detach").await?["task_id"].clone();
+    site.refused(&format!("task wait {copy}"), "cannot be restored").await?;
+    let task = site.cluster.admin().task(copy.as_u64().context("no task")?).await?;
+    ensure!(task.outcome == "failed", "{task:?}");
+    site.bell("backup repo remove far").await?;
+
     let answer = site.refused("backup verify", damaged[0].id()).await?;
     let output = format!("{}{}", answer.out, answer.err);
     ensure!(output.contains(damaged[1].id()) && !output.contains(sound.id()), "{output}");

@@ -125,6 +125,9 @@ async fn instantly(site: &mut Site, expected: &[u8]) -> Result<()> {
     site.refused("vm delete fast", "--delete-disks").await?;
     let source = site.list("web").await?.pop().context("no backup")?;
     site.refused(&format!("backup delete {} --yes", source.id()), "being restored").await?;
+    let pins = site.repository().join("pins");
+    let pin = fs::read_dir(&pins)?.next().context("the repository has no pin")??.file_name();
+    ensure!(pin.to_string_lossy().starts_with(source.id()), "{pin:?}");
     ensure!(site.status("fast").await?["last_at_ms"] == source.0["at_ms"]);
 
     let (home, mark) = (site.cluster.home_of("fast").await?, fast.watch.mark());
@@ -134,6 +137,7 @@ async fn instantly(site: &mut Site, expected: &[u8]) -> Result<()> {
     fast.boots(mark).await?;
     site.idle("fast").await?;
     ensure!(!map.exists(), "the map of missing blocks is left");
+    wait_until("the pin to be removed", SOON, || !pins.join(&pin).exists()).await?;
     let disk = fast.read()?;
     ensure!(Journal::of(&disk).lost(acknowledged) == 0, "broken promise: new records are lost");
     same_bytes(&disk[JOURNAL_BYTES..], &expected[JOURNAL_BYTES..])?;

@@ -202,6 +202,11 @@ impl AdminApi {
         restore.notes.extend(opened.notes);
         self.plan_files(&mut restore, &record, &opened.unchanged_files).await?;
         self.check_restore(&restore)?;
+        if is_instant(&restore.request) {
+            let pinned = super::pins::pin(&self.controller, &restore.access, &restore.backup.id);
+            let note = task.unless_cancelled(pinned).await?;
+            restore.notes.extend(note);
+        }
         task.begin(restore.begin()).await?;
         let mut new = NewVolumes::of_task(task);
         let committed =

@@ -122,6 +122,10 @@ impl AdminApi {
                 "cannot remove repository {name}: its backup {backup} is being restored or read; wait for that"
             )));
         }
+        if let Ok(access) = Access::to(&self.controller, &name) {
+            let _must_not_prevent_the_removal =
+                backup::pins::release(&self.controller, &access).await;
+        }
         backup::change(&self.controller, BackupChange::RemoveRepository { name }).await?;
         Ok(v1::Done {})
     }

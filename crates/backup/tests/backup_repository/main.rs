@@ -10,6 +10,7 @@ mod keys;
 mod locks;
 mod memory;
 mod opening;
+mod pins;
 mod retention;
 mod s3;
 mod support;

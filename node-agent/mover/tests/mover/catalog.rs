@@ -71,6 +71,31 @@ async fn a_prune_spares_other_clusters_and_prefers_good_backups_to_damaged_ones(
 }
 
 #[tokio::test]
+async fn a_prune_keeps_a_backup_for_as_long_as_another_cluster_pins_it() {
+    let site = Site::new().await;
+    let backups = [site.back_up().await, site.back_up().await];
+    let oldest = vec![backups[0].id.clone()];
+    let pins = |cluster: &str, add: &[String], keep: &[String]| {
+        let job = v1::PinJob { cluster_id: cluster.into(), add: add.into(), keep: keep.into() };
+        site.run(Job::Pin(job))
+    };
+    let prune = |job| site.run(Job::Prune(v1::PruneJob { cluster_id: "here".into(), ..job }));
+    pins("there", &oldest, &[]).await.unwrap();
+    assert_eq!(pins("here", &[], &[]).await.unwrap().backups, []);
+    assert_eq!(pins("there", &[], &oldest).await.unwrap().backups[0].id, oldest[0]);
+    for dry_run in [true, false] {
+        let kept = prune(v1::PruneJob { dry_run, ..keep_last(1) }).await.unwrap();
+        assert!(kept.backups.is_empty() && kept.notes[0].contains("there"), "{kept:?}");
+    }
+    let delete = v1::PruneJob { delete_id: oldest[0].clone(), ..<_>::default() };
+    assert_fails(prune(delete).await, Code::FailedPrecondition, "being restored");
+
+    pins("there", &[], &[]).await.unwrap();
+    assert_eq!(prune(keep_last(1)).await.unwrap().backups, backups[..1]);
+    assert_fails(pins("there", &oldest, &[]).await, Code::NotFound, "no backup");
+}
+
+#[tokio::test]
 async fn verify_detects_damage_and_the_next_backup_compares_the_whole_disk() {
     let site = Site::new().await;
     let backup = site.back_up().await;
