@@ -25,15 +25,24 @@ pub fn find<T>(
     open: impl Fn(&Config) -> Option<T>,
 ) -> Result<Option<(Config, T)>> {
     let (mut refusal, mut damage, mut opened) = (None, None, BTreeMap::new());
+    let mut declined = None;
     let may_be_ambiguous = store.locks().is_some() && required_id.is_none();
     for name in CONFIGS {
         let records: Box<dyn Iterator<Item = _>> = match store.locks() {
             Some(locks) => Box::new(
-                locks.history(name)?.into_iter().map(|it| locks.read_config(&it).map(Some)),
+                locks.history(name)?.into_iter().map(|it| locks.try_read_config(&it).map(Some)),
             ),
             None => Box::new(std::iter::once(store.get(name, None))),
         };
         for record in records {
+            let record = match record {
+                // In a locked repository, a version that cannot be read must hide no other.
+                Err(error) if error.is_refusal() && store.locks().is_some() => {
+                    declined = Some(error);
+                    continue;
+                }
+                record => record,
+            };
             let parsed = match Found::of(record)? {
                 Found::Intact(record) => Config::parse(&record).transpose(),
                 Found::Damaged => None,
@@ -61,7 +70,7 @@ pub fn find<T>(
     }
     match opened.pop_first() {
         Some((_, only)) => Ok(Some(only)),
-        None => refusal.or(damage).map_or(Ok(None), Err),
+        None => refusal.or(declined).or(damage).map_or(Ok(None), Err),
     }
 }
 

@@ -19,6 +19,11 @@ impl Error {
         self.kind
     }
 
+    /// Whether the storage has declined a request. That says nothing about the data.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self.kind, ErrorKind::Denied | ErrorKind::Invalid)
+    }
+
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Invalid, message)
     }

@@ -49,11 +49,17 @@ pub fn read_copies<E: From<Error>>(
             repository.keys.cipher(&name, &[]),
             repository.store.get_each(&name, Some(start..end))?,
         );
-        let (mut unread, mut exists) = (run.to_vec(), false);
+        let (mut unread, mut exists, mut refusal) = (run.to_vec(), false, None);
         while !unread.is_empty()
             && let Some(version) = versions.next()
         {
-            let fetched = Found::of(version)?;
+            let fetched = match Found::of(version) {
+                Err(error) if error.is_refusal() => {
+                    refusal = Some(error);
+                    continue;
+                }
+                fetched => fetched?,
+            };
             exists |= !matches!(fetched, Found::Absent);
             let Found::Intact(data) = fetched else { continue };
             for (blob, position) in std::mem::take(&mut unread) {
@@ -64,6 +70,12 @@ pub fn read_copies<E: From<Error>>(
                     None => unread.push((blob, position)),
                 }
             }
+        }
+        // The version that was refused may be intact.
+        if let Some(error) = refusal
+            && !unread.is_empty()
+        {
+            return Err(error.into());
         }
         for (_, position) in unread {
             each(position, if exists { Found::Damaged } else { Found::Absent })?;

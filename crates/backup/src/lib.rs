@@ -28,6 +28,7 @@ mod pack;
 mod packer;
 mod pins;
 mod reader;
+mod refusal;
 mod repository;
 mod retention;
 mod session;

@@ -9,6 +9,7 @@ use prost::Message;
 
 use crate::map::Root;
 use crate::names::{ABORTED, BACKUPS, BackupId};
+use crate::refusal::{Answer, read_one};
 use crate::repository::Found;
 use crate::threads::{REQUESTS, for_each, into_inner, lock};
 use crate::{Error, ErrorKind, Repository, Result, Store};
@@ -141,19 +142,18 @@ impl Repository {
     pub fn list(&self) -> Result<Listing> {
         let listing = Mutex::new(Listing::default());
         for_each(2 * REQUESTS, self.backup_ids()?, |id| {
-            let problem = match self.read_manifest(id) {
-                Ok(Found::Intact(manifest)) => {
+            let problem = match read_one(&*self.store, || self.read_manifest(id))? {
+                Answer::Served(Found::Intact(manifest)) => {
                     lock(&listing).backups.push(manifest);
                     return Ok(());
                 }
-                Ok(Found::Absent) => return Ok(()),
-                Ok(Found::Damaged) => "its manifest is damaged".to_owned(),
-                Err(error) if error.kind() == ErrorKind::Denied => error.to_string(),
-                Err(error) => return Err(error),
+                Answer::Served(Found::Absent) => return Ok(()),
+                Answer::Served(Found::Damaged) => "its manifest is damaged".to_owned(),
+                Answer::Refused(error) => error.to_string(),
             };
             let damage = Damage { id: format!("{id:016x}"), vm: String::new(), at_ms: 0, problem };
             lock(&listing).unreadable.push(damage);
-            Ok(())
+            Ok::<_, Error>(())
         })?;
         let mut listing = into_inner(listing);
         listing.backups.sort_by(|a, b| (a.order(), &a.id).cmp(&(b.order(), &b.id)));
@@ -179,7 +179,7 @@ impl Repository {
 
     /// Deletes a backup, even an unreadable one. [`Self::collect_garbage`] frees its space.
     pub fn delete(&self, id: &str) -> Result<()> {
-        match self.manifest(id) {
+        match read_one(&*self.store, || self.manifest(id)) {
             Err(error) if error.kind() != ErrorKind::Damaged => Err(error),
             _ => self.store.delete(&format!("{}/{id}", BACKUPS.name)),
         }
@@ -204,14 +204,22 @@ impl Repository {
             let is_genuine = self.config.lock_s == 0 || self.locked_id(&data) == id;
             (is_genuine && manifest.files.iter().all(|it| Root::of(it).is_ok())).then_some(manifest)
         };
+        let mut refusal = None;
         for version in self.store.get_each(&name, None)? {
+            let version = match version {
+                Err(error) if error.is_refusal() => {
+                    refusal = Some(error);
+                    continue;
+                }
+                version => version,
+            };
             match Found::of(version)?.and_then(open) {
                 Found::Absent => {}
                 Found::Damaged => found = Found::Damaged,
                 intact => return Ok(intact),
             }
         }
-        Ok(found)
+        refusal.map_or(Ok(found), Err)
     }
 
     /// A locked backup's ID is the hash of its manifest, so that even a holder of the key cannot replace that.

@@ -18,6 +18,7 @@ use super::versions::{Retention, Version, Versions};
 use super::{Object, READ_BYTES_MAX, Reads, S3Location, Store};
 use crate::keys::{Config, random};
 use crate::names::{ABORTED, BACKUPS, CONFIGS, PACKS, TEMPORARY};
+use crate::refusal::{Answer, read_one};
 use crate::threads::lock;
 use crate::{Error, ErrorKind, Result};
 
@@ -218,22 +219,15 @@ impl Locked {
         Ok(versions)
     }
 
-    /// Treats the refusal of one object as damage, unless the server refuses the credentials altogether. Anyone can write
-    /// an object that cannot be read, such as one with a server-side key of its own.
-    fn as_damage(&self, name: &str, error: Error) -> Error {
-        let is_refused = matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied);
-        if is_refused && self.entries(name).is_ok() {
-            Error::damaged(error.to_string())
-        } else {
-            error
-        }
+    pub(crate) fn try_read_config(&self, version: &Version) -> Result<Bytes> {
+        self.read(version, Some(0..CONFIG_BYTES_MAX)).map(Option::unwrap_or_default)
     }
 
     /// Reads a version of a config record. One that the server refuses counts as empty, so that it hides no other.
     pub(crate) fn read_config(&self, version: &Version) -> Result<Bytes> {
-        match self.read(version, Some(0..CONFIG_BYTES_MAX)) {
+        match self.try_read_config(version) {
             Err(error) if error.kind() != ErrorKind::Unreachable => Ok(Bytes::new()),
-            read => read.map(Option::unwrap_or_default),
+            read => read,
         }
     }
 
@@ -267,17 +261,25 @@ impl Store for Locked {
     }
 
     fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        if is_protected(name) {
-            self.get_each(name, range)?.next().unwrap_or(Ok(None))
-        } else if folder_of(name) == ABORTED.name {
-            Ok(None)
-        } else {
-            self.s3.get(name, range).map_err(|it| self.as_damage(name, it))
+        if folder_of(name) == ABORTED.name {
+            return Ok(None);
+        }
+        let read = || {
+            if is_protected(name) {
+                self.get_each(name, range.clone())?.next().unwrap_or(Ok(None))
+            } else {
+                self.s3.get(name, range.clone())
+            }
+        };
+        // No backup depends on what is read here, such as the index, so the caller can do without an unreadable object.
+        match read_one(self, read)? {
+            Answer::Served(object) => Ok(object),
+            Answer::Refused(error) => Err(Error::damaged(error.to_string())),
         }
     }
 
     fn get_each<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> Result<Reads<'a>> {
-        let read = move |it| self.read(&it, range.clone()).map_err(|it| self.as_damage(name, it));
+        let read = move |it| self.read(&it, range.clone());
         Ok(Box::new(self.known(name)?.into_iter().map(read)))
     }
 

@@ -1,8 +1,10 @@
 //! Locked repositories, on MinIO.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use bellwether_backup::{ErrorKind, Location, Repository, Result, S3Location};
+use bellwether_backup::{ErrorKind, Location, Progress, Repository, Result, S3Location};
 use bellwether_test_support::wait::retry_every;
 
 use crate::keys::NEW_KEY;
@@ -110,6 +112,42 @@ fn a_place_that_would_not_lock_is_refused() {
         "does not enforce",
     );
     add(&at("locked/some/prefix"), 60, KEY).unwrap();
+}
+
+#[test]
+#[ignore = "needs the S3 server MinIO"]
+fn a_download_cap_that_begins_at_any_read_is_no_damage() {
+    let server = start();
+    let reads_left = Arc::new(AtomicUsize::new(usize::MAX));
+    let left = reads_left.clone();
+    let capped = proxy(Some(server.address), move |head| {
+        let is_download = head.starts_with("GET /locked/") && !head.contains("retention=");
+        if is_download && left.fetch_update(SeqCst, SeqCst, |it| it.checked_sub(1)).is_err() {
+            Fault::Refuse(403, "AccessDenied")
+        } else {
+            Fault::None
+        }
+    });
+    let location = S3Location { url: capped.url.replace("bucket", "locked"), ..capped };
+    let repository = add(&location, 3600, KEY).unwrap();
+    back_up(&repository, "web", &disk(1..=2)).unwrap();
+    for allowed in 0.. {
+        reads_left.store(allowed, SeqCst);
+        let verified = repository.list().and_then(|listing| {
+            assert_eq!(listing.unreadable, []);
+            repository.verify(&listing.backups, &Progress::default())
+        });
+        match verified {
+            Err(error) => assert_eq!(error.kind(), ErrorKind::Denied, "{error}"),
+            Ok(verified) => {
+                assert!(allowed > 3 && verified.damaged.is_empty() && verified.notes.is_empty());
+                break;
+            }
+        }
+    }
+    assert!(!server.minio.versions().unwrap().iter().any(|(key, _)| key.contains("condemned/")));
+    reads_left.store(0, SeqCst);
+    assert_eq!(add(&location, 3600, KEY).err().unwrap().kind(), ErrorKind::Denied);
 }
 
 #[test]
