@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 
 use bellwether_types::backoff::Backoff;
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 use tokio::runtime::{Builder, Runtime};
 
 use super::transport::{BoxError, Refusal, Transport};
-use super::versions::Versions;
+use super::versions::{ObjectPage, Versions};
 use super::{FULL_REMEDY, Object, S3Location, Store};
 use crate::threads::{cpus, pause_until};
 use crate::{Error, ErrorKind, Result};
@@ -146,6 +145,28 @@ impl S3 {
         }
     }
 
+    /// Lists part of what is below a folder, with names that are relative to it.
+    fn list_page(&self, folder: &str, token: Option<&str>) -> Result<ObjectPage> {
+        let prefix = format!("{}/", self.path(folder)).trim_start_matches('/').to_owned();
+        let mut page = self.call("list", folder, |_, _| {
+            let (client, prefix, token) =
+                (self.versions.clone(), prefix.clone(), token.map(String::from));
+            async move {
+                let failed = |source| object_store::Error::Generic { store: "S3", source };
+                client.list_objects(&prefix, token.as_deref()).await.map_err(failed)
+            }
+        })?;
+        for object in &mut page.objects {
+            let Some(name) = object.name.strip_prefix(&prefix) else {
+                return Err(Error::invalid(format!(
+                    "list {self}/{folder}: the server lists objects of another folder. Use another server"
+                )));
+            };
+            object.name = name.to_owned();
+        }
+        Ok(page)
+    }
+
     /// Frees the space of an object's old versions, unless Object Lock or the bucket's policy keeps them.
     fn remove_old_versions(&self, name: &str) -> Result<()> {
         if !self.versions.transport.has_seen_versions() {
@@ -237,14 +258,22 @@ impl Store for S3 {
     }
 
     fn list(&self, folder: &str) -> Result<Vec<Object>> {
-        self.call("list", folder, |bucket, path| {
-            let objects = bucket.list(Some(&path)).map_ok(move |object| {
-                let name = object.location.as_ref().get(path.as_ref().len() + 1..);
-                let name = name.unwrap_or_default().to_owned();
-                Object { name, bytes: object.size, modified: object.last_modified.into() }
-            });
-            objects.try_collect()
-        })
+        let (mut objects, mut token) = (Vec::new(), None);
+        loop {
+            let page = self.list_page(folder, token.as_deref())?;
+            objects.extend(
+                page.objects.into_iter().filter(|it| !it.name.is_empty() && !it.name.contains('/')),
+            );
+            if page.next.is_none() {
+                return Ok(objects);
+            }
+            if page.next == token {
+                return Err(Error::invalid(format!(
+                    "list {self}/{folder}: the server cannot list all objects"
+                )));
+            }
+            token = page.next;
+        }
     }
 
     fn delete(&self, name: &str) -> Result<()> {
@@ -255,11 +284,8 @@ impl Store for S3 {
     }
 
     fn is_empty(&self) -> Result<bool> {
-        self.call("list", "", |bucket, path| async move {
-            // S3 web consoles represent an empty folder as an object with the folder's own name.
-            let others = bucket.list(Some(&path)).take(2).try_collect::<Vec<_>>().await?;
-            Ok(others.iter().all(|object| object.location == path))
-        })
+        // S3 web consoles represent an empty folder as an object with the folder's own name.
+        Ok(self.list_page("", None)?.objects.iter().all(|object| object.name.is_empty()))
     }
 }
 
@@ -326,7 +352,13 @@ fn refusal(error: &object_store::Error) -> Option<&Refusal> {
 
 /// Whether the object, its version or its retention does not exist.
 pub fn is_absent(error: &object_store::Error) -> bool {
-    let codes = ["NoSuchKey", "NoSuchVersion", "NoSuchObjectLockConfiguration"];
+    // The last is what Ceph's RGW answers for a version without a retention.
+    let codes = [
+        "NoSuchKey",
+        "NoSuchVersion",
+        "NoSuchObjectLockConfiguration",
+        "ObjectLockConfigurationNotFoundError",
+    ];
     refusal(error).is_some_and(|it| it.status.is_client_error() && codes.contains(&&*it.code))
 }
 

@@ -1,6 +1,7 @@
 //! The S3 requests on versions and their retention, which `object_store` does not have.
 
 use std::ops::Range;
+use std::time::SystemTime;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -13,6 +14,7 @@ use object_store::client::HttpService;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use roxmltree::{Document, Node};
 
+use super::Object;
 use super::transport::{BoxError, Transport};
 
 /// The characters that Signature Version 4 escapes in a query, and in a path.
@@ -48,6 +50,13 @@ pub struct Page {
     pub next: Option<String>,
 }
 
+/// Part of a listing of current objects. Their names are whole keys.
+pub struct ObjectPage {
+    pub objects: Vec<Object>,
+    /// The token that continues the listing, if it is incomplete.
+    pub next: Option<String>,
+}
+
 #[derive(Clone, Copy)]
 pub struct Retention {
     pub until: Timestamp,
@@ -80,6 +89,16 @@ impl Versions {
         let listing = self.send(Method::GET, &query, &[], Bytes::new()).await?;
         let document = Document::parse(std::str::from_utf8(&listing)?)?;
         Ok(page(document.root_element()).ok_or("the list of versions is malformed")?)
+    }
+
+    /// Lists the current objects. `object_store` would fail at a key that is no valid path, such as `index//x`.
+    pub async fn list_objects(&self, prefix: &str, token: Option<&str>) -> Result<ObjectPage> {
+        let token =
+            token.map(|it| format!("continuation-token={}&", in_query(it))).unwrap_or_default();
+        let query = format!("?{token}encoding-type=url&list-type=2&prefix={}", in_query(prefix));
+        let listing = self.send(Method::GET, &query, &[], Bytes::new()).await?;
+        let document = Document::parse(std::str::from_utf8(&listing)?)?;
+        Ok(object_page(document.root_element()).ok_or("the list of objects is malformed")?)
     }
 
     pub async fn get(&self, version: &Version, range: Range<u64>) -> Result<Bytes> {
@@ -152,19 +171,44 @@ fn field<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     node.children().find(|child| child.has_tag_name(name))?.text()
 }
 
+fn decode(key: &str, is_encoded: bool) -> String {
+    if is_encoded {
+        percent_decode_str(&key.replace('+', " ")).decode_utf8_lossy().into_owned()
+    } else {
+        key.to_owned()
+    }
+}
+
+/// Parses the reply to ListObjectsV2.
+fn object_page(root: Node<'_, '_>) -> Option<ObjectPage> {
+    // Any other document must not pass for an empty listing.
+    if !root.tag_name().name().starts_with("List") {
+        return None;
+    }
+    let is_encoded = field(root, "EncodingType").is_some();
+    let mut objects = Vec::new();
+    for entry in root.children().filter(|it| it.has_tag_name("Contents")) {
+        let modified: Timestamp = field(entry, "LastModified")?.parse().ok()?;
+        objects.push(Object {
+            name: decode(field(entry, "Key")?, is_encoded),
+            bytes: field(entry, "Size")?.parse().ok()?,
+            modified: SystemTime::from(modified),
+        });
+    }
+    let next = match field(root, "IsTruncated") {
+        Some("false") => None,
+        Some("true") => Some(field(root, "NextContinuationToken")?),
+        _ => field(root, "NextContinuationToken"),
+    };
+    Some(ObjectPage { objects, next: next.map(String::from) })
+}
+
 /// Parses the reply to ListObjectVersions.
 fn page(root: Node<'_, '_>) -> Option<Page> {
     let is_encoded = field(root, "EncodingType").is_some();
-    let decode = |key: &str| {
-        if is_encoded {
-            percent_decode_str(&key.replace('+', " ")).decode_utf8_lossy().into_owned()
-        } else {
-            key.to_owned()
-        }
-    };
     let version = |entry| {
         Some(Version {
-            key: decode(field(entry, "Key")?),
+            key: decode(field(entry, "Key")?, is_encoded),
             id: field(entry, "VersionId").unwrap_or_default().into(),
             bytes: field(entry, "Size").map_or(Ok(0), str::parse).ok()?,
             is_latest: field(entry, "IsLatest") != Some("false"),
@@ -173,12 +217,16 @@ fn page(root: Node<'_, '_>) -> Option<Page> {
     };
     let entries =
         root.children().filter(|it| it.has_tag_name("Version") || it.has_tag_name("DeleteMarker"));
+    let versions: Vec<Version> = entries.map(version).collect::<Option<_>>()?;
     let mut next = None;
     if field(root, "IsTruncated") != Some("false") {
-        let key = in_query(&decode(field(root, "NextKeyMarker").unwrap_or_default()));
+        // Older releases of Ceph's RGW encode the keys, but not the marker.
+        let marker = field(root, "NextKeyMarker").unwrap_or_default();
+        let is_plain = versions.last().is_some_and(|it| it.key == marker);
+        let key = in_query(&decode(marker, is_encoded && !is_plain));
         let id = field(root, "NextVersionIdMarker");
         let id = id.map(|it| format!("&version-id-marker={}", in_query(it))).unwrap_or_default();
         next = Some(format!("&key-marker={key}{id}"));
     }
-    Some(Page { versions: entries.map(version).collect::<Option<_>>()?, next })
+    Some(Page { versions, next })
 }

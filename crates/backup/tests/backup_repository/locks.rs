@@ -112,6 +112,17 @@ fn a_place_that_would_not_lock_is_refused() {
         "does not enforce",
     );
     add(&at("locked/some/prefix"), 60, KEY).unwrap();
+
+    // The first version whose lock is read has none. Ceph's RGW has a code of its own for that.
+    let mut is_first = true;
+    let rgw = proxy(Some(server.address), move |head| {
+        if head.starts_with("GET") && head.contains("retention=") && std::mem::take(&mut is_first) {
+            Fault::Refuse(404, "ObjectLockConfigurationNotFoundError")
+        } else {
+            Fault::None
+        }
+    });
+    add(&S3Location { url: rgw.url.replace("bucket/some", "locked/rgw"), ..rgw }, 60, KEY).unwrap();
 }
 
 #[test]
@@ -183,6 +194,8 @@ fn a_listing_of_versions_continues_beyond_its_first_page() {
     let store = Location::S3(location).store(Duration::from_secs(20)).unwrap();
     (0..1020).for_each(|n| store.put(&format!("packs/{}", n / 3), "x".into()).unwrap());
     assert_eq!(store.list("packs").unwrap().len(), 340);
+    store.put("index/01", "x".into()).unwrap();
+    assert_eq!(store.list("index").unwrap()[0].name, "01");
     assert!(
         (0..340).all(|n| store.get_each(&format!("packs/{n}"), Some(0..0)).unwrap().count() == 3)
     );

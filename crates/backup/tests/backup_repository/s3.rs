@@ -262,6 +262,32 @@ fn deleting_from_a_versioned_bucket_removes_old_versions_unless_refused() {
     assert!(server.ask("GET", "/bucket?versions=", &[], "").contains("<IsLatest>false"));
 }
 
+#[test]
+fn a_listing_ignores_foreign_keys_on_every_page() {
+    let page = |keys: &[&str], end: &str| -> &'static str {
+        let object = |key: &&str| {
+            format!(
+                "<Contents><Key>some%2Fprefix/index/{key}</Key><Size>3</Size>\
+                 <LastModified>2026-03-01T12:00:00.000Z</LastModified></Contents>"
+            )
+        };
+        let objects = String::from_iter(keys.iter().map(object));
+        format!(
+            "<ListBucketResult><EncodingType>url</EncodingType>{objects}{end}</ListBucketResult>"
+        )
+        .leak()
+    };
+    let more = "<IsTruncated>true</IsTruncated><NextContinuationToken>a+b</NextContinuationToken>";
+    let first = page(&["", "/x", "../x", "01"], more);
+    let last = page(&["02", "03/", "a/%01"], "<IsTruncated>false</IsTruncated>");
+    let location = proxy(None, move |head| {
+        Fault::Answer(if head.contains("continuation-token=a%2Bb") { last } else { first })
+    });
+    let store = Location::S3(location).store(Duration::from_secs(5)).unwrap();
+    let names = Vec::from_iter(store.list("index").unwrap().into_iter().map(|it| it.name));
+    assert_eq!(names, ["01", "02"]);
+}
+
 fn version(kind: &str, name: &str, id: &str, is_latest: &str) -> String {
     format!(
         "<{kind}><Key>some/prefix/{name}</Key><VersionId>{id}</VersionId>\
