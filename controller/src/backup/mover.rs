@@ -86,6 +86,7 @@ impl Access {
             repository_name: self.name.clone(),
             vmm_socket: String::new(),
             proxy_url: String::new(),
+            may_be_locked: false,
             kind,
         }
     }

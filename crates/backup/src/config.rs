@@ -64,8 +64,8 @@ pub fn find<T>(
     if opened.len() > 1 {
         let ids = Vec::from_iter(opened.keys().take(20).map(|id| format!("{id:032x}"))).join(", ");
         return Err(Error::invalid(format!(
-            "the key opens several repositories at {store}, so someone has forged one. Add yours with \
-             `bell backup repo add --id ID`; there are: {ids}"
+            "the key opens several repositories at {store}, so someone has forged one. Choose yours with \
+             `bell backup repo add --id ID`, or without a cluster with --repo-id; there are: {ids}"
         )));
     }
     match opened.pop_first() {

@@ -33,6 +33,7 @@ impl Catalog {
             (Some(mover_job::Kind::Open(_)), _) => {
                 (Repository::discover(&location, &secrets.key, id)?, false)
             }
+            _ if job.may_be_locked => (Repository::discover(&location, &secrets.key, id)?, false),
             _ => (Repository::open(&location, &secrets.key, id)?, false),
         };
         Ok((Self { repository, name: job.repository_name.clone() }, created))

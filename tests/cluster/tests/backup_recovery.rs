@@ -72,7 +72,20 @@ async fn a_new_cluster_restores_locked_copies_after_an_attack() -> Result<()> {
     minio.wreck()?;
 
     let site = Site::without_repository(Options::patient(1)).await?;
-    ensure!(site.bell(&add).await?["location"]["lock_s"] == 30 * 86_400);
+    let added = site.bell(&add).await?;
+    ensure!(added["location"]["lock_s"] == 30 * 86_400);
+    // A second repository under the same key is planted in its place.
+    site.bell(&format!(
+        "{} --lock 1h --yes",
+        add.replace("add vault", "add forged").replace(&format!("{url}/a"), &format!("{url}/b"))
+    ))
+    .await?;
+    site.bell("backup repo remove forged").await?;
+    minio.plant("b/config", "a/config")?;
+    let direct = add.replace("backup repo add vault", "");
+    site.refused(&format!("backup list {direct}"), "--repo-id").await?;
+    let id = added["id"].as_str().unwrap_or_default();
+    ensure!(site.list(&format!("{direct} --repo-id {id}")).await?.len() == copies.len());
     for (copy, disk) in copies.iter().zip(&disks) {
         let name = format!("web-{}", copy.id());
         site.bell(&format!("backup restore web --id {} --as {name}", copy.id())).await?;

@@ -106,6 +106,16 @@ pub struct BackupSourceArgs {
     pub repo: Option<String>,
     #[command(flatten, next_help_heading = "Without a cluster, in place of --repo")]
     pub access: RepoAccessArgs,
+    /// The ID that the repository must have; needed only if an attacker has forged another in its place
+    #[arg(
+        long,
+        value_name = "ID",
+        value_parser = parse::name,
+        requires = "place",
+        conflicts_with = "repo",
+        help_heading = "Without a cluster, in place of --repo"
+    )]
+    pub repo_id: Option<String>,
 }
 
 #[derive(Args, Debug)]

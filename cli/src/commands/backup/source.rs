@@ -41,6 +41,8 @@ impl Source {
         let (location, secrets) = secrets::access(&args.access)?;
         Ok(Self::Direct(Box::new(v1::MoverJob {
             repository_name: format!("{}{}", location.path, location.s3_url),
+            repository_id: args.repo_id.clone().unwrap_or_default(),
+            may_be_locked: true,
             location: Some(location),
             secrets: Some(secrets),
             ..Default::default()

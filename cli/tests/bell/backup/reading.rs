@@ -161,6 +161,16 @@ fn without_a_cluster_damage_and_a_wrong_key_are_reported() {
 }
 
 #[test]
+fn without_a_cluster_a_repository_can_be_chosen_by_its_id() {
+    let (lab, directory, options, backup) = repository();
+    let opened = Repository::open(&Location::Directory(directory), KEY.as_bytes(), None).unwrap();
+    let list = |id: &str| lab.bell(&format!("backup list {options} --repo-id {id}"));
+    expect(&list(opened.id()), 0, &backup);
+    let other = list(&"0".repeat(32));
+    assert!(other.code != 0 && other.stderr.contains(opened.id()), "{other:?}");
+}
+
+#[test]
 fn reading_never_creates_a_repository() {
     let lab = Lab::new();
     let (empty, key) = (lab.base.path().join("empty"), lab.file("key", KEY));
