@@ -1,5 +1,7 @@
 //! Disks and NICs as operators write them: with the names of managed disks and networks, which the cluster resolves.
 
+use std::collections::BTreeSet;
+
 use bellwether_proto::v1;
 use bellwether_types::DiskFormat;
 use bellwether_types::text::excerpt;
@@ -184,6 +186,55 @@ pub fn nic(text: &str) -> Result<NicArg, String> {
     let bridge = format!("bridge={}", NicArg::UNRESOLVED_BRIDGE);
     parts.push(&bridge);
     Ok(NicArg { has_model, network: Some(network), spec: parts.join(",").parse()? })
+}
+
+/// The keys of the options that a command gives for a device.
+#[derive(Clone, Debug)]
+pub struct GivenKeys(BTreeSet<String>);
+
+impl GivenKeys {
+    fn of(text: &str) -> Self {
+        let mut keys = BTreeSet::new();
+        // Two commas are part of a path.
+        for part in text.replace(",,", "_").split(',') {
+            keys.insert(match key_of(part) {
+                "mib-s" | "mbit-s" => "bandwidth".to_owned(),
+                key => key.to_owned(),
+            });
+        }
+        Self(keys)
+    }
+
+    pub fn contains(&self, key: &str) -> bool {
+        self.0.contains(key)
+    }
+
+    /// Whether the options say what a NIC is connected to.
+    pub fn has_connection(&self) -> bool {
+        self.contains("network") || self.contains("bridge") || self.contains("tap")
+    }
+}
+
+/// New options for a device that exists. In `device`, those that were not given have their defaults.
+#[derive(Clone, Debug)]
+pub struct DeviceChange<T> {
+    pub device: T,
+    pub keys: GivenKeys,
+}
+
+pub fn disk_change(text: &str) -> Result<DeviceChange<DiskArg>, String> {
+    Ok(DeviceChange { device: disk(text)?, keys: GivenKeys::of(text) })
+}
+
+/// Unlike a new NIC, this one need not say what it is connected to.
+pub fn nic_change(text: &str) -> Result<DeviceChange<NicArg>, String> {
+    let keys = GivenKeys::of(text);
+    let device = if keys.has_connection() {
+        nic(text)?
+    } else {
+        nic(&format!("{text},bridge={}", NicArg::UNRESOLVED_BRIDGE))?
+    };
+    Ok(DeviceChange { device, keys })
 }
 
 #[cfg(test)]

@@ -14,7 +14,10 @@ use bellwether_types::text::excerpt;
 use bellwether_types::{Arbiter, CpuModel, Failback, LinkState, PreCopy, RestartPolicy, Strength};
 
 pub use self::backup::{backup_id, first_instant_ms, instant_ms, time_zone};
-pub use self::devices::{DiskArg, DiskSource, ManagedDisk, NicArg, disk, nic};
+pub use self::devices::{
+    DeviceChange, DiskArg, DiskSource, GivenKeys, ManagedDisk, NicArg, disk, disk_change, nic,
+    nic_change,
+};
 pub use self::dr::{bytes_or_none, mapping, seconds, seconds_or_off};
 pub use self::hardware::{
     BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, max_memory, max_vcpus,

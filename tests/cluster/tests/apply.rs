@@ -4,6 +4,9 @@ use bellwether_cluster_tests::{Cluster, Options};
 use bellwether_demo::boot_image::CMDLINE;
 use serde_json::Value;
 
+const KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl a@b\n";
+
 const FIRST: &str = r#"
 [[networks]]
 name = "office"
@@ -96,6 +99,16 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     assert_eq!(cluster.admin().vm("db").await?.desired, "running");
     assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
 
+    std::fs::write(at("id.pub"), KEY)?;
+    let with_key = "cloud_init = { ssh_key_files = [\"id.pub\"] }\nrestarts =";
+    std::fs::write(&file, first.replace("restarts =", with_key))?;
+    let answer = bell.run(&apply).await?;
+    assert!(
+        answer.err.contains("VM web: ignoring `cloud_init.ssh_key_files`, `image`"),
+        "{answer:?}"
+    );
+    assert!(answer.out.contains("except perhaps in the ignored keys"), "{answer:?}");
+
     std::fs::write(&file, &second)?;
     bell.refused(&apply, 2, &["confirmation"]).await?;
     assert_eq!(cluster.admin().vm("web").await?.tags.len(), 2);
@@ -125,5 +138,20 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     std::fs::write(&file, again)?;
     bell.text(&apply).await?;
     assert!(cluster.admin().vm("new").await?.managed_disks.into_values().eq(["web-data"]));
+
+    // The heir takes the only disk of a VM that the same file deletes.
+    let heir = again.replace("new", "heir").replace("size = 8", "size = 9");
+    std::fs::write(&file, heir + "\n[[vms]]\nname = \"new\"\nstate = \"absent\"")?;
+    assert_eq!(
+        titles(&bell.json(&["apply", "-f", &file, "--yes"]).await?),
+        ["delete new", "create heir"]
+    );
+    assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
+
+    let set = ["vm", "disk", "set", "heir"];
+    bell.text(&[&set[..], &["name=web-data,serial=DATA"]].concat()).await?;
+    bell.text(&[&set[..], &["name=web-data,iops=500", "--keep"]].concat()).await?;
+    let answer = bell.run(&[&set[..], &["name=web-data,cache=host"]].concat()).await?;
+    assert!(answer.code == 0 && answer.err.contains("serial=DATA,iops=500"), "{answer:?}");
     cluster.finish()
 }

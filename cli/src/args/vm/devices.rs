@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 
 use super::ConfirmArgs;
 use crate::args::NewSizeArgs;
-use crate::parse::{self, DiskArg, NicArg};
+use crate::parse::{self, DeviceChange, DiskArg, NicArg};
 
 /// `bell vm disk …`. Disks can be hotplugged if the guest supports it.
 #[derive(Subcommand, Debug)]
@@ -21,11 +21,11 @@ pub enum DiskCommand {
     Add(DiskArgs),
     /// Change a disk's options: immediately if the VM is stopped, otherwise after its next stop
     ///
-    /// Its name or path identifies the disk. Options that you omit are reset to their defaults, so repeat bus=sata
-    /// for a SATA disk.
-    #[command(after_help = "Examples:\n  bell vm disk set web-1 name=archive,iops=500\n  \
-        bell vm disk set web-1 path=/srv/bellwether/web-1.raw,format=raw,bandwidth=100M")]
-    Set(DiskArgs),
+    /// Its name or path identifies the disk. Without --keep, the options that you omit are reset to their defaults,
+    /// and the command names them.
+    #[command(after_help = "Examples:\n  bell vm disk set web-1 name=archive,iops=500 --keep\n  \
+        bell vm disk set web-1 path=/srv/bellwether/web-1.raw,format=raw,bandwidth=100M --keep")]
+    Set(SetDiskArgs),
     /// Grow a disk of a running or stopped VM; a running guest sees the new size immediately
     ///
     /// This does not grow the partitions or file systems inside the guest. Most cloud images grow their root file
@@ -130,6 +130,30 @@ pub struct DiskArgs {
     pub disk: DiskArg,
 }
 
+#[derive(Args, Debug)]
+pub struct SetDiskArgs {
+    /// VM name or ID
+    pub vm: String,
+    /// The disk as name=NAME or path=PATH,format=raw, with options as for `bell vm disk add`
+    #[arg(value_parser = parse::disk_change)]
+    pub disk: DeviceChange<DiskArg>,
+    /// Keep the options that you omit; to drop readonly or iops, leave this out
+    #[arg(long)]
+    pub keep: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct SetNicArgs {
+    /// VM name or ID
+    pub vm: String,
+    /// The NIC as mac=ADDRESS, with its network and options as for `bell vm nic add`
+    #[arg(value_parser = parse::nic_change)]
+    pub nic: DeviceChange<NicArg>,
+    /// Keep the options that you omit, and the network if you name none
+    #[arg(long)]
+    pub keep: bool,
+}
+
 /// `bell vm nic …`. NICs can be hotplugged if the guest supports it.
 #[derive(Subcommand, Debug)]
 pub enum NicCommand {
@@ -139,10 +163,12 @@ pub enum NicCommand {
     Add(NicArgs),
     /// Change a NIC's network or options: immediately if the VM is stopped, otherwise after its next stop
     ///
-    /// The MAC address identifies the NIC. Options that you omit are reset to their defaults, so repeat model=e1000
-    /// for an e1000 NIC.
-    #[command(after_help = "Example:\n  bell vm nic set web-1 mac=02:00:5e:10:00:01,bridge=br1")]
-    Set(NicArgs),
+    /// The MAC address identifies the NIC. Without --keep, the options that you omit are reset to their defaults, and
+    /// the command names them.
+    #[command(
+        after_help = "Example:\n  bell vm nic set web-1 mac=02:00:5e:10:00:01,bridge=br1 --keep"
+    )]
+    Set(SetNicArgs),
     /// Set a NIC's link up or down
     ///
     /// This is like connecting or disconnecting the network cable. The guest sees the change immediately, and the

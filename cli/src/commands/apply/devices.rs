@@ -3,9 +3,10 @@
 use bellwether_proto::v1;
 use bellwether_schema::compare::{Differences, pair_nics, pair_up, spelled_out};
 use bellwether_types::size::describe;
-use bellwether_types::vm::NicSpec;
+use bellwether_types::vm::{DiskBus, NicSpec};
 
 use super::hardware::is_implied;
+use super::ignored::Keys;
 use crate::client::{Cluster, Storages};
 use crate::commands::disk::volume::{self, Kind};
 use crate::commands::vm::resolve;
@@ -56,18 +57,36 @@ fn missing(kind: &str, name: &str) -> Failure {
         .remedy(format!("`bell {kind} list` shows the {kind}s"))
 }
 
+/// What only one VM can have at a time.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Device {
+    /// By its path.
+    Disk(String),
+    /// By its MAC address.
+    Nic(String),
+}
+
+#[derive(Clone)]
+pub struct Removal {
+    pub device: Device,
+    pub description: String,
+}
+
 /// The changes to a VM's disks and NICs.
 #[derive(Default)]
 pub struct Devices {
     pub descriptions: Vec<String>,
     pub add_disks: Vec<DiskArg>,
     set_disks: Vec<v1::Disk>,
-    grow_disks: Vec<v1::ResizeVolumeRequest>,
-    remove_disks: Vec<String>,
+    pub grow_disks: Vec<v1::ResizeVolumeRequest>,
     add_nics: Vec<NicArg>,
     /// The changed NICs, each with the existing NIC that it replaces.
     set_nics: Vec<(NicArg, v1::Nic)>,
-    remove_nics: Vec<String>,
+    pub removals: Vec<Removal>,
+    /// The added devices that another VM may have now.
+    pub takes: Vec<Device>,
+    /// The keys of the file that have no effect on a device that exists.
+    pub ignored: Keys,
 }
 
 impl Devices {
@@ -83,8 +102,40 @@ impl Devices {
         Ok(devices)
     }
 
-    pub fn removes_any(&self) -> bool {
-        !self.remove_disks.is_empty() || !self.remove_nics.is_empty()
+    pub fn removing(removals: Vec<Removal>) -> Self {
+        Self { removals, ..Self::default() }
+    }
+
+    /// The changes that leave a VM without any devices.
+    pub fn remove_all(vm: &v1::Vm, is: &v1::VmSpec) -> Self {
+        let (mut devices, is) = (Self::default(), spelled_out(vm, is));
+        for disk in &is.disks {
+            let is_implied =
+                [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()].contains(&disk.bus.as_str());
+            if disk.path != vm.seed && !is_implied {
+                devices.remove_disk(disk, vm.managed_disks.get(&disk.path).unwrap_or(&disk.path));
+            }
+        }
+        for nic in &is.nics {
+            devices.remove_nic(nic);
+        }
+        devices
+    }
+
+    fn remove_disk(&mut self, disk: &v1::Disk, label: &str) {
+        self.remove(
+            Device::Disk(disk.path.clone()),
+            format!("detach disk {label}, and keep its data"),
+        );
+    }
+
+    fn remove_nic(&mut self, nic: &v1::Nic) {
+        self.remove(Device::Nic(nic.mac.clone()), format!("remove NIC {}", nic.mac));
+    }
+
+    fn remove(&mut self, device: Device, description: String) {
+        self.descriptions.push(description.clone());
+        self.removals.push(Removal { device, description });
     }
 
     fn compare_disks(
@@ -134,37 +185,50 @@ impl Devices {
             if differences.of_messages(&prefix, disk, &wanted) {
                 self.set_disks.push(wanted);
             }
-            if let (DiskSource::New(new), Some(volume)) = (&arg.source, volume(disk))
-                && new.bytes != 0
-            {
-                if new.bytes < volume.bytes {
-                    return Err(Failure::new(
-                        Exit::Conflict,
-                        format!("disk {} cannot shrink", volume.name),
-                    )
-                    .remedy(format!(
-                        "give it a size of at least {}M",
-                        volume.bytes.div_ceil(1 << 20)
-                    )));
-                }
-                let grown = differences.of(&format!("{prefix}bytes"), volume.bytes, new.bytes);
-                let name = volume.name.clone();
-                self.grow_disks.extend(grown.map(|bytes| v1::ResizeVolumeRequest { name, bytes }));
-            }
             self.descriptions.extend(differences.0);
+            if let Some(volume) = volume(disk) {
+                self.compare_volume(arg, volume)?;
+            }
         }
         for disk in left {
-            self.descriptions.push(format!("detach disk {}, and keep its data", label(disk)));
-            self.remove_disks.push(disk.path.clone());
+            self.remove_disk(disk, &label(disk));
         }
+        Ok(())
+    }
+
+    /// Compares a managed disk that exists with the entry that would have created it.
+    fn compare_volume(&mut self, arg: &DiskArg, volume: &v1::Volume) -> Result<(), Failure> {
+        let DiskSource::New(new) = &arg.source else { return Ok(()) };
+        // The cluster records a disk's image only for display, so it is named whether it has changed or not.
+        if !new.image.is_empty() {
+            self.ignored.insert("image");
+        }
+        if !new.storage.is_empty() && new.storage != volume.storage {
+            self.ignored.insert("storage");
+        }
+        if new.bytes == 0 || new.bytes == volume.bytes {
+            return Ok(());
+        }
+        let name = volume.name.clone();
+        if new.bytes < volume.bytes {
+            return Err(Failure::new(Exit::Conflict, format!("disk {name} cannot shrink")).remedy(
+                format!("give it a size of at least {}M", volume.bytes.div_ceil(1 << 20)),
+            ));
+        }
+        self.descriptions.push(format!("disk {name}: bytes: {} -> {}", volume.bytes, new.bytes));
+        self.grow_disks.push(v1::ResizeVolumeRequest { name, bytes: new.bytes });
         Ok(())
     }
 
     fn add_disk(&mut self, arg: &DiskArg, known: &Known<'_>) -> Result<(), Failure> {
         let mut arg = arg.clone();
-        // An earlier run may have created the disk and failed to attach it.
+        // The disk may come from another VM, or an earlier run may have created it and failed to attach it.
         if let Some(volume) = arg.name().and_then(|name| known.volume("disk", name).ok()) {
+            self.compare_volume(&arg, volume)?;
+            self.takes.push(Device::Disk(volume.path.clone()));
             arg.source = DiskSource::Existing(volume.name.clone());
+        } else if arg.source == DiskSource::Path {
+            self.takes.push(Device::Disk(arg.spec.path.display().to_string()));
         }
         self.descriptions.push(match &arg.source {
             DiskSource::Path => format!("attach disk {}", arg.spec.path.display()),
@@ -208,11 +272,17 @@ impl Devices {
             pair_nics(&Vec::from_iter(wanted.iter().map(|it| it.1.clone())), &is.nics);
         for ((arg, nic), partner) in wanted.into_iter().zip(partners) {
             let Some(old) = partner else {
+                if !nic.mac.is_empty() {
+                    self.takes.push(Device::Nic(nic.mac));
+                }
                 let place = arg.network.clone().unwrap_or(nic.bridge + &nic.tap);
                 self.descriptions.push(format!("add a NIC on {place}"));
                 self.add_nics.push(arg);
                 continue;
             };
+            if nic.link != old.link {
+                self.ignored.insert("link");
+            }
             let mut differences = Differences::default();
             if differences.of_messages(&format!("NIC {}: ", old.mac), old, &in_place_of(nic, old)) {
                 self.set_nics.push((arg, old.clone()));
@@ -220,8 +290,7 @@ impl Devices {
             self.descriptions.extend(differences.0);
         }
         for nic in left {
-            self.descriptions.push(format!("remove NIC {}", nic.mac));
-            self.remove_nics.push(nic.mac.clone());
+            self.remove_nic(nic);
         }
         Ok(())
     }
@@ -235,10 +304,7 @@ impl Devices {
         hardware: &mut v1::HardwareChanges,
         created: &mut Vec<v1::Volume>,
     ) -> Result<(), Failure> {
-        for request in self.grow_disks {
-            let call = async |mut client: Storages| client.resize_volume(request.clone()).await;
-            cluster.change(&format!("grow disk {}", request.name), &Subject::Cluster, call).await?;
-        }
+        grow(cluster, self.grow_disks).await?;
         for arg in &self.add_disks {
             let DiskSource::New(new) = &arg.source else {
                 hardware.add_disks.push(resolve::disk(cluster, arg).await?);
@@ -255,10 +321,25 @@ impl Devices {
             hardware.set_nics.push(in_place_of(resolve::nic(cluster, arg).await?, old));
         }
         hardware.set_disks = self.set_disks;
-        hardware.remove_disks = self.remove_disks;
-        hardware.remove_nics = self.remove_nics;
+        for removal in self.removals {
+            match removal.device {
+                Device::Disk(path) => hardware.remove_disks.push(path),
+                Device::Nic(mac) => hardware.remove_nics.push(mac),
+            }
+        }
         Ok(())
     }
+}
+
+pub async fn grow(
+    cluster: &Cluster,
+    requests: Vec<v1::ResizeVolumeRequest>,
+) -> Result<(), Failure> {
+    for request in requests {
+        let call = async |mut client: Storages| client.resize_volume(request.clone()).await;
+        cluster.change(&format!("grow disk {}", request.name), &Subject::Cluster, call).await?;
+    }
+    Ok(())
 }
 
 fn check_sector_size(wanted: &v1::Disk, disk: &v1::Disk, name: &str) -> Result<(), Failure> {

@@ -2,7 +2,9 @@
 
 mod devices;
 mod file;
+mod handover;
 mod hardware;
+mod ignored;
 mod networks;
 mod policies;
 mod step;
@@ -11,6 +13,7 @@ mod vms;
 use bellwether_types::text::shell_word;
 use serde_json::json;
 
+use self::ignored::Ignored;
 use self::step::Step;
 use super::{Session, network};
 use crate::args::ApplyArgs;
@@ -24,14 +27,19 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     }
     let wanted = file::read(&args.file)?;
     let cluster = session.cluster()?;
-    let notes = policies::time_zone_notes(&wanted);
-    let steps = plan(&cluster, wanted).await?;
+    let mut notes = policies::time_zone_notes(&wanted);
+    let mut ignored = Ignored::default();
+    let steps = plan(&cluster, wanted, &mut ignored).await?;
+    notes.extend(ignored.notes());
     notes.iter().for_each(|note| session.output.note(note));
     let listing = steps.iter().map(Step::describe).collect::<Vec<_>>().join("\n");
     let changes: Vec<_> = steps.iter().map(Step::to_json).collect();
-    let json = json!({ "dry_run": args.dry_run, "changes": changes });
+    let json = json!({ "dry_run": args.dry_run, "changes": changes, "ignored": ignored.to_json() });
     if steps.is_empty() {
-        return session.output.result(&json, || "The cluster already matches the file.".into());
+        let except = if ignored.is_empty() { "" } else { ", except perhaps in the ignored keys" };
+        return session
+            .output
+            .result(&json, || format!("The cluster already matches the file{except}."));
     }
     if args.dry_run {
         return session.output.result(&json, || format!("{listing}\n\nNothing was changed."));
@@ -59,7 +67,11 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     session.output.result(&json, || format!("Made {count} change{plural}."))
 }
 
-async fn plan(cluster: &Cluster, wanted: file::Wanted) -> Result<Vec<Step>, Failure> {
+async fn plan(
+    cluster: &Cluster,
+    wanted: file::Wanted,
+    ignored: &mut Ignored,
+) -> Result<Vec<Step>, Failure> {
     let existing = if wanted.networks.is_empty() && !wanted.names_a_network() {
         Vec::new()
     } else {
@@ -69,9 +81,9 @@ async fn plan(cluster: &Cluster, wanted: file::Wanted) -> Result<Vec<Step>, Fail
     for network in &wanted.networks {
         steps.extend(networks::plan(network, &existing)?);
     }
-    steps.extend(vms::plan(cluster, &wanted, &existing).await?);
+    steps.extend(vms::plan(cluster, &wanted, &existing, ignored).await?);
     steps.extend(policies::plan(cluster, &wanted).await?);
     // The sort is stable, so VMs stay in dependency order.
     steps.sort_by_key(|step| step.work.phase());
-    Ok(steps)
+    handover::order(steps)
 }

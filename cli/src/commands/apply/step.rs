@@ -3,7 +3,8 @@
 use bellwether_proto::v1;
 use serde_json::{Value, json};
 
-use super::devices::Devices;
+use super::devices::{Devices, grow};
+use super::handover::Ties;
 use crate::client::{Backups, Client, Cluster, Machines, Networks};
 use crate::commands::{Session, check_tasks, vm};
 use crate::exit::{Exit, Failure, Subject};
@@ -26,11 +27,12 @@ pub struct Step {
     pub name: String,
     /// The ID of the VM that was compared with the applied file. The step addresses the VM by this ID, because another
     /// VM may take the name before the step is carried out.
-    vm_id: Option<String>,
+    pub vm_id: Option<String>,
     pub details: Vec<String>,
     /// Whether the step needs confirmation.
     pub is_disruptive: bool,
     pub work: Work,
+    pub ties: Ties,
 }
 
 pub enum Work {
@@ -38,7 +40,7 @@ pub enum Work {
     SetFirewall(Vec<String>),
     RemoveForward(v1::PortForward),
     ShutDownVm,
-    CreateVm(Box<Draft>),
+    CreateVm(Box<NewVm>),
     ChangeVm(Box<VmChange>),
     AddForward(v1::PortForward),
     SetPolicy(Box<v1::BackupPolicy>),
@@ -48,6 +50,13 @@ pub enum Work {
     DeleteNetwork,
 }
 
+pub struct NewVm {
+    pub draft: Draft,
+    /// For the existing disks that it gets.
+    pub growths: Vec<v1::ResizeVolumeRequest>,
+}
+
+#[derive(Default)]
 pub struct VmChange {
     pub edit: v1::EditVmRequest,
     pub changes: v1::VmChanges,
@@ -81,6 +90,7 @@ impl Step {
             details: Vec::new(),
             is_disruptive,
             work,
+            ties: Ties::default(),
         }
     }
 
@@ -90,6 +100,10 @@ impl Step {
 
     pub fn on_vm(self, vm_id: Option<String>) -> Self {
         Self { vm_id, ..self }
+    }
+
+    pub fn tied(self, ties: Ties) -> Self {
+        Self { ties, ..self }
     }
 
     pub fn disruptive_if(self, is_disruptive: bool) -> Self {
@@ -144,8 +158,10 @@ impl Step {
             Work::DeletePolicy => {
                 call!(on, Backups, delete_backup_policy, v1::BackupPolicyRequest { name });
             }
-            Work::CreateVm(draft) => {
-                drop(vm::provision(session, cluster, *draft, (false, false)).await?)
+            Work::CreateVm(new) => {
+                let NewVm { draft, growths } = *new;
+                grow(cluster, growths).await?;
+                drop(vm::provision(session, cluster, draft, (false, false)).await?)
             }
             Work::ChangeVm(change) => {
                 task = change.carry_out(session, cluster, &what, name, vm).await?

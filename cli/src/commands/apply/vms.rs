@@ -3,11 +3,14 @@
 use bellwether_proto::v1;
 use bellwether_schema::compare::{Differences, pairs};
 use bellwether_types::encryption::is_encrypted;
+use bellwether_types::vm::MachineType;
 use bellwether_types::{Arbiter, Failback, PreCopy};
 
-use super::devices::{Devices, Known};
+use super::devices::{Device, Devices, Known};
 use super::file::{Presence, Wanted, about};
-use super::step::{Step, VmChange, Work};
+use super::handover::Ties;
+use super::ignored::{self, Ignored};
+use super::step::{NewVm, Step, VmChange, Work};
 use crate::client::Cluster;
 use crate::commands::{node, vm};
 use crate::exit::{Exit, Failure};
@@ -17,6 +20,7 @@ pub async fn plan(
     cluster: &Cluster,
     wanted: &Wanted,
     networks: &[v1::Network],
+    ignored: &mut Ignored,
 ) -> Result<Vec<Step>, Failure> {
     let names_nodes = |vm: &Draft| !vm.owners.is_empty() || vm.rules.preferred_owners.is_some();
     let nodes = if wanted.vms.iter().any(|(vm, _)| names_nodes(vm)) {
@@ -30,7 +34,7 @@ pub async fn plan(
     let mut steps = Vec::new();
     for (draft, state) in &wanted.vms {
         let existing = find(cluster, &draft.spec.name).await?;
-        let planned = plan_one(draft, *state, existing, &nodes, &known);
+        let planned = plan_one(draft, *state, existing, &nodes, &known, ignored);
         steps.extend(planned.map_err(|failure| about("VM", &draft.spec.name, failure))?);
     }
     let mut absent = Vec::new();
@@ -58,9 +62,30 @@ fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
     }
     let stop =
         (vm.desired == "running").then(|| Step::new("shut down", "VM", name, Work::ShutDownVm));
-    let delete =
-        Step::new("delete", "VM", name, Work::DeleteVm).with(["its disks are kept".into()]);
+    let ties = ties(vm, &Devices::remove_all(vm, &next_spec(vm)));
+    let delete = Step::new("delete", "VM", name, Work::DeleteVm)
+        .with(["its disks are kept".into()])
+        .tied(ties);
     Ok(stop.into_iter().chain([delete]).map(|step| step.on_vm(Some(vm.id.clone()))).collect())
+}
+
+/// The VM's specification, with the changes that wait for its next stop.
+fn next_spec(vm: &v1::Vm) -> v1::VmSpec {
+    vm.next_spec.clone().or(vm.spec.clone()).unwrap_or_default()
+}
+
+fn ties(vm: &v1::Vm, devices: &Devices) -> Ties {
+    let is = next_spec(vm);
+    let released_disks = devices.removals.iter().filter(|it| matches!(it.device, Device::Disk(_)));
+    let is_pc = is.hardware.is_some_and(|it| it.machine == MachineType::Pc1.as_str());
+    let boots_only_from_disks = is.kernel.is_empty() && !is_pc;
+    Ties {
+        takes: devices.takes.clone(),
+        releases: devices.removals.clone(),
+        releases_all_disks: boots_only_from_disks && released_disks.count() == is.disks.len(),
+        sets_start_order: false,
+        started_after: vm.rules.clone().unwrap_or_default().start_after,
+    }
 }
 
 async fn find(cluster: &Cluster, name: &str) -> Result<Option<v1::Vm>, Failure> {
@@ -76,6 +101,7 @@ fn plan_one(
     existing: Option<v1::Vm>,
     nodes: &[v1::Node],
     known: &Known<'_>,
+    ignored: &mut Ignored,
 ) -> Result<Vec<Step>, Failure> {
     let id = existing.as_ref().map(|vm| vm.id.clone());
     let step = |verb, work| Step::new(verb, "VM", &draft.spec.name, work).on_vm(id.clone());
@@ -89,11 +115,22 @@ fn plan_one(
     let is_new = existing.is_none();
     // For a new VM the differences are not used, but computing them checks that everything the VM refers to exists.
     let mut differences = Differences::default();
-    let change = change(draft, existing.unwrap_or_default(), nodes, known, &mut differences)?;
+    let vm = existing.unwrap_or_default();
+    let change = change(draft, vm.clone(), nodes, known, &mut differences)?;
+    let ties = Ties {
+        sets_start_order: change.changes.start_after.is_some(),
+        ..ties(&vm, &change.devices)
+    };
+    let mut keys = change.devices.ignored.clone();
+    if !is_new {
+        keys.extend(ignored::of_vm(draft, &next_spec(&vm)));
+    }
+    ignored.add(&draft.spec.name, keys);
     let own = if is_new {
         let details = summary(draft).into_iter().chain(change.devices.descriptions);
         let draft = Draft { disks: change.devices.add_disks, ..draft.clone() };
-        Some(step("create", Work::CreateVm(draft.into())).with(details))
+        let new = NewVm { draft, growths: change.devices.grow_disks };
+        Some(step("create", Work::CreateVm(new.into())).with(details).tied(ties))
     } else {
         let Differences(mut details) = differences;
         details.extend(change.devices.descriptions.clone());
@@ -109,8 +146,8 @@ fn plan_one(
             replaces_firmware
                 .then(|| "this changes the measured boot; suspend BitLocker first".into()),
         );
-        let is_disruptive = replaces_firmware || change.devices.removes_any();
-        let changed = step("change", Work::ChangeVm(change.into())).with(details);
+        let is_disruptive = replaces_firmware || !change.devices.removals.is_empty();
+        let changed = step("change", Work::ChangeVm(change.into())).with(details).tied(ties);
         Some(changed.disruptive_if(is_disruptive)).filter(|step| !step.details.is_empty())
     };
     Ok(own.into_iter().chain(power).collect())
@@ -139,7 +176,7 @@ fn change(
     known: &Known<'_>,
     found: &mut Differences,
 ) -> Result<VmChange, Failure> {
-    let is = vm.next_spec.clone().or(vm.spec.clone()).unwrap_or_default();
+    let is = next_spec(&vm);
     if draft.encrypt && is.disks.iter().any(|it| !it.read_only && !is_encrypted(&it.path)) {
         return Err(Failure::new(
             Exit::Conflict,

@@ -106,7 +106,7 @@ pub(super) async fn edit_vm(
         .await
 }
 
-async fn set_hardware(
+pub(super) async fn set_hardware(
     cluster: &Cluster,
     vm: String,
     hardware: v1::HardwareChanges,
@@ -115,7 +115,7 @@ async fn set_hardware(
 }
 
 /// Waits for the task that hotplugs devices, if there is one, and shows the VM.
-async fn conclude(
+pub(super) async fn conclude(
     session: &Session<'_>,
     cluster: &Cluster,
     reply: v1::VmReply,
@@ -167,16 +167,7 @@ pub async fn disk(session: &Session<'_>, command: DiskCommand) -> Result<(), Fai
                 },
             ),
         },
-        DiskCommand::Set(DiskArgs { disk: DiskArg { source: DiskSource::New(_), .. }, .. }) => {
-            return Err(Failure::usage(
-                "cannot set the size, storage or image of an existing disk",
-            )
-            .remedy("identify the disk with name=NAME alone; `bell vm disk resize` grows it"));
-        }
-        DiskCommand::Set(DiskArgs { vm, disk }) => (
-            vm,
-            v1::HardwareChanges { set_disks: vec![resolve::disk(cluster, &disk).await?], ..none },
-        ),
+        DiskCommand::Set(args) => return super::set_device::disk(session, cluster, args).await,
         DiskCommand::Remove { vm, disk } => {
             let path = resolve::disk_path(cluster, &vm, disk).await?;
             (vm, v1::HardwareChanges { remove_disks: vec![path], ..none })
@@ -297,9 +288,7 @@ pub async fn nic(session: &Session<'_>, command: NicCommand) -> Result<(), Failu
         NicCommand::Add(NicArgs { vm, nic }) => {
             (vm, v1::HardwareChanges { add_nics: vec![resolve::nic(cluster, &nic).await?], ..none })
         }
-        NicCommand::Set(NicArgs { vm, nic }) => {
-            (vm, v1::HardwareChanges { set_nics: vec![resolve::nic(cluster, &nic).await?], ..none })
-        }
+        NicCommand::Set(args) => return super::set_device::nic(session, cluster, args).await,
         NicCommand::Remove { vm, mac } => {
             (vm, v1::HardwareChanges { remove_nics: vec![mac.to_string()], ..none })
         }

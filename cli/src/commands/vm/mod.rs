@@ -9,6 +9,7 @@ mod list;
 mod power;
 pub(super) mod resolve;
 mod screen;
+mod set_device;
 mod standby;
 
 use bellwether_proto::v1;

@@ -1,0 +1,151 @@
+//! Orders the steps so that a VM releases a disk or a MAC address before another VM takes it.
+
+use super::devices::{Device, Devices, Removal};
+use super::step::{Step, VmChange, Work};
+use crate::exit::{Exit, Failure};
+
+/// What ties a step that creates, changes or deletes a VM to the steps of other VMs.
+#[derive(Default)]
+pub struct Ties {
+    pub takes: Vec<Device>,
+    pub releases: Vec<Removal>,
+    /// Whether the cluster would refuse the VM without the disks that it releases, since it has nothing to boot from.
+    pub releases_all_disks: bool,
+    /// Whether the step writes `start_after`.
+    pub sets_start_order: bool,
+    /// The VM's `start_after` before the step. These VMs cannot be deleted until then.
+    pub started_after: Vec<String>,
+}
+
+/// Keeps the order of `waiting`, except that a step is put ahead of one that needs it. Where VMs exchange devices, one
+/// of them releases its devices in a step of its own.
+pub fn order(mut waiting: Vec<Step>) -> Result<Vec<Step>, Failure> {
+    let mut ordered = Vec::new();
+    while !waiting.is_empty() {
+        let mut chain = vec![0];
+        let mut last = 0;
+        let step = loop {
+            let Some(needed) = first_needed(&waiting, last) else { break waiting.remove(last) };
+            if let Some(start) = chain.iter().position(|it| *it == needed) {
+                break break_cycle(&mut waiting, &chain[start..])?;
+            }
+            chain.push(needed);
+            last = needed;
+        };
+        ordered.push(step);
+    }
+    Ok(ordered)
+}
+
+fn hands_over(giver: &Step, taker: &Step) -> bool {
+    giver.ties.releases.iter().any(|it| taker.ties.takes.contains(&it.device))
+}
+
+/// The position of the first step that must come before the step at `index`.
+fn first_needed(waiting: &[Step], index: usize) -> Option<usize> {
+    let step = &waiting[index];
+    for (at, other) in waiting.iter().enumerate() {
+        let shapes_start_order =
+            other.ties.sets_start_order || matches!(other.work, Work::CreateVm(_));
+        let keeps_its_place = step.ties.sets_start_order && at < index && shapes_start_order;
+        let blocks_deletion =
+            matches!(step.work, Work::DeleteVm) && other.ties.started_after.contains(&step.name);
+        if at != index && (hands_over(other, step) || keeps_its_place || blocks_deletion) {
+            return Some(at);
+        }
+    }
+    None
+}
+
+/// Takes the releases out of one step of a cycle, and returns them as a step that needs no other.
+fn break_cycle(waiting: &mut [Step], cycle: &[usize]) -> Result<Step, Failure> {
+    for &index in cycle {
+        let giver = &waiting[index];
+        let is_awaited = cycle.iter().any(|&it| it != index && hands_over(giver, &waiting[it]));
+        if is_awaited && !giver.ties.releases_all_disks {
+            return Ok(split_off_releases(&mut waiting[index]));
+        }
+    }
+    let names = Vec::from_iter(cycle.iter().map(|&it| waiting[it].name.as_str())).join(", ");
+    let why =
+        format!("the VMs {names} wait for each other, and none can be without its disks meanwhile");
+    Err(Failure::new(Exit::Conflict, why)
+        .remedy("first apply a file that gives one of them another disk"))
+}
+
+fn split_off_releases(giver: &mut Step) -> Step {
+    let releases = std::mem::take(&mut giver.ties.releases);
+    let details = Vec::from_iter(releases.iter().map(|it| it.description.clone()));
+    giver.details.retain(|line| !details.contains(line));
+    if let Work::ChangeVm(change) = &mut giver.work {
+        change.devices.removals.clear();
+    }
+    let change = VmChange { devices: Devices::removing(releases), ..VmChange::default() };
+    let step = Step::new("change", "VM", &giver.name, Work::ChangeVm(change.into()));
+    step.on_vm(giver.vm_id.clone()).with(details).disruptive_if(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn release(path: &str) -> Removal {
+        Removal { device: Device::Disk(path.into()), description: format!("detach {path}") }
+    }
+
+    fn change(name: &str, takes: &str, releases: &str) -> Step {
+        let ties = Ties {
+            takes: takes.split_whitespace().map(|it| Device::Disk(it.into())).collect(),
+            releases: releases.split_whitespace().map(release).collect(),
+            ..Ties::default()
+        };
+        Step::new("change", "VM", name, Work::ChangeVm(Box::default())).tied(ties)
+    }
+
+    fn deletion(name: &str, disk: &str) -> Step {
+        let ties = Ties { releases: vec![release(disk)], ..Ties::default() };
+        Step::new("delete", "VM", name, Work::DeleteVm).tied(ties)
+    }
+
+    fn titles(steps: Vec<Step>) -> String {
+        let title = |it: &Step| {
+            format!("{} {} {}", it.verb, it.name, it.details.join(" ")).trim().to_owned()
+        };
+        Vec::from_iter(order(steps).unwrap().iter().map(title)).join(", ")
+    }
+
+    #[test]
+    fn a_disk_is_released_before_it_is_taken() {
+        let chain = vec![
+            change("a", "x", ""),
+            change("b", "", ""),
+            change("c", "y", "x"),
+            deletion("d", "y"),
+        ];
+        assert_eq!(titles(chain), "delete d, change c, change a, change b");
+    }
+
+    #[test]
+    fn an_exchange_begins_with_a_vm_that_can_spare_its_disk() {
+        let exchange = |all_of_b| {
+            let mut steps = vec![change("a", "x", "y"), change("b", "y", "x")];
+            steps[0].ties.releases_all_disks = true;
+            steps[1].ties.releases_all_disks = all_of_b;
+            steps
+        };
+        assert_eq!(titles(exchange(false)), "change b detach x, change a, change b");
+        assert_eq!(order(exchange(true)).err().unwrap().exit, Exit::Conflict);
+    }
+
+    #[test]
+    fn a_handover_respects_the_start_order() {
+        let mut heir = change("a", "x", "");
+        heir.ties.started_after = vec!["b".into()];
+        assert_eq!(titles(vec![heir, deletion("b", "x")]), "change b detach x, change a, delete b");
+
+        let mut steps = vec![change("a", "x", ""), change("b", "", ""), change("c", "", "x")];
+        steps[1].ties.sets_start_order = true;
+        steps[2].ties.sets_start_order = true;
+        assert_eq!(titles(steps), "change b, change c, change a");
+    }
+}
