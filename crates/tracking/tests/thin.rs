@@ -88,6 +88,22 @@ impl Writer {
     }
 }
 
+/// An NFS client renames an open file away before it renames another over it.
+#[test]
+fn a_checkpoint_survives_a_takeover_that_crashes_with_only_the_staged_map() {
+    let root = tempfile::tempdir().unwrap();
+    let writer = Writer::first(root.path());
+    let taken = writer.take(0);
+    writer.write(0, 512, 7);
+    let (copy, disk) = (writer.copy(0), writer.path.clone());
+    drop(writer);
+    fs::rename(copy.with_added_extension("map"), copy.with_added_extension("new-map")).unwrap();
+    thin::inspect(&copy, &disk).unwrap();
+    let writer = Writer::next(root.path());
+    writer.write(BLOCK_BYTES, 512, 8);
+    writer.reverts_to(0, &taken);
+}
+
 #[test]
 fn every_checkpoint_survives_writes_growth_crashes_and_reverts_to_the_others() {
     for seed in 0..8 {

@@ -3,7 +3,7 @@
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bellwether_broker::fs::{self, parent};
@@ -139,6 +139,7 @@ pub fn remove(target: &Target) -> Result<()> {
     }
     let unlink = |path: &Path| if_found(fs::remove_file(path).context("remove", path));
     let _locked = if_found(open_locked(path))?;
+    let _left_by_a_crash = fs::remove_file(SecondName::path_for(path));
     // Remove the `.part` first, so that a copy that is still running cannot recreate the file or its `.part.pos`.
     let removed_part = unlink(&part_path(path))?.or(remove_sidecar(path)?);
     if unlink(path)?.or(removed_part).is_some() {
@@ -161,11 +162,14 @@ pub fn replace(from: &Path, to: &Path) -> Result<()> {
     }
     let (mut new, _new_lock) = open_locked(from)?;
     [from, to].into_iter().try_for_each(require_complete)?;
-    let Some((mut disk, _old_lock)) = if_found(open_locked(to))? else {
+    if if_found(open_locked(to))?.is_none() {
         fs::rename(from, to).context("replace", to)?;
         return sync_parent(to);
-    };
+    }
     let to = std::fs::canonicalize(to).context("look up", to)?;
+    // Declared first, so that the name is removed only after its file is closed.
+    let second_name = SecondName::link(&to);
+    let (mut disk, _old_lock) = second_name.open_locked(&to)?;
     let old = disk.metadata().context("read the owner of", &to)?;
     set_owner(&new, &old).context("set the owner of", from)?;
     new.set_permissions(old.permissions()).context("set the mode of", from)?;
@@ -181,6 +185,40 @@ pub fn replace(from: &Path, to: &Path) -> Result<()> {
     sync_parent(&to)
 }
 
+/// A temporary hard link, through which a disk stays locked while another file is renamed over it.
+///
+/// An NFS client first moves the target of a rename aside if it is open under that name. A crash would then leave no
+/// disk at the path.
+struct SecondName(Option<PathBuf>);
+
+impl SecondName {
+    fn path_for(disk: &Path) -> PathBuf {
+        disk.with_added_extension("replaced-link")
+    }
+
+    /// Does without the link where none can be made.
+    fn link(disk: &Path) -> Self {
+        let path = Self::path_for(disk);
+        let _left_by_a_crash = fs::remove_file(&path);
+        Self(fs::hard_link(disk, &path).is_ok().then_some(path))
+    }
+
+    fn open_locked(&self, disk: &Path) -> Result<(File, DiskLock)> {
+        let file =
+            DiskLock::open(self.0.as_deref().unwrap_or(disk), false, 0).context("open", disk)?;
+        let lock = lock(&file, disk, false)?;
+        Ok((file, lock))
+    }
+}
+
+impl Drop for SecondName {
+    fn drop(&mut self) {
+        if let Some(path) = &self.0 {
+            let _else_the_next_revert_removes_it = fs::remove_file(path);
+        }
+    }
+}
+
 /// Gives a file the owner of `like`. It does nothing if the owner is already right, because an NFS server that squashes
 /// root refuses the change.
 pub(crate) fn set_owner(file: &File, like: &Metadata) -> io::Result<()> {
@@ -189,5 +227,28 @@ pub(crate) fn set_owner(file: &File, like: &Metadata) -> io::Result<()> {
         Ok(())
     } else {
         fchown(file, Some(like.uid()), Some(like.gid()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+
+    #[test]
+    fn a_disk_that_is_being_replaced_is_locked_but_not_open_under_its_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = dir.path().canonicalize().unwrap().join("disk");
+        std::fs::write(&disk, "old").unwrap();
+        let second_name = SecondName::link(&disk);
+        let (file, held) = second_name.open_locked(&disk).unwrap();
+        let opened = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
+        assert_ne!(opened, disk);
+        let other = DiskLock::open(&disk, false, 0).unwrap();
+        let refused = lock_until(&other, &disk, false, Instant::now());
+        assert!(matches!(refused, Err(VolumeError::InUse { .. })));
+        drop((file, held, second_name));
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -49,6 +49,49 @@ fn open(path: &Path, how: Open) -> io::Result<File> {
     }
 }
 
+/// Opens a copy's map for reading, also in the middle of a takeover.
+///
+/// An inspection may have the map open while a new writer on the same host replaces it. An NFS client then moves the old
+/// map aside first, so for a moment, or after a crash, only the staged map exists.
+fn open_map(path: &Path) -> io::Result<File> {
+    match open(&map_path(path), Open::read()) {
+        Err(error) if Invalid::of(&error) == Some(Invalid::Missing) => match open_staged(path)? {
+            Some(staged) => Ok(staged),
+            None => open(&map_path(path), Open::read()),
+        },
+        opened => opened,
+    }
+}
+
+/// The staged map of a copy, if it is complete.
+pub(super) fn open_staged(path: &Path) -> io::Result<Option<File>> {
+    let read = || {
+        let staged = open(&staged_path(path), Open::read())?;
+        Blocks::read(&staged, &Header::read(&staged)?)?;
+        io::Result::Ok(staged)
+    };
+    match read() {
+        Ok(staged) => Ok(Some(staged)),
+        Err(error) if Invalid::of(&error).is_some() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Completes the takeover of a writer that has crashed with only the staged map in place; see [`open_map`].
+fn finish_takeover(path: &Path, disk_path: &Path, disk: &dyn LockedDisk) -> io::Result<()> {
+    if fs::exists(map_path(path))? {
+        return Ok(());
+    }
+    let Some(staged) = open_staged(path)? else { return Ok(()) };
+    // The writer of another disk may be replacing this map right now.
+    if Header::read(&staged)?.disk != path_hash(disk_path) {
+        return Ok(());
+    }
+    confirm(disk)?;
+    fs::rename(staged_path(path), map_path(path))?;
+    fs::sync_parent(path)
+}
+
 fn own(map: &Option<File>) -> io::Result<&File> {
     map.as_ref().ok_or_else(|| io::Error::other("the thin copy was not taken over"))
 }
@@ -87,7 +130,7 @@ impl ThinCopy {
 
     fn read(path: &Path, how: Open) -> io::Result<Self> {
         fs::refresh_name(path);
-        let map = open(&map_path(path), Open::read())?;
+        let map = open_map(path)?;
         let header = Header::read(&map)?;
         header.invalid.map_or(Ok(()), Err)?;
         let (data, blocks) = (open(path, how)?, Blocks::read(&map, &header)?);
@@ -130,6 +173,7 @@ impl ThinCopy {
         disk_path: &Path,
         disk: &dyn LockedDisk,
     ) -> io::Result<Option<Self>> {
+        finish_takeover(path, disk_path, disk)?;
         match open(&map_path(path), Open::read()).and_then(|map| Header::read(&map)) {
             Ok(header) if header.disk == path_hash(disk_path) && header.invalid.is_none() => {}
             Err(error) if Invalid::of(&error).is_none() => return Err(error),
@@ -361,7 +405,7 @@ pub struct Usage {
 
 /// The [`path_hash`] of a copy's disk. `None` if the copy's map is damaged or missing.
 pub fn disk_hash(path: &Path) -> io::Result<Option<u64>> {
-    match open(&map_path(path), Open::read()).and_then(|map| Header::read(&map)) {
+    match open_map(path).and_then(|map| Header::read(&map)) {
         Ok(header) => Ok(Some(header.disk)),
         Err(error) if Invalid::of(&error).is_some() => Ok(None),
         Err(error) => Err(error),

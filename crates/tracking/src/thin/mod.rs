@@ -108,11 +108,17 @@ pub fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         all => all?,
     };
-    let paths = all.into_iter().map(|it| directory.join(it.name));
-    Ok(paths
-        .filter(|path| path.extension().is_some_and(|it| it == "map"))
-        .map(|map| map.with_extension(""))
-        .collect())
+    let paths = Vec::from_iter(all.into_iter().map(|it| directory.join(it.name)));
+    let mut copies = Vec::new();
+    for path in &paths {
+        let copy = path.with_extension("");
+        let is_only_staged =
+            *path == crate::restoring::staged_path(&copy) && !paths.contains(&map_path(&copy));
+        if *path == map_path(&copy) || is_only_staged && self::copy::open_staged(&copy)?.is_some() {
+            copies.push(copy);
+        }
+    }
+    Ok(copies)
 }
 
 /// The path of a copy, which has no key in its name if the disk was encrypted only after the checkpoint.
