@@ -267,6 +267,11 @@ impl Locks {
         self.with_claim(|claim| claim.hand_over(handover))
     }
 
+    /// Records in the claim that the guest has shut itself down.
+    pub fn note_shutdown(&self) -> Result<(), LockError> {
+        self.with_claim(Claim::note_shutdown)
+    }
+
     /// Records in the claim which standby may resume the VM.
     pub fn name_standby(&self, token: Option<NonZeroU64>) -> Result<(), LockError> {
         self.with_claim(|claim| claim.name_standby(token))

@@ -682,6 +682,7 @@ fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result
             StepEvent::Proven(_)
                 | StepEvent::Released { .. }
                 | StepEvent::Held
+                | StepEvent::GuestEnded
                 | StepEvent::HeldWithState { .. }
                 | StepEvent::HeldUnresumed { .. }
         )

@@ -44,6 +44,31 @@ fn assert_holds(text: &str) {
 }
 
 #[test]
+fn a_guest_that_shuts_down_while_its_agent_is_down_is_not_booted_elsewhere() {
+    assert_holds(
+        "vm web memory 2G on n1
+         at 10s kill agent n1 for 60s
+         at 15s halt guest web
+         until 50s
+         expect web is stopped
+         expect web boots 0 times",
+    );
+}
+
+#[test]
+fn a_guest_that_shuts_down_unseen_is_not_booted_after_its_host_has_rebooted() {
+    assert_holds(
+        "vm web memory 2G on n1 owner n1
+         at 10s kill agent n1 for 60s
+         at 15s halt guest web
+         at 20s power off n1 for 10s
+         until 120s
+         expect web is stopped
+         expect web boots 0 times",
+    );
+}
+
+#[test]
 fn balancing_migrates_one_of_two_affinity_pairs() {
     assert_holds(
         "storage nfs ownership

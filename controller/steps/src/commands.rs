@@ -9,8 +9,10 @@ use bellwether_core::reconcile::strays_of;
 use bellwether_core::saga::answer::Failure;
 use bellwether_core::saga::{self, Action};
 use bellwether_core::tasks::task::Retry;
-use bellwether_core::{Attempt, Place, Runner, StepEvent, Task, TaskKind, Vm};
-use bellwether_types::{Epoch, FencingMethod, NodeId, PausePromise, StateFileRef, TaskId};
+use bellwether_core::{Attempt, Place, Runner, StepEvent, Task, TaskKind, Vm, version};
+use bellwether_types::{
+    Epoch, FenceProof, FencingMethod, NodeId, PausePromise, StateFileRef, TaskId, VmmReason,
+};
 use futures::future::join;
 
 use crate::io::unsupported_command;
@@ -107,6 +109,9 @@ impl<'a, L: Leader> Commands<'a, L> {
                 saga::held_with(&self.leader.state(), vm, file)
             }
             Locks::Held { handover: None, predecessor } => {
+                if self.has_guest_shut_down(attempt.node).await {
+                    return Ok(StepEvent::GuestEnded);
+                }
                 if let (Some(promise), Place::Revoked(old)) =
                     (predecessor.filter(|_| !is_proven), &self.agents.vm()?.place)
                 {
@@ -125,6 +130,30 @@ impl<'a, L: Leader> Commands<'a, L> {
                 StepEvent::Busy { holder }
             }
         })
+    }
+
+    /// The event for a fence proof that needs no takeover.
+    pub(crate) async fn proven(&self, proof: FenceProof) -> StepEvent {
+        let reader = {
+            let state = self.leader.state();
+            let mut nodes = state.compute_nodes();
+            nodes.find(|it| it.is_online() && it.storage_refusal().is_none()).map(|it| it.id)
+        };
+        if let Some(node) = reader
+            && self.has_guest_shut_down(node).await
+        {
+            return StepEvent::Released { proof, reason: VmmReason::GuestShutdown.code().into() };
+        }
+        StepEvent::Proven(proof)
+    }
+
+    /// Whether the claim, as `node` reads it, shows that the revoked runner's guest shut itself down.
+    async fn has_guest_shut_down(&self, node: NodeId) -> bool {
+        let Ok(Vm { place: Place::Revoked(old), .. }) = self.agents.vm() else { return false };
+        if self.leader.state().version < version::CLAIMED_SHUTDOWN {
+            return false;
+        }
+        self.agents.read_shutdown(node).await == Some(old.epoch)
     }
 
     /// Waits until the old runner's pause promise has run out, so that its guest has stopped. The VM may safely be

@@ -61,6 +61,10 @@ impl<'a, L: Leader> Executor<'a, L> {
                         select(pin!(changed), pin!(self.leader.sleep(POLL_INTERVAL))).await;
                     }
                 },
+                Action::Advance(StepEvent::Proven(proof)) => {
+                    let event = Commands::new(self.leader, &task).proven(proof).await;
+                    advance(self.leader, &task, event).await;
+                }
                 Action::Advance(event) => advance(self.leader, &task, event).await,
                 Action::PreCopy { source, load_at } => self.pre_copy(&task, source, load_at).await,
                 Action::Seal { source, load_at } => self.seal(&task, source, load_at).await,

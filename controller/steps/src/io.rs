@@ -75,6 +75,8 @@ pub trait Agents {
     async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool>;
     /// `terms` are for a standby, which was prepared while its primary still ran.
     async fn take_over(&self, attempt: Attempt, terms: Option<Terms>) -> Result<Locks>;
+    /// Has a node read from the claim the last epoch whose guest shut itself down. `None` also if it cannot be read.
+    async fn read_shutdown(&self, node: NodeId) -> Option<Epoch>;
     /// Runs the pre-copy and reports its progress, until the guest may be paused for the seal.
     async fn pre_copy(
         &self,

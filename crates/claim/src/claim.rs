@@ -186,6 +186,14 @@ impl Claim {
         self.change(Change::NameStandby(token))
     }
 
+    /// Records that the guest has shut itself down. Does nothing under a jailer that cannot do this.
+    pub fn note_shutdown(&mut self) -> Result<(), ClaimError> {
+        if matches!(self.holder, Holder::Jailer(_)) && !jailer_serves(5) {
+            return Ok(());
+        }
+        self.change(Change::NoteShutdown)
+    }
+
     /// The standby that the claim names.
     pub fn standby(&self) -> Result<Option<NonZeroU64>, ClaimError> {
         match &self.holder {

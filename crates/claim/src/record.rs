@@ -18,7 +18,8 @@
 //! | 144 | 4 | promise: `pause_ms`, or 0 if there is none |
 //! | 148 | 4 | promise: `beyond_lease_ms` |
 //! | 152 | 8 | the token of the standby that may resume the VM, or 0 |
-//! | 160 | 344 | zero |
+//! | 160 | 8 | the last epoch whose guest shut itself down, or 0 |
+//! | 168 | 336 | zero |
 //! | 504 | 8 | XXH3-64 over the 504 bytes before |
 //!
 //! A record is written to the slot that is not current, and is durable before it is relied on. The other slot keeps
@@ -39,7 +40,7 @@ pub const SLOT_OFFSETS: [u64; 2] = [0, 4096];
 pub const FILE_LENGTH: usize = 4096 + SLOT;
 
 const MAGIC: [u8; 8] = *b"BWCLAIM1";
-const FIELDS: usize = 160;
+const FIELDS: usize = 168;
 const CHECKSUM_AT: usize = SLOT - 8;
 
 /// Why the stored record refuses a claim.
@@ -82,6 +83,8 @@ pub struct Slot {
     pub promise: Option<PausePromise>,
     /// The token of the standby that has the state behind all the guest's output.
     pub standby: Option<NonZeroU64>,
+    /// The last epoch whose guest shut itself down. A failover of that runner does not boot the VM again.
+    pub shut_down: Option<Epoch>,
 }
 
 impl Slot {
@@ -112,7 +115,7 @@ impl Slot {
         let none = Handover { epoch: Epoch(0), generation: 0, bytes: 0, hash: [0; 32] };
         let handover = self.handover.unwrap_or(none);
         let promise = self.promise.unwrap_or(PausePromise { pause_ms: 0, beyond_lease_ms: 0 });
-        let fields: [&[u8]; 16] = [
+        let fields: [&[u8]; 17] = [
             &MAGIC,
             &self.serial.to_le_bytes(),
             vm_id.as_bytes(),
@@ -129,6 +132,7 @@ impl Slot {
             &promise.pause_ms.to_le_bytes(),
             &promise.beyond_lease_ms.to_le_bytes(),
             &self.standby.map_or(0, NonZeroU64::get).to_le_bytes(),
+            &self.shut_down.map_or(0, |epoch| epoch.0).to_le_bytes(),
         ];
         let mut slot = [0; SLOT];
         slot[..FIELDS].copy_from_slice(&fields.concat());
@@ -147,6 +151,7 @@ impl Slot {
         Some(Self {
             promise: (pause_ms != 0).then_some(PausePromise { pause_ms, beyond_lease_ms }),
             standby: NonZeroU64::new(word(covered, 152)?),
+            shut_down: NonZeroU64::new(word(covered, 160)?).map(|epoch| Epoch(epoch.get())),
             serial: word(covered, 8)?,
             claimed: word(covered, 72)? != 0,
             record: ClaimRecord {
@@ -197,8 +202,15 @@ pub fn unclaimed_file(record: &ClaimRecord) -> Vec<u8> {
     let mut file = vec![0; FILE_LENGTH];
     for (serial, offset) in SLOT_OFFSETS.into_iter().enumerate() {
         let serial = serial as u64 + 1;
-        let slot =
-            Slot { serial, claimed: false, record, handover: None, promise: None, standby: None };
+        let slot = Slot {
+            serial,
+            claimed: false,
+            record,
+            handover: None,
+            promise: None,
+            standby: None,
+            shut_down: None,
+        };
         file[offset as usize..offset as usize + SLOT].copy_from_slice(&slot.encode());
     }
     file
@@ -230,6 +242,7 @@ mod tests {
             handover: Some(Handover { epoch: Epoch(9), generation: 2, bytes: 3, hash: [4; 32] }),
             promise: Some(PausePromise { pause_ms: 2000, beyond_lease_ms: u32::MAX }),
             standby: NonZeroU64::new(5),
+            shut_down: Some(Epoch(8)),
         };
         file[..SLOT].copy_from_slice(&newer.encode());
         assert_eq!(current(&file), Some((newer, 0)));
@@ -238,6 +251,17 @@ mod tests {
             file[torn] ^= 0x10;
             assert_eq!(current(&file), Some((fresh, 1)), "byte {torn}");
         }
+    }
+
+    /// Releases 0.1 to 0.3 check the magic and the checksum, and read nothing beyond the first 160 bytes.
+    #[test]
+    fn a_shutdown_changes_only_bytes_that_earlier_releases_ignore() {
+        let (without, _) = current(&unclaimed_file(&record(9))).unwrap();
+        let [old, new] =
+            [without, Slot { shut_down: Some(Epoch(9)), ..without }].map(|it| it.encode());
+        assert_eq!(old[..160], new[..160]);
+        assert_eq!(old[160..CHECKSUM_AT], [0; CHECKSUM_AT - 160]);
+        assert_eq!(word(&new, CHECKSUM_AT), Some(xxh3_64(&new[..CHECKSUM_AT])));
     }
 
     #[test]

@@ -346,6 +346,18 @@ fn acquiring_a_claim_to_run_clears_the_handover_in_one_write_unless_refused() {
     assert_eq!(Claim::acquire(&path, record(6, 1)).unwrap().handover(), None);
 }
 
+#[test]
+fn a_shutdown_stays_in_the_claim_through_abandoned_takeovers() {
+    let _alone = alone();
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("vm.claim");
+    Claim::acquire(&path, record(3, 1)).unwrap().note_shutdown().unwrap();
+    for epoch in [4, 5] {
+        let _claim = Claim::acquire(&path, record(epoch, 2)).unwrap();
+        assert_eq!(Claim::inspect(&path).unwrap().0.shut_down, Some(Epoch(3)));
+    }
+}
+
 /// A recorded handover stays in the claim through every change of holder, until a holder starts a guest.
 #[test]
 fn handover_is_preserved_until_it_is_consumed() {

@@ -408,6 +408,9 @@ impl Driver {
         {
             tracing::warn!(%error, "cannot take the standby out of the claim");
         }
+        if matches!(end, GuestEnd::Shutdown) {
+            self.note_shutdown();
+        }
         self.stop(&reason)
     }
 }

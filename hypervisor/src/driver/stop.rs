@@ -57,6 +57,18 @@ impl Driver {
         reason.to_owned()
     }
 
+    /// Records the guest's shutdown in the claim. If the agent is down, nothing else tells it from a crash. Only under the
+    /// `storage` arbiter does the lock exclude other writers of the claim.
+    pub(super) fn note_shutdown(&self) {
+        let is_locked = self.lease.as_ref().is_some_and(|it| it.arbiter() == Arbiter::Storage);
+        if is_locked
+            && let Some(locks) = &self.locks
+            && let Err(error) = locks.note_shutdown()
+        {
+            tracing::warn!(%error, "cannot record the guest's shutdown in the claim");
+        }
+    }
+
     /// If the VM is sealed, records in the claim that it has been handed over. Should the destination node be lost, the
     /// claim then shows whether that node ever resumed the VM (ADR 0037). This applies only to the `storage` arbiter,
     /// where the lock excludes other writers of the claim.

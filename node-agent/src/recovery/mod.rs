@@ -100,6 +100,18 @@ impl HostRecovery for RecoveryService {
         .await
     }
 
+    async fn survey_claim(
+        &self,
+        request: Request<v1::SurveyClaimRequest>,
+    ) -> Answered<v1::SurveyedClaim> {
+        let v1::SurveyClaimRequest { storage, vm_id } = request.into_inner();
+        let (root, vm) = (PathBuf::from(storage), crate::wire::vm_id(&vm_id)?);
+        // A failover waits for this, so it does not queue behind other work on the storage.
+        let read = tokio::task::spawn_blocking(move || survey::claim(&root, vm)).await;
+        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        read.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
+    }
+
     async fn survey_files(&self, request: Request<v1::StorageRef>) -> Answered<v1::FileSurvey> {
         let storage = request.into_inner();
         let root = PathBuf::from(&storage.path);

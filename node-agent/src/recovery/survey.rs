@@ -72,7 +72,7 @@ pub fn of_storage(
     })
 }
 
-fn claim(storage: &Path, vm: VmId) -> Result<v1::SurveyedClaim, StorageError> {
+pub fn claim(storage: &Path, vm: VmId) -> Result<v1::SurveyedClaim, StorageError> {
     let unclaimed = v1::SurveyedClaim { vm_id: vm.to_string(), ..Default::default() };
     Ok(match Claim::inspect(&claim_path(storage, vm)) {
         Ok((slot, _)) if !slot.claimed => unclaimed,
@@ -81,6 +81,7 @@ fn claim(storage: &Path, vm: VmId) -> Result<v1::SurveyedClaim, StorageError> {
             node: slot.record.node.0,
             boot_id: slot.record.boot_id.to_string(),
             is_locked,
+            shut_down_epoch: slot.shut_down.map(|epoch| epoch.0),
             handover: slot.handover.map(Into::into),
             ..unclaimed
         },

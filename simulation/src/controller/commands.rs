@@ -71,6 +71,13 @@ impl Agents for Commands {
         })
     }
 
+    /// The simulated read takes no time, and never fails.
+    async fn read_shutdown(&self, _node: NodeId) -> Option<Epoch> {
+        let path = crate::wire::claim_path(self.vm_id);
+        let claim = self.controller.world.storage.server(|it| it.claims.get(&path).cloned())?;
+        bellwether_claim::record::current(&claim)?.0.shut_down
+    }
+
     /// Runs all pre-copy rounds in one call. The destination gets at most one prefetch command.
     async fn pre_copy(
         &self,

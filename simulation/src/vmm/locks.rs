@@ -1,12 +1,29 @@
 //! The locks that make a VMM the only runner of its VM: the claim with its epoch, then the disk's lock.
 
 use bellwether_claim::record::{self, ClaimRecord, SLOT_OFFSETS, Slot};
-use bellwether_types::{Epoch, Handover};
+use bellwether_types::{Epoch, Handover, VmId};
 
 use super::{LOCK_SLICE, Locks, Vmm, io, status};
-use crate::kernel::{MS, Nanos};
+use crate::kernel::{MS, Nanos, ProcId};
 use crate::storage::IoError;
 use crate::wire::{Code, Status, claim_path};
+use crate::world::Shared;
+
+/// Records in the claim, at once, that the guest of its holder has shut itself down.
+pub(super) fn note_shutdown(world: &Shared, process: ProcId, vm: VmId) {
+    let path = claim_path(vm);
+    world.storage.server(|server| {
+        if !server.holds(process, &path) {
+            return;
+        }
+        let Some(file) = server.claims.get_mut(&path) else { return };
+        let Some((slot, index)) = record::current(file) else { return };
+        let (next, at) = slot.succeed(index, slot.record);
+        let next = Slot { shut_down: Some(slot.record.epoch), ..next };
+        let offset = usize::try_from(SLOT_OFFSETS[at]).unwrap_or(0);
+        file[offset..offset + record::SLOT].copy_from_slice(&next.encode());
+    });
+}
 
 impl Vmm {
     /// Takes the locks. If they are already held, raises the claim's epoch instead.

@@ -21,7 +21,9 @@ use bellwether_agent_core::{SaveTimings, SealedState, VmmReport, VmmState};
 use bellwether_claim::record::Slot;
 use bellwether_core::Attempt;
 use bellwether_lifecycle::{self as lifecycle, Phase, Verb};
-use bellwether_types::{Arbiter, Epoch, FencingMethod, Handover, NodeId, StateFileRef, VmId};
+use bellwether_types::{
+    Arbiter, Epoch, FencingMethod, Handover, NodeId, StateFileRef, VmId, VmmReason,
+};
 
 use crate::kernel::{HostId, MS, Nanos, ProcId, SECOND};
 use crate::net::{Address, Responder};
@@ -726,5 +728,8 @@ impl Vmm {
 
 /// Makes a guest end by itself, as in a crash or a shutdown. Injected faults call this.
 pub fn end_guest(world: &Shared, process: ProcId, fact: &Fact, reason: &str) {
+    if VmmReason::of(reason) == VmmReason::GuestShutdown && !fact.leased {
+        locks::note_shutdown(world, process, fact.vm);
+    }
     world.end_vmm(process, Some((fact.node, fact.vm, fact.home, reason.to_owned())));
 }

@@ -7,7 +7,7 @@ use crate::placement::rules::may_restart;
 use crate::saga;
 use crate::state::{Desired, Place, Runner, Wait};
 use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, Then};
-use crate::version::{FACTS, GUESTS};
+use crate::version::{CLAIMED_SHUTDOWN, FACTS, GUESTS};
 
 /// If a VM ran for this long before it ended, its count of failures is reset.
 const STABLE_RUN_MS: u64 = 300_000;
@@ -158,6 +158,12 @@ impl Transition<'_> {
     fn taken_over(&mut self, attempt: Attempt, event: StepEvent) -> Next {
         match event {
             StepEvent::Held => self.held(attempt),
+            // The attempt holds the locks, and the claim shows that the old runner's guest shut itself down.
+            StepEvent::GuestEnded if self.state.version >= CLAIMED_SHUTDOWN => {
+                self.say("the guest had shut itself down");
+                self.vm.desired = Desired::Stopped;
+                self.held(attempt)
+            }
             StepEvent::HeldWithState { file } => self.handed_over(attempt, file),
             StepEvent::HeldUnresumed { file } => self.unresumed(attempt, file),
             event if self.vm.is_standby(attempt) => self.standby_not_locked(attempt, event),

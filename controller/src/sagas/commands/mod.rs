@@ -23,6 +23,7 @@ use bellwether_core::vm::state_file;
 use bellwether_core::{Attempt, Place, Step, StepEvent, Task, TaskKind, Vm, saga};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
+use bellwether_proto::v1::host_recovery_client::HostRecoveryClient;
 use bellwether_types::{
     BootId, Epoch, FenceProof, Handover, NodeId, PausePromise, Processor, StateFileRef, TaskId,
 };
@@ -34,11 +35,14 @@ use super::leadership::Leadership;
 use crate::base::agents::{SHORT, within};
 use crate::base::agents::{order, storage};
 use crate::base::controller::Controller;
+use crate::base::links::Use;
 use crate::network::nodes;
 use crate::vms::guests::{cpu_share, generation_id};
 
 pub use bellwether_controller_steps::Result;
 
+/// How long a failover waits to learn whether the guest had shut itself down, before it boots the VM anyway.
+const READ_CLAIM: Duration = Duration::from_secs(1);
 /// The timeout of a seal. It is long, because sealing may write all of the guest's memory.
 const SEAL: Duration = Duration::from_secs(600);
 
@@ -246,6 +250,16 @@ impl Agents for Commands {
         } else {
             Locks::Busy { holder: reply.holder, lives: reply.holder_lives }
         })
+    }
+
+    async fn read_shutdown(&self, node: NodeId) -> Option<Epoch> {
+        let node = self.controller.state().nodes.get(&node)?.clone();
+        let mut agent =
+            HostRecoveryClient::new(self.controller.links.host(&node, Use::Commands).ok()?);
+        let request =
+            v1::SurveyClaimRequest { storage: self.storage(), vm_id: self.task.vm.to_string() };
+        let reply = tokio::time::timeout(READ_CLAIM, agent.survey_claim(request)).await;
+        reply.ok()?.ok()?.into_inner().shut_down_epoch.map(Epoch)
     }
 
     async fn pre_copy(

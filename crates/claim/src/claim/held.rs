@@ -36,6 +36,7 @@ pub enum Change {
     Begin,
     Renew,
     NameStandby(Option<NonZeroU64>),
+    NoteShutdown,
 }
 
 /// The holder's cached state of its claim.
@@ -163,6 +164,11 @@ impl HeldClaim {
             }
             Change::Renew => self.renew(self.slot.standby, terms),
             Change::NameStandby(token) => self.renew(token, terms),
+            Change::NoteShutdown => {
+                self.require_same_owner()?;
+                self.require_ours(read_current(&self.path, &self.file)?.0)?;
+                self.put(Slot { shut_down: Some(ours.epoch), ..self.next(ours) }, terms)
+            }
         }
     }
 
