@@ -89,7 +89,8 @@ export function administer(page: Page, vm: string): void {
     await button(page, 'Prune').click();
     await page.getByText(/^Freed /).waitFor();
     await open(page, '/vms/big/protection', 'Restore');
-    await page.getByLabel('Start the VM').uncheck();
+    await page.getByText('The copy gets the tags').waitFor();
+    await page.getByRole('checkbox', { name: 'Start the VM', checked: false }).waitFor();
     await submit(page, 'Restore');
     await page.getByText('Restored big-restored').waitFor();
     await visit(page, '/vms');

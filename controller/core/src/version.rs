@@ -98,6 +98,8 @@ pub const REMOVED_OWNERS: u32 = 4;
 pub const ADDRESS_FILTER: u32 = 4;
 /// From this version on, a failover leaves a VM stopped if its claim shows that the guest shut itself down.
 pub const CLAIMED_SHUTDOWN: u32 = 4;
+/// From this version on, the cluster remembers a deleted VM's pool, and whether it was encrypted.
+pub const DELETED_VM_SETTINGS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

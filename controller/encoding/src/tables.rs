@@ -120,7 +120,7 @@ enumeration!(TaskKind {
 // backup.proto
 
 message!(Backups => Backups { repositories, policies, deleted_vms });
-message!(DeletedVm => DeletedVm { id, name, quarantine, heir });
+message!(DeletedVm => DeletedVm { id, name, quarantine, heir, pool, is_encrypted });
 message!(Repository => Repository {
     id, location, secrets, damaged, revision, checked_revision, deleting, newest_damaged, verification_error,
     needs_verification,

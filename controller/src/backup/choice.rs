@@ -142,6 +142,8 @@ pub mod tests {
             name: "last".into(),
             quarantine: None,
             heir: None,
+            pool: None,
+            is_encrypted: false,
         });
         state.index = Index::of(&state);
         state

@@ -9,6 +9,7 @@ use bellwether_cluster_tests::backup::{Backup, JOURNAL_BYTES, SOON, Site, Subjec
 use bellwether_cluster_tests::journal::Journal;
 use bellwether_cluster_tests::wait::wait_until;
 use bellwether_cluster_tests::{Cases, Options, wait_for};
+use bellwether_types::encryption::is_encrypted;
 use tokio::process::Command;
 
 #[tokio::test]
@@ -25,6 +26,7 @@ async fn backup_restores_in_every_mode() -> Result<()> {
     cases.run("after its kernel has changed", old_kernel(&site)).await;
     cases.run("beside an unreadable manifest", warns(&site)).await;
     cases.run("over NBD", over_nbd(&site, &latest, &disks[1])).await;
+    cases.run("after it was encrypted and deleted", encrypted_since(&site)).await;
     cases.run("in place", replaces(&site, &web, &disks[1])).await;
     cases.run("instantly, through a failover", instantly(&mut site, &disks[1])).await;
     cases.finish()?;
@@ -38,6 +40,31 @@ async fn as_copy(site: &Site, backup: &Backup, expected: &[u8]) -> Result<()> {
     ensure!(site.cluster.admin().vm("old").await?.state == "stopped");
     ensure!(site.status("old").await?["last_at_ms"] == backup.0["at_ms"]);
     same_bytes(&Subject::restored(site, "old").await?.read()?, expected)
+}
+
+async fn encrypted_since(site: &Site) -> Result<()> {
+    site.new_recovery_key().await?;
+    let kernel = site.cluster.guest("any")?.kernel;
+    let hardware = format!("--memory 64M --no-nic --disk size=4M --kernel {}", kernel.display());
+    site.bell(&format!("vm create secret {hardware}")).await?;
+    for line in [
+        "pool create shop",
+        "pool add shop secret",
+        "backup create secret",
+        "vm disk move secret --all --encrypt",
+        "vm delete secret --delete-disks --yes",
+        "backup restore secret --latest",
+        "backup restore secret --latest --as beside",
+    ] {
+        site.bell(line).await?;
+    }
+    for (name, pool) in [("secret", "shop"), ("beside", "")] {
+        let vm = site.cluster.admin().vm(name).await?;
+        ensure!(vm.pool == pool, "{vm:?}");
+        let disks = vm.spec.context("no specification")?.disks;
+        ensure!(is_encrypted(&disks[0].path), "{disks:?}");
+    }
+    Ok(())
 }
 
 /// A restored VM uses the kernel file at its original path only if that file is unchanged and another VM still uses it.

@@ -59,6 +59,9 @@ pub struct DeletedVm {
     pub quarantine: Option<Quarantine>,
     /// The VM that was restored in its place.
     pub heir: Option<VmId>,
+    /// Its pool, unless that was deleted since.
+    pub pool: Option<String>,
+    pub is_encrypted: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

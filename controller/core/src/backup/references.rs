@@ -13,7 +13,7 @@ use bellwether_types::VmId;
 
 use super::{DELETED_VMS_MAX, DeletedVm};
 use crate::state::{State, Vm};
-use crate::version::BY_ID;
+use crate::version::{BY_ID, DELETED_VM_SETTINGS};
 use crate::vm::profile::Quarantine;
 
 impl State {
@@ -36,6 +36,23 @@ impl State {
     /// The VM that was restored in place of a deleted one.
     pub fn heir_of(&self, id: VmId) -> Option<&Vm> {
         self.vms.get(&self.deleted_vm(id)?.heir?)
+    }
+
+    /// Whether a VM, or the one that was restored in its place, has an encrypted disk or had one when it was deleted.
+    pub fn was_last_encrypted(&self, id: VmId) -> bool {
+        let is_encrypted = |id: VmId| match self.vms.get(&id) {
+            Some(vm) => vm.has_encrypted_disk(),
+            None => self.deleted_vm(id).is_some_and(|it| it.is_encrypted),
+        };
+        is_encrypted(id) || self.deleted_vm(id).and_then(|it| it.heir).is_some_and(is_encrypted)
+    }
+
+    /// The pool to which a deleted VM returns when it is restored. If it was restored and deleted again, the later
+    /// deletion counts.
+    pub fn pool_of_deleted(&self, id: VmId) -> Option<&str> {
+        let deleted = self.deleted_vm(id)?;
+        let heir = deleted.heir.and_then(|heir| self.deleted_vm(heir));
+        heir.unwrap_or(deleted).pool.as_deref()
     }
 
     fn deleted_vm(&self, id: VmId) -> Option<&DeletedVm> {
@@ -102,7 +119,7 @@ impl State {
         policies.chain(targets.map(|it| &mut it.settings.filter.vm_ids))
     }
 
-    /// Remembers the name and the quarantine of a VM that is being deleted, if anything refers to its ID.
+    /// Remembers what a restore needs of a VM that is being deleted, if anything refers to its ID.
     pub(crate) fn remember_deleted(&mut self, vm: &Vm) {
         let has_backups = !vm.profile.last_backups.is_empty();
         if self.version < BY_ID || !(has_backups || self.selections().any(|it| it.contains(&vm.id)))
@@ -115,7 +132,13 @@ impl State {
             deleted.pop_front();
         }
         let (name, quarantine) = (vm.spec.name.clone(), vm.profile.quarantine.clone());
-        deleted.push_back(DeletedVm { id: vm.id, name, quarantine, heir: None });
+        let mut new =
+            DeletedVm { id: vm.id, name, quarantine, heir: None, pool: None, is_encrypted: false };
+        if self.version >= DELETED_VM_SETTINGS {
+            new.pool = Some(vm.profile.pool.clone()).filter(|pool| !pool.is_empty());
+            new.is_encrypted = vm.has_encrypted_disk();
+        }
+        deleted.push_back(new);
     }
 
     /// Makes every policy and filter that selects the deleted VM select `heir`.

@@ -179,7 +179,7 @@ impl Definition {
             forwards: only_if(purpose == Purpose::Restore, forwards),
             quarantine,
             // Only a clone keeps the pool. In another cluster, or at a later time, the same name may belong to someone
-            // else's pool.
+            // else's pool. A deleted VM gets its pool from `State::pool_of_deleted`.
             pool: only_if(purpose == Purpose::Clone, pool),
             generation_seed,
         }

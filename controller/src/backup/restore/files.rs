@@ -167,10 +167,8 @@ impl AdminApi {
         let resumable = task.writes_resumably().await?;
         // A backup may be older than the encryption of its VM.
         let ids = [Ok(vm.id), backup.vm_id.parse()];
-        let is_vm_encrypted = ids
-            .iter()
-            .flatten()
-            .any(|id| self.controller.state().vms.get(id).is_some_and(Vm::has_encrypted_disk));
+        let is_vm_encrypted =
+            ids.iter().flatten().any(|id| self.controller.state().was_last_encrypted(*id));
         let mut targets = Vec::new();
         for (index, file) in files.iter().enumerate() {
             if file.is_reused {

@@ -250,6 +250,10 @@ impl AdminApi {
             })?;
             vm.profile.restoring = None;
             notes.clear();
+        } else if request.name.is_empty()
+            && let Some(pool) = backup.vm_id.parse().ok().and_then(|id| state.pool_of_deleted(id))
+        {
+            pool.clone_into(&mut vm.profile.pool);
         }
         let files = files(record, &vm.spec);
         let settings = Settings::new(&backup, record, quarantine, forwards);

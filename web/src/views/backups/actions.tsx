@@ -157,10 +157,12 @@ export function Restore({ backup }: { backup: Schema<'Backup'> }) {
     name: `${vm.slice(0, 54)}-restored`,
     storage: '',
     start: true,
+    startCopy: false,
     copy_first: false,
     no_nics: false,
   });
-  const { mode, ...options } = values;
+  const { mode, startCopy, ...options } = values;
+  const start = mode === 'copy' ? startCopy : values.start;
   const replace = mode === 'replace';
   const name = mode === 'copy' ? values.name : '';
   const body = {
@@ -168,7 +170,8 @@ export function Restore({ backup }: { backup: Schema<'Backup'> }) {
     choice: { repository, id },
     name,
     replace,
-    copy_first: values.start && values.copy_first,
+    start,
+    copy_first: start && values.copy_first,
     no_nics: !replace && values.no_nics,
   };
   const report = ({ notes }: Result) => {
@@ -188,6 +191,12 @@ export function Restore({ backup }: { backup: Schema<'Backup'> }) {
       </p>
       <SelectField label="Restore as" options={modes} {...bind('mode')} />
       {mode === 'copy' && <NameField label="Name of the new VM" {...bind('name')} />}
+      {mode === 'copy' && (
+        <Notice tone="warn">
+          The copy gets the tags and placement rules that {vm} had, so backup policies that select those tags cover it
+          too.{!values.no_nics && ' It is on the same networks, with new MAC addresses but any static IP addresses.'}
+        </Notice>
+      )}
       {replace && (
         <Notice tone="warn">
           {vm} must be stopped. It goes back to the time of the backup. Its present disks are renamed and detached, not
@@ -198,9 +207,9 @@ export function Restore({ backup }: { backup: Schema<'Backup'> }) {
       <Checkbox
         label="Start the VM"
         hint="It boots at once, and fetches its blocks from the repository as it needs them."
-        {...bind('start')}
+        {...bind(mode === 'copy' ? 'startCopy' : 'start')}
       />
-      {values.start && <Checkbox label="Copy all data before it starts" {...bind('copy_first')} />}
+      {start && <Checkbox label="Copy all data before it starts" {...bind('copy_first')} />}
       {!replace && (
         <Checkbox label="Leave out its NICs" hint="Keeps a copy from disturbing the original." {...bind('no_nics')} />
       )}

@@ -81,6 +81,10 @@ impl State {
         }
         self.pools.all.remove(name);
         self.auth.forget_pool(name);
+        // A later pool of this name may be someone else's, so no restored VM must return to it.
+        for deleted in &mut self.backups.deleted_vms {
+            deleted.pool.take_if(|pool| pool.as_str() == name);
+        }
         // Detach past events and tasks from the pool, so that the users of a later pool with the same name cannot see
         // them.
         let of_events = self.events.iter_mut().map(|event| &mut event.pool);

@@ -3,10 +3,11 @@
 
 use super::*;
 use crate::access::directories::ServerSecret;
+use crate::access::pools::{Pool, PoolChange};
 use crate::notifications::{
     Channel, EventFilter, NotificationChange, TargetSettings, WebhookSettings,
 };
-use crate::version::{BY_ID, CATALOG, READ_DAMAGE};
+use crate::version::{BY_ID, CATALOG, DELETED_VM_SETTINGS, READ_DAMAGE};
 use crate::vm::profile::Quarantine;
 
 const NAME: &str = "nightly";
@@ -98,6 +99,26 @@ fn only_a_restored_copy_inherits_the_backup_policies_of_a_deleted_vm() {
     assert_eq!(model.state.vm_label(deleted), deleted.to_string());
     change(&mut model, BackupChange::Inherit { vm, deleted, predecessors: Default::default() });
     assert!(is_selected(&mut model, vm));
+}
+
+#[test]
+fn a_deleted_vm_returns_to_its_pool_but_not_to_a_later_one_of_that_name() {
+    let change_pool = |model: &mut Model, change| {
+        assert_eq!(model.apply(Change::Pool(change)), Outcome::Done);
+    };
+    let create = || PoolChange::Set { name: "dev".into(), pool: Pool::default() };
+    for (version, expected) in [(BY_ID, None), (DELETED_VM_SETTINGS, Some("dev"))] {
+        let mut model = at_version(version);
+        let vm = model.create("db");
+        change_pool(&mut model, create());
+        change_pool(&mut model, PoolChange::Assign { vm, pool: "dev".into() });
+        note_backup(&mut model, vm, NAS, 1);
+        delete(&mut model, vm);
+        assert_eq!(model.state.pool_of_deleted(vm), expected);
+        change_pool(&mut model, PoolChange::Delete { name: "dev".into() });
+        change_pool(&mut model, create());
+        assert_eq!(model.state.pool_of_deleted(vm), None);
+    }
 }
 
 #[test]
