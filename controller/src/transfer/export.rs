@@ -1,5 +1,6 @@
 //! Writes a VM as an OVA on a storage, from where a client downloads it.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,8 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 pub const EXPORT: Job = job!(Export, AdminApi::write_ova);
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
+/// For how long a new leader keeps an export that is old by its date.
+const EXPIRY_GRACE_MS: u64 = 3_600_000;
 /// Exports count against no quota, so the users of a pool can keep only this many.
 const PER_POOL_MAX: usize = 8;
 
@@ -149,16 +152,20 @@ impl AdminApi {
 
 /// Deletes the exports that nobody has deleted within a day. Runs while this controller leads.
 pub async fn expire(controller: Arc<Controller>) {
+    let mut first_seen_ms = BTreeMap::<String, u64>::new();
     loop {
-        let before_ms = controller.clock.now_ms().saturating_sub(EXPORT_KEPT_MS);
-        let is_expired = |it: &Volume| {
-            (it.kind, it.state) == (VolumeKind::Export, VolumeState::Ready)
-                && it.created_at < before_ms
-        };
-        let paths: Vec<String> = (controller.state().catalog.volumes.iter())
-            .filter(|(_, it)| is_expired(it))
-            .map(|(path, _)| path.clone())
-            .collect();
+        let (mut paths, now_ms) = (Vec::new(), controller.clock.now_ms());
+        let earlier = std::mem::take(&mut first_seen_ms);
+        for (path, volume) in controller.state().catalog.volumes.iter() {
+            if (volume.kind, volume.state) != (VolumeKind::Export, VolumeState::Ready) {
+                continue;
+            }
+            let seen_ms = earlier.get(path).copied().unwrap_or(now_ms);
+            first_seen_ms.insert(path.clone(), seen_ms);
+            if is_expired(volume.created_at, seen_ms, now_ms) {
+                paths.push(path.clone());
+            }
+        }
         for path in paths {
             if let Err(status) = files::delete_volume(&controller, &path).await {
                 tracing::warn!(path, error = status.message(), "cannot delete an expired export");
@@ -166,6 +173,13 @@ pub async fn expire(controller: Arc<Controller>) {
         }
         tokio::time::sleep(EXPIRY_INTERVAL).await;
     }
+}
+
+/// Whether an export has expired. Another leader may have dated it, and either leader's clock may be wrong, so the time
+/// since this leader first saw it counts too.
+fn is_expired(created_ms: u64, seen_ms: u64, now_ms: u64) -> bool {
+    let is_old = now_ms.saturating_sub(created_ms.min(seen_ms)) > EXPORT_KEPT_MS;
+    is_old && now_ms.saturating_sub(seen_ms) >= EXPIRY_GRACE_MS
 }
 
 /// Returns a warning for each setting that the export loses, if the guest or its network would notice the loss.
@@ -246,6 +260,14 @@ mod tests {
     use bellwether_types::vm::{BootDevice, Display, Firmware, Hardware, MachineType, NicModel};
 
     use super::*;
+
+    #[test]
+    fn a_wrong_clock_neither_deletes_an_export_at_once_nor_keeps_it_longer() {
+        let day = EXPORT_KEPT_MS;
+        assert!(!is_expired(day, day, 2 * day) && is_expired(day, day, 2 * day + 1));
+        assert!(!is_expired(day, 30 * day, 30 * day), "this leader's clock is ahead");
+        assert!(is_expired(30 * day, day, 2 * day + 1), "the last leader's clock was ahead");
+    }
 
     #[test]
     fn an_ova_keeps_the_documented_settings() {

@@ -70,6 +70,12 @@ impl Points {
                 && (!choice.frozen || lowest_rank(point) > 0)
         };
         let found = match choice.number {
+            // A newer point from a clock that was behind must not stand in for the date that the caller asks for.
+            0 if choice.at_ms != 0 => {
+                let mut points = self.journal().collect::<Result<Vec<_>>>()?;
+                points.retain(matches);
+                points.into_iter().max_by_key(|point| (point.at_ms, point.number))
+            }
             0 => self.journal().find(|point| point.as_ref().map_or(true, matches)).transpose()?,
             number => match self.in_journal(number)? {
                 None => kept::find(&self.directory, number)?,

@@ -78,7 +78,8 @@ impl Receiver {
     }
 
     /// Describes what the replica holds, so that the sender can work out what the next point must contain. `now_ms` is
-    /// the leader's current time, from which the age of the newest point is computed.
+    /// the leader's current time, from which the age of the newest point is computed. A point from the future counts as
+    /// old, because its age is unknown.
     pub fn base(&self, now_ms: u64) -> v1::ReplicaBase {
         let record = &self.store.record;
         let states = record.files.values().filter(|it| !it.is_original);
@@ -91,7 +92,7 @@ impl Receiver {
         );
         v1::ReplicaBase {
             has_point: record.newest.is_some(),
-            age_ms: record.newest.as_ref().map_or(0, |it| now_ms.saturating_sub(it.until_ms)),
+            age_ms: record.newest.as_ref().map_or(0, |it| now_ms.abs_diff(it.until_ms)),
             files: files.collect(),
             keeps_encryption: false,
             direct: None,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use bellwether_core::State;
+use bellwether_core::backup::CLOCK_LEAD_MS_MAX;
 use bellwether_core::dr::{Plan, Replication, ReplicationId, Role};
 use bellwether_core::storage::catalog::check_name;
 use bellwether_core::version::BY_ID;
@@ -142,6 +143,12 @@ pub fn address_by_id(state: &State, plan: &mut v1::RecoveryPlan, members: &[Memb
 pub fn next_drill_ms(stored: &Plan) -> Option<u64> {
     let plan = decode(stored).ok()?;
     schedule::next(&plan.drill_schedule, &plan.time_zone, stored.drilled_at)
+}
+
+/// Whether a drill is due. A last drill that is dated in the future would otherwise put off all others until then.
+pub fn is_drill_due(stored: &Plan, now_ms: u64) -> bool {
+    let is_misdated = stored.drilled_at.saturating_sub(now_ms) > CLOCK_LEAD_MS_MAX;
+    next_drill_ms(stored).is_some_and(|at_ms| at_ms <= now_ms || is_misdated)
 }
 
 /// The plan as it is stored. A tier without a name is named after its position.
@@ -444,5 +451,7 @@ mod tests {
         };
         assert_eq!(next_drill_ms(&stored("@hourly")), Some(7_200_000));
         assert_eq!(next_drill_ms(&stored("")), None);
+        let due = |drills| [0, 3_600_000, 7_200_000].map(|now| is_drill_due(&stored(drills), now));
+        assert_eq!((due("@hourly"), due("")), ([true, false, true], [false; 3]));
     }
 }

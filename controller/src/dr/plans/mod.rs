@@ -152,7 +152,7 @@ fn due(controller: &Controller) -> Vec<(Target, &'static str)> {
     }
     for (name, plan) in &state.dr.plans {
         let subject = Target::Plan(name.clone());
-        let is_time = definition::next_drill_ms(plan).is_some_and(|at| at <= now);
+        let is_time = definition::is_drill_due(plan, now);
         if is_time && !Running::of(controller).uses(&state, &subject) {
             due.push((subject, "a drill"));
         }

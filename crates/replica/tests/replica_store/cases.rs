@@ -77,6 +77,19 @@ fn a_point_without_changes_extends_the_newest_and_keeps_the_better_consistency()
 }
 
 #[test]
+fn a_clock_that_goes_back_keeps_the_points_in_order_and_their_dates_selectable() {
+    let (mut site, mut receiver) = with_points(3);
+    assert_eq!(receiver.base(100).age_ms, 2900);
+    site.write("disk-0", 0, PAGE, 9);
+    site.stage(&mut receiver, 0);
+    site.now_ms = 500;
+    site.commit(&mut receiver);
+    receiver.apply().unwrap();
+    let chosen = |at_ms| site.points().choose(&v1::PointChoice { at_ms, ..<_>::default() });
+    assert_eq!([0, 2500].map(|at_ms| chosen(at_ms).unwrap().number), [4, 2]);
+}
+
+#[test]
 fn a_copy_is_exact_while_points_arrive_and_postpones_their_trimming() {
     let (mut site, receiver) = with_points(3);
     drop(receiver);
