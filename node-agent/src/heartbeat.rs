@@ -140,8 +140,8 @@ impl HeartbeatTask {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Skip this round if the node has not registered yet: it does not know the storage, and has no contact to
-            // lose.
+            // Skip this round if the node has not registered since it booted: it does not know the storage, and has
+            // no VMs to hand over.
             let Some(storage) = self.node.session.storage() else { continue };
             let verdict = self.look(&storage).await;
             self.tell(verdict);

@@ -63,6 +63,7 @@ pub mod registry;
 pub mod renewal;
 mod reply_timeout;
 pub mod runtime_dir;
+mod saved_session;
 pub mod service;
 pub mod session;
 pub mod status_cache;

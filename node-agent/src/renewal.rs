@@ -36,6 +36,7 @@ use crate::ceph::Ceph;
 use crate::config::AgentConfig;
 use crate::node::Node;
 use crate::reply_timeout::{ReplyTimeout, answered};
+use crate::saved_session::SavedSession;
 use crate::wire;
 
 /// The lower and upper bound of the timeout for a request to one controller. Within them, the timeout is a sixth of the
@@ -80,6 +81,7 @@ pub struct Renewal {
     /// The client, with the TLS configuration that was current when it was created.
     client: Option<(Channel, Arc<ClientConfig>)>,
     reply_timeout: ReplyTimeout,
+    saved_session: SavedSession,
     lease_ms: u64,
     /// The boot ID that the cluster has recorded for this node. A registration must name it.
     replaces: String,
@@ -101,7 +103,10 @@ impl Renewal {
         tls: Reloadable<Arc<ClientConfig>>,
     ) -> Self {
         let rotation = Rotation::new(member.controllers.clone(), node.id);
+        let saved_session = SavedSession::new(node.runtime.root(), node.cluster, node.boot_id);
+        saved_session.restore(&node.session);
         Self {
+            saved_session,
             ceph: Ceph::new(&config, None),
             registered_mib: 0,
             node,
@@ -410,6 +415,7 @@ impl Renewal {
         }
         self.ceph.update_storages(&reply);
         self.node.session.record_handover_hold(&reply);
+        self.saved_session.save(&self.node.session);
         self.node.session.record_pulse(Pulse { term: reply.term, ms: reply.pulse_ms });
         self.node.session.watch(reply.watch.into_iter().map(NodeId).collect());
         self.learn(&reply.controllers);

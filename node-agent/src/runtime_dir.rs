@@ -3,6 +3,7 @@
 //! ```text
 //! <runtime>/agent.lock                        held by the running agent
 //! <runtime>/term.<cluster-id>.json            the highest term seen, synced
+//! <runtime>/session.<cluster-id>.json         the storage, and suspensions of failover
 //! <runtime>/floors/<vm-id>.json               the released epochs, synced before a release is acknowledged
 //! <runtime>/vms/<vm-id>.<epoch>/              one incarnation, by the epoch of its Prepare
 //!     incarnation.json                        written before the process is started

@@ -88,7 +88,18 @@ impl NodeSession {
         inner.last_contact = Some(clock::now());
     }
 
-    /// The cluster's storage; none before the first registration.
+    /// Takes over what an earlier agent of this boot had learned. That is no contact with a controller.
+    pub(crate) fn restore(&self, storage: PathBuf, handover_hold: HandoverHold) {
+        let mut inner = self.lock();
+        inner.storage = Some(storage);
+        inner.handover_hold = handover_hold;
+    }
+
+    pub(crate) fn handover_hold(&self) -> HandoverHold {
+        self.lock().handover_hold.clone()
+    }
+
+    /// The cluster's storage; none before the first registration of this boot.
     pub fn storage(&self) -> Option<PathBuf> {
         self.lock().storage.clone()
     }

@@ -25,6 +25,8 @@ use crate::sync::{Signal, Wakers};
 #[derive(Clone, Debug, Default)]
 pub struct Runtime {
     pub term: u64,
+    /// The suspensions of failover in the saved session; `None` until a lease was renewed in this boot.
+    pub saved_hold: Option<bellwether_agent_core::HandoverHold>,
     pub floors: BTreeMap<VmId, Durable>,
     /// The incarnations, by VM and by the epoch of their `Prepare` command. The real agent names each incarnation's
     /// directory after that epoch.

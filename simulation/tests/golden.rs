@@ -187,3 +187,18 @@ fn events_of_a_seed_parse_as_scenario_lines() {
         assert_eq!(found, wanted, "seed {seed}");
     }
 }
+
+#[test]
+fn an_agent_that_restarts_on_an_isolated_node_hands_over_unless_failover_is_suspended() {
+    assert_holds(
+        "vm web on n1
+         vm db on n1
+         at 3s bell cluster ha off --for 5m --vm db
+         at 5s cut off n1 for 2m
+         at 10s kill agent n1 for 1s
+         until 70s
+         expect log has handed VM web over
+         expect web keeps its memory
+         expect no log hands VM db over",
+    );
+}

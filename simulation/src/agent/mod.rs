@@ -60,7 +60,7 @@ struct NodeSession {
     /// The highest pulse in the renewal replies so far. It is evidence that the controllers had a quorum.
     pulse: Option<Pulse>,
     handover_hold: bellwether_agent_core::HandoverHold,
-    /// Whether a registration has told the agent where the storage is.
+    /// Whether a registration in this boot has told the node where the storage is.
     knows_storage: bool,
     /// Whether the last storage heartbeat was written.
     reaches_storage: bool,
@@ -93,14 +93,15 @@ pub fn start(world: &Shared, node: NodeId) {
     world.agents.borrow_mut().insert(node, process);
     let boot = world.boot(node);
     let first_nonce = world.kernel.boottime(HostId(node.0));
+    let saved_hold = world.runtime(node, |runtime| runtime.saved_hold.clone());
     let session = NodeSession {
         lease: Lease::new(boot, first_nonce),
         last_contact: None,
         last_contact_at: 0,
         lease_ms: 0,
         pulse: None,
-        handover_hold: Default::default(),
-        knows_storage: false,
+        knows_storage: saved_hold.is_some(),
+        handover_hold: saved_hold.unwrap_or_default(),
         reaches_storage: false,
         grants: BTreeMap::new(),
         asked: 0,

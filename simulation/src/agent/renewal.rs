@@ -197,6 +197,8 @@ impl Renewal {
         let (received_at, vms_ms) = (self.agent.stamp(), hold.vms.into_iter().collect());
         session.handover_hold =
             bellwether_agent_core::HandoverHold { received_at, all_ms: hold.all_ms, vms_ms };
+        let saved_hold = Some(session.handover_hold.clone());
+        self.agent.world.runtime(node, |runtime| runtime.saved_hold = saved_hold);
         Some(false)
     }
 

@@ -20,7 +20,7 @@ async fn a_node_that_is_cut_off_hands_its_vms_over() -> Result<()> {
     let mut cluster = Cluster::start(options).await?;
     let watch = cluster.run(&cluster.guest(VM)?).await?;
     let mut cases = Cases::new();
-    cases.run("it lasts", it_lasts(&mut cluster, &watch)).await;
+    cases.run("it lasts, and the agent restarts", it_lasts(&mut cluster, &watch)).await;
     cases.run("contact comes back in the middle", contact_back(&mut cluster, &watch)).await;
     cases.run("the agent dies when it is recorded", agent_dies(&mut cluster, &watch)).await;
     cases.run("nobody has a quorum", no_quorum(&mut cluster, &watch)).await;
@@ -63,6 +63,9 @@ async fn it_lasts(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     watch.ticks_on(SOON).await.context("before")?;
     let boots = watch.record().boots();
     let (home, cut) = cut_off(cluster).await?;
+    // The new agent never reaches a controller.
+    cluster.node(home).kill_agent();
+    cluster.node(home).start_agent()?;
     cluster.admin().node_is(&format!("node{home}"), "unknown", SOON).await?;
     leaves(cluster, home).await?;
     check_resumed_elsewhere(cluster, watch, home, boots).await?;
