@@ -78,6 +78,17 @@ pub enum Change {
         ports: Ports,
         host_secret_hash: [u8; 32],
     },
+    /// Like [`Self::RedeemToken`] or, with a host secret, [`Self::RedeemTokenForBoth`]. It also records the hash of the
+    /// newcomer's public key, so that the newcomer can ask again if the reply is lost.
+    RedeemTokenWithKey {
+        hash: [u8; 32],
+        role: MemberRole,
+        name: String,
+        address: String,
+        ports: Ports,
+        host_secret_hash: Option<[u8; 32]>,
+        key_hash: [u8; 32],
+    },
     RegisterNode(Registration),
     /// The node is unreachable. Ignored if it has registered under another boot meanwhile.
     NodeUnknown {
@@ -330,6 +341,7 @@ impl Change {
             | Self::RedeemToken { .. }
             | Self::CreateHostToken { .. }
             | Self::RedeemTokenForBoth { .. }
+            | Self::RedeemTokenWithKey { .. }
             | Self::RegisterNode(_)
             | Self::NodeUnknown { .. }
             | Self::NodeOnline { .. }

@@ -100,6 +100,8 @@ pub const ADDRESS_FILTER: u32 = 4;
 pub const CLAIMED_SHUTDOWN: u32 = 4;
 /// From this version on, the cluster remembers a deleted VM's pool, and whether it was encrypted.
 pub const DELETED_VM_SETTINGS: u32 = 4;
+/// From this version on, a join token records the key that has used it, so that its holder can repeat the join.
+pub const REPEATABLE_JOINS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -144,6 +146,7 @@ impl Change {
         match self {
             Self::Provision { profile, .. } if profile.test_task.is_some() => TEST_VMS,
             _ if self.needs_revisions() => REVISIONS,
+            Self::RedeemTokenWithKey { .. } => REPEATABLE_JOINS,
             _ if self.needs_fault_tolerance() => FAULT_TOLERANCE,
             Self::BeginThinCheckpoint { .. }
             | Self::Profile { change: ProfileChange::NoteInvalidCopies { .. }, .. } => THIN,

@@ -14,7 +14,7 @@ use bellwether_core::network::address_filter::AddressException;
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::placement::topology::{DomainKind, Labels, Topology, TopologyChange};
 use bellwether_core::standby::{FaultTolerance, Standby, Unprotected};
-use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token, Wait};
+use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token, TokenUse, Wait};
 use bellwether_core::storage::catalog::{
     Catalog, CatalogChange, CopiedAt, Storage, Volume, VolumeKind, VolumeState,
 };
@@ -247,7 +247,8 @@ message!(Topology => Topology { hosts, reserve });
 message!(Labels => Labels { site, rack });
 pair!((MemberRole, u64) => RemovedMember { role, id });
 pair!(([u8; 32], Token) => TokenEntry { hash, token });
-message!(Token => Token { role, expires_at, used_by, for_host, kept_for, host_secret_hash });
+message!(Token => Token { role, expires_at, used_by, for_host, kept_for, host_secret_hash, last_use });
+message!(TokenUse => TokenUse { role, member, key_hash });
 oneof!(Liveness => Liveness in liveness { Joining, Online, Unknown { since }, Fenced { proof } });
 message!(StorageAccess => StorageAccess { lost, beats, trial });
 message!(Node => Node {
@@ -311,6 +312,7 @@ oneof!(Change => Change in change {
     RedeemToken { hash, role, name, address, ports },
     CreateHostToken { hash, expires_at },
     RedeemTokenForBoth { hash, name, address, ports, host_secret_hash },
+    RedeemTokenWithKey { hash, role, name, address, ports, host_secret_hash, key_hash },
     RegisterNode(registration),
     NodeUnknown { node, boot_id },
     NodeOnline { node, boot_id },

@@ -1,16 +1,19 @@
 //! The `Join` service, which admits a host to the cluster. The token is redeemed in the replicated log before a
-//! certificate is signed, so one token can never admit two hosts.
+//! certificate is signed, so one token can never admit two hosts. Only the holder of the key that has redeemed it
+//! can ask for that certificate again.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bellwether_core::command::Change;
+use bellwether_core::members::JoinAttempt;
 use bellwether_core::{Outcome, version};
 use bellwether_member::{CERTIFICATE_DAYS, check_name, not_started};
 use bellwether_pki::{ConnectInfo, Identity, IdentityFiles, JoinSecret, Validity, VerifiedCsr};
 use bellwether_proto::v1;
 use bellwether_proto::v1::join_server::Join;
 use bellwether_types::{MemberRole, Ports};
+use sha2::{Digest, Sha256};
 use tonic::{Request, Response, Status};
 
 use crate::base::commit::{commit, confirm, rejected};
@@ -91,13 +94,38 @@ impl Join for JoinApi {
         // Hold this lock until the commit, so that neither the cluster version nor the join token changes after the
         // checks below.
         let _turn = self.controller.version_turn.lock().await;
+        let address = address(&message.address)?;
+        let join = JoinAttempt {
+            token_hash: *secret.hash().as_bytes(),
+            key_hash: Sha256::digest(csr.spki()).into(),
+            role,
+            name: &message.name,
+            address: &address,
+            ports: ports(message.ports)?,
+        };
+        let repeated = self.controller.state().repeated_join(self.controller.clock.now_ms(), &join);
+        let id = match repeated {
+            Some(id) => id,
+            None => self.admit(&join, &message).await?,
+        };
+        self.welcome(role, id, message.name, &csr).map(Response::new)
+    }
+}
+
+impl JoinApi {
+    /// Redeems the token, and returns the new member's ID.
+    async fn admit(
+        &self,
+        join: &JoinAttempt<'_>,
+        message: &v1::JoinRequest,
+    ) -> Result<u64, Status> {
+        let JoinAttempt { token_hash: hash, key_hash, role, name, address, ports } = *join;
         // Validate before proposing, so that rejected requests cannot fill the log.
-        let (hash, now) = (*secret.hash().as_bytes(), self.controller.clock.now_ms());
-        let (name, address) = (message.name.clone(), address(&message.address)?);
+        let now = self.controller.clock.now_ms();
         let host = JoinSecret::from_wire(&message.host_secret).ok().map(|it| *it.hash().as_bytes());
         let (checked, is_for_host) = {
             let state = self.controller.state();
-            let checked = state.check_newcomer(now, &hash, role, &name, &address);
+            let checked = state.check_newcomer(now, &hash, role, name, address);
             let is_for_host = state.tokens.get(&hash).is_some_and(|token| token.for_host);
             (checked.and_then(|()| state.check_same_host(&hash, host)), is_for_host)
         };
@@ -106,32 +134,39 @@ impl Join for JoinApi {
             && self.controller.state().authorities.rotation.is_some()
         {
             return Err(Status::failed_precondition(format!(
-                "{} is too old to join while the CA is being rotated; upgrade it, and join with the same token",
-                message.name
+                "{name} is too old to join while the CA is being rotated; upgrade it, and join with the same token"
             )));
         }
         if role == MemberRole::Controller {
-            self.check_version(&message)?;
+            self.check_version(message)?;
         }
-        let ports = ports(message.ports)?;
         // A host token admits both the agent and the controller of one host. The agent sends a *host secret*, which
         // keeps the token valid for a controller that sends the same one. An agent of an earlier release sends none,
         // and so uses the token up. That loses nothing, because such a host is too old to be a controller in a cluster
         // that has host tokens.
-        let change = match host.filter(|_| role == MemberRole::Agent && is_for_host) {
-            Some(host_secret_hash) => {
-                Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }
+        let host_secret_hash = if role == MemberRole::Agent && is_for_host { host } else { None };
+        let (name, address) = (name.to_owned(), address.to_owned());
+        let change = if self.controller.state().version >= version::REPEATABLE_JOINS {
+            Change::RedeemTokenWithKey {
+                hash,
+                role,
+                name,
+                address,
+                ports,
+                host_secret_hash,
+                key_hash,
             }
-            None => Change::RedeemToken { hash, role, name, address, ports },
+        } else if let Some(host_secret_hash) = host_secret_hash {
+            Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }
+        } else {
+            Change::RedeemToken { hash, role, name, address, ports }
         };
-        let Outcome::Member(id) = commit(&self.controller, change).await? else {
-            return Err(Status::internal("the token was redeemed, but no member was created"));
-        };
-        self.welcome(role, id, message.name, &csr).map(Response::new)
+        match commit(&self.controller, change).await? {
+            Outcome::Member(id) => Ok(id),
+            _ => Err(Status::internal("the token was redeemed, but no member was created")),
+        }
     }
-}
 
-impl JoinApi {
     fn welcome(
         &self,
         role: MemberRole,

@@ -96,9 +96,8 @@ impl MemberError {
                 "check that a controller runs at one of these addresses and that its join port is open"
             }
             Self::OutcomeUnknown { .. } => {
-                "the token may have been used: create a new one with `bell cluster join-token` \
-                 and join again; if the name is then taken, first run `bell node remove NAME` or \
-                 `bell cluster remove-controller NAME`"
+                "repeat this command; if the token is then refused, run `bell node remove NAME` or \
+                 `bell cluster remove-controller NAME`, and create a new one with `bell cluster join-token`"
             }
             Self::Declined { code, .. } => declined_remedy(*code)?,
             Self::Io { .. }

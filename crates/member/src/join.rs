@@ -9,8 +9,8 @@
 //!          --- granted -> check everything, write all, rename into place
 //! ```
 //!
-//! Retrying after an unknown outcome is safe: a token admits one member, so the cluster refuses the second request
-//! if the first succeeded.
+//! Retrying after an unknown outcome is safe: a token admits one member. If the first request succeeded, the cluster
+//! answers a second one with the same key as it did the first, and refuses any other.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -29,6 +29,7 @@ use tonic::{Code, Status};
 use crate::config::check_place;
 use crate::files::{StagedDir, check_data_dir_free};
 use crate::init::absolute;
+use crate::join_key::JoinKey;
 use crate::{CallFailure, KnownController, MemberConfig, MemberError, MemberRole, Ports};
 
 /// How long one controller may take to answer. A join is committed to the replicated log, and an election may be under
@@ -79,7 +80,19 @@ pub async fn join_host(
     let token = read_token(&options)?;
     // Create the directory first, so that an unwritable one does not use up the token.
     let staged = StagedDir::new(&data_dir)?;
-    let key = KeyAndCsr::generate(&options.name).map_err(MemberError::pki("generate a key"))?;
+    let kept = JoinKey::open(&data_dir, &options.name)?;
+    let joined = join_with_key(&options, other, &token, &kept.key, staged).await;
+    kept.finish(joined.as_ref().err());
+    joined
+}
+
+async fn join_with_key(
+    options: &JoinOptions,
+    other: OtherRole,
+    token: &JoinToken,
+    key: &KeyAndCsr,
+    staged: StagedDir,
+) -> Result<MemberConfig, MemberError> {
     let secret = match other {
         OtherRole::None => None,
         OtherRole::ControllerFollows => Some(key.host_secret()),
@@ -90,9 +103,9 @@ pub async fn join_host(
         ),
     };
     let host_secret = secret.map(|it| it.to_wire().to_string()).unwrap_or_default();
-    let request = v1::JoinRequest { host_secret, ..request(&token, &key, &options) };
-    let (endpoint, reply) = ask_in_turn(&token, &key, &request).await?;
-    let config = accept(staged.path(), &token, &key, &options, reply)
+    let request = v1::JoinRequest { host_secret, ..request(token, key, options) };
+    let (endpoint, reply) = ask_in_turn(token, key, &request).await?;
+    let config = accept(staged.path(), token, key, options, reply)
         .map_err(|reason| MemberError::BadReply { endpoint, reason })?;
     config.save(staged.path())?;
     staged.publish()?;

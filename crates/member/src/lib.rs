@@ -23,6 +23,7 @@ mod files;
 mod host_token;
 mod init;
 mod join;
+mod join_key;
 mod legacy;
 mod live;
 mod restore;

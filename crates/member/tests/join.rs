@@ -279,7 +279,7 @@ async fn a_foreign_controller_never_learns_the_secret() {
 }
 
 #[tokio::test]
-async fn a_lost_join_reply_is_reported_as_an_unknown_outcome() {
+async fn a_lost_join_reply_is_an_unknown_outcome_and_the_next_join_has_the_same_key() {
     let mut cluster = Cluster::new();
     let mut token = cluster.token(MemberRole::Agent);
     cluster.desk(&mut token, JoinBehaviour::Break);
@@ -291,7 +291,19 @@ async fn a_lost_join_reply_is_reported_as_an_unknown_outcome() {
     token.endpoints.reverse();
     let error = cluster.join(&token, MemberRole::Agent).await.unwrap_err();
     assert!(matches!(error, MemberError::OutcomeUnknown { .. }), "{error:?}");
-    cluster.assert_nothing_left();
+
+    let members = cluster.base.path().join("members");
+    let left = entries(&members);
+    assert!(left.len() == 1 && left[0].ends_with(".join-key"), "{left:?}");
+    let key = std::fs::read_to_string(members.join(&left[0])).unwrap();
+    token.endpoints.clear();
+    cluster.desk(&mut token, JoinBehaviour::Refuse(|| Status::unavailable("no leader")));
+    cluster.join(&token, MemberRole::Agent).await.unwrap_err();
+    cluster.desk(&mut token, JoinBehaviour::Admit);
+    cluster.join(&token, MemberRole::Agent).await.unwrap();
+    let left = entries(&members);
+    assert_eq!(left.len(), 1, "{left:?}");
+    assert_eq!(std::fs::read_to_string(members.join(&left[0]).join("key.pem")).unwrap(), key);
 }
 
 #[tokio::test]

@@ -60,6 +60,17 @@ async fn must_not_join(cluster: &Cluster, token: &str, name: &str, words: &[&str
 async fn used_token(cluster: &Cluster) -> Result<()> {
     let token = cluster.join_token("agent").await?;
     join(cluster, &token, "first").await.context("the first use")?;
+    // Leave only what a host has whose reply was lost: its key.
+    let (directory, kept) =
+        (newcomer(cluster, "first"), cluster.root().join(".newcomer-first.join-key"));
+    let identity = IdentityFiles::load(&directory)?.identity().id;
+    let own_key = cluster.root().join("key-of-first");
+    std::fs::rename(directory.join("key.pem"), &own_key)?;
+    std::fs::remove_dir_all(&directory)?;
+    ensure!(join(cluster, &token, "first").await.is_err(), "another key repeats the join");
+    std::fs::rename(own_key, &kept)?;
+    join(cluster, &token, "first").await.context("the repetition")?;
+    ensure!(IdentityFiles::load(&directory)?.identity().id == identity && !kept.exists());
     must_not_join(cluster, &token, "second", &["token", "used", "first"]).await
 }
 

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use bellwether_types::{BootId, FenceProof, MemberRole, NodeId, Ports, VmId};
 
+use super::JoinAttempt;
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Registration, Rejection, RejectionKind};
 use crate::fencing::storage_access::AccessUpdate;
 use crate::fencing::watchdog::{self, NodeWatchdog};
 use crate::placement::topology::positions;
-use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token};
+use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token, TokenUse};
 use crate::version::{BY_ID, FACTS};
 
 /// How long after its expiry a join token is forgotten, whether it was used or not.
@@ -89,7 +90,15 @@ impl State {
         let (used_by, kept_for, host_secret_hash) = (None, None, None);
         self.tokens.insert(
             hash,
-            Token { role, expires_at, used_by, for_host, kept_for, host_secret_hash },
+            Token {
+                role,
+                expires_at,
+                used_by,
+                for_host,
+                kept_for,
+                host_secret_hash,
+                last_use: None,
+            },
         );
         self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
@@ -138,6 +147,44 @@ impl State {
             token.host_secret_hash = Some(host_secret_hash);
         }
         Ok(outcome)
+    }
+
+    pub(crate) fn note_token_use(
+        &mut self,
+        hash: &[u8; 32],
+        role: MemberRole,
+        key_hash: [u8; 32],
+        outcome: &Outcome,
+    ) {
+        if let (Outcome::Member(member), Some(token)) = (outcome, self.tokens.get_mut(hash)) {
+            token.last_use = Some(TokenUse { role, member: *member, key_hash });
+        }
+    }
+
+    /// The ID of the member that this token has admitted with this key, name and address, unless it was removed. Such a
+    /// request repeats a join whose reply was lost. It works for as long as the token is remembered.
+    pub fn repeated_join(&self, at: u64, join: &JoinAttempt<'_>) -> Option<u64> {
+        let token = self.tokens.get(&join.token_hash)?;
+        let used = token.last_use.as_ref()?;
+        if used.role != join.role
+            || used.key_hash != join.key_hash
+            || at >= token.expires_at.saturating_add(TOKEN_MEMORY_MS)
+        {
+            return None;
+        }
+        let is_same = match used.role {
+            MemberRole::Controller => {
+                let member = self.controllers.get(&used.member)?;
+                member.name == join.name
+                    && member.address == join.address
+                    && member.ports == join.ports
+            }
+            MemberRole::Agent => {
+                let node = self.nodes.get(&NodeId(used.member))?;
+                node.name == join.name && node.address == join.address
+            }
+        };
+        is_same.then_some(used.member)
     }
 
     /// A host token can be used twice: by a host's agent, and then by its controller. This refuses the second use

@@ -217,6 +217,7 @@ impl State {
                     | Change::RedeemToken { .. }
                     | Change::CreateHostToken { .. }
                     | Change::RedeemTokenForBoth { .. }
+                    | Change::RedeemTokenWithKey { .. }
                     | Change::RegisterNode(_)
                     | Change::NodeUnknown { .. }
                     | Change::NodeOnline { .. }

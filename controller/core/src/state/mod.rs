@@ -173,6 +173,15 @@ pub struct Token {
     /// The hash of a secret. A controller that joins with this token presents the secret to prove that it is on the
     /// same host as the node in `kept_for`.
     pub host_secret_hash: Option<[u8; 32]>,
+    pub last_use: Option<TokenUse>,
+}
+
+/// The member that a join token has admitted, and the SHA-256 of the public key with which it joined.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TokenUse {
+    pub role: MemberRole,
+    pub member: u64,
+    pub key_hash: [u8; 32],
 }
 
 /// A node's replicated liveness. The time-limited leases are only in the leader's memory.

@@ -5,6 +5,7 @@ use bellwether_types::Ports;
 
 use super::model::Model;
 use crate::command::{Change, Outcome};
+use crate::members::JoinAttempt;
 
 const HASH: [u8; 32] = [77; 32];
 const HOST: [u8; 32] = [78; 32];
@@ -60,4 +61,38 @@ fn an_agents_token_never_admits_a_controller() {
     model.apply(Change::CreateToken { hash: HASH, role: Agent, expires_at: u64::MAX });
     assert!(joins_for_both(&mut model));
     assert!(!joins(&mut model, Controller, "new", ADDRESS));
+}
+
+#[test]
+fn only_the_holder_of_the_key_can_repeat_a_join() {
+    let mut model = with_host_token();
+    let ports = Ports::default();
+    for (role, host_secret_hash, key_hash) in
+        [(Agent, Some(HOST), [1; 32]), (Controller, None, [2; 32])]
+    {
+        let join =
+            JoinAttempt { token_hash: HASH, key_hash, role, name: "new", address: ADDRESS, ports };
+        assert_eq!(model.state.repeated_join(0, &join), None);
+        let (hash, name, address) = (HASH, "new".into(), ADDRESS.into());
+        let change = Change::RedeemTokenWithKey {
+            hash,
+            role,
+            name,
+            address,
+            ports,
+            host_secret_hash,
+            key_hash,
+        };
+        let Outcome::Member(id) = model.apply(change) else { panic!("the {role:?} is refused") };
+        assert_eq!(model.state.repeated_join(0, &join), Some(id));
+        assert_eq!(model.state.repeated_join(u64::MAX, &join), None);
+        for other in [
+            JoinAttempt { key_hash: [3; 32], ..join },
+            JoinAttempt { role: if role == Agent { Controller } else { Agent }, ..join },
+            JoinAttempt { name: "other", ..join },
+            JoinAttempt { address: "10.0.0.10", ..join },
+        ] {
+            assert_eq!(model.state.repeated_join(0, &other), None, "{other:?}");
+        }
+    }
 }
