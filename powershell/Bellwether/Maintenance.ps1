@@ -74,11 +74,14 @@ function Stop-BwCluster {
     [OutputType('Bellwether.Task')]
     param(
         [switch] $ShutDownGuests,
+        [switch] $AutoStart,
         [switch] $NoWait
     )
     Invoke-Reported $PSCmdlet $null {
         if (-not $PSCmdlet.ShouldProcess('the cluster', 'Stop all VMs')) { return }
-        Complete-Request (Invoke-Api POST /cluster/shutdown @{ mode = $ShutDownGuests ? 'shutdown' : 'save' }) -NoWait:$NoWait
+        $body = @{ mode = $ShutDownGuests ? 'shutdown' : 'save' }
+        if ($AutoStart) { $body.auto_start = $true }
+        Complete-Request (Invoke-Api POST /cluster/shutdown $body) -NoWait:$NoWait
     }
 }
 

@@ -275,7 +275,9 @@ fn call(world: &Shared, request: &Request) -> Option<ApiCall> {
             })?;
             Some(ApiCall::Change(Change::CancelTask { task, by: "admin".into() }))
         }
-        Request::ShutDownCluster { mode } => Some(ApiCall::Change(crate::shutdown::stop(*mode))),
+        Request::ShutDownCluster { mode, auto_start } => {
+            Some(ApiCall::Change(crate::shutdown::stop(*mode, *auto_start)))
+        }
         Request::StartCluster => Some(ApiCall::Change(crate::shutdown::start())),
         Request::Drain { node } => cordon(*node, true),
         Request::Undrain { node } => cordon(*node, false),

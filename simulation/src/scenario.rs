@@ -293,7 +293,7 @@ pub enum Request {
     SetVm { vm: String, rules: Rules, size: Resize },
     SetCluster { patch: ClusterPatch },
     SetPolicy { patch: PolicyPatch },
-    ShutDownCluster { mode: ShutdownMode },
+    ShutDownCluster { mode: ShutdownMode, auto_start: bool },
     StartCluster,
 }
 

@@ -42,9 +42,9 @@ const POLL_INTERVAL_MS: u64 = 500;
 /// that time.
 const STEPS_MS: u64 = 5_000;
 
-pub fn stop(mode: ShutdownMode) -> Change {
+pub fn stop(mode: ShutdownMode, auto_start: bool) -> Change {
     let (guest_timeout_ms, by) = (GUEST_TIMEOUT_MS, "admin".into());
-    Change::Shutdown(ShutdownChange::Stop { mode, guest_timeout_ms, by })
+    Change::Shutdown(ShutdownChange::Stop { mode, guest_timeout_ms, by, auto_start })
 }
 
 pub fn start() -> Change {
@@ -100,7 +100,8 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     let mut add = |at_ms, event| events.push(Timed { at_ms, event });
     if rng.below(2) == 0 {
         let mode = if saves { ShutdownMode::Save } else { ShutdownMode::ShutDown };
-        add(begin_ms, Event::Request(Request::ShutDownCluster { mode }));
+        let auto_start = begin_ms.is_multiple_of(2);
+        add(begin_ms, Event::Request(Request::ShutDownCluster { mode, auto_start }));
         add(next_ms, Event::Request(Request::StartCluster));
     } else {
         let policy =
@@ -171,7 +172,7 @@ pub fn check(world: &World, applied: &Applied<'_>) {
 pub fn case(change: &ShutdownChange) -> &'static str {
     match change {
         ShutdownChange::Stop { .. } => "stop",
-        ShutdownChange::Start { .. } => "start",
+        ShutdownChange::Start { .. } | ShutdownChange::AutoStart { .. } => "start",
         ShutdownChange::Step { task: None, .. } => "park",
         ShutdownChange::Step { stage, .. } => match stage {
             ParkStage::Saving => "save",

@@ -202,3 +202,20 @@ fn an_agent_that_restarts_on_an_isolated_node_hands_over_unless_failover_is_susp
          expect no log hands VM db over",
     );
 }
+
+#[test]
+fn a_cluster_starts_by_itself_when_the_power_returns() {
+    assert_holds(
+        "storage nfs ownership
+         vm web on n1
+         at 5s bell cluster shutdown --auto-start
+         at 15s power off n1 for 10s
+         at 15s power off n2 for 10s
+         at 15s power off n3 for 10s
+         until 50s
+         expect web is saved by 14s
+         expect log cluster start is done
+         expect web runs on n1
+         expect web keeps its memory",
+    );
+}

@@ -14,6 +14,9 @@ pub struct ClusterShutdownArgs {
     /// How long a guest may take to shut down before it is powered off; at most 1h
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse::duration)]
     pub guest_timeout: Duration,
+    /// Start the cluster again when its hosts have rebooted, as after a power outage
+    #[arg(long)]
+    pub auto_start: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,

@@ -20,13 +20,21 @@ pub async fn shut_down(session: &Session<'_>, args: ClusterShutdownArgs) -> Resu
     let instead = "to empty one host instead, run `bell node drain NODE`";
     session.confirm(args.yes, &format!("cluster shutdown --mode {mode}"), question, instead)?;
     let guest_timeout_ms = millis(args.guest_timeout);
-    let request = v1::ShutDownClusterRequest { mode: mode.into(), guest_timeout_ms };
+    let request = v1::ShutDownClusterRequest {
+        mode: mode.into(),
+        guest_timeout_ms,
+        auto_start: args.auto_start,
+    };
     let call = async |mut client: Shutdowns| client.shut_down_cluster(request.clone()).await;
     let reply = cluster.change("shut the cluster down", &Subject::Cluster, call).await?;
-    let done = "The cluster is shut down, and its hosts can be powered off.\n\
-                To bring the VMs back, run `bell cluster start`.";
+    let next = if args.auto_start {
+        "It starts by itself when they have rebooted."
+    } else {
+        "To bring the VMs back, run `bell cluster start`."
+    };
+    let done = format!("The cluster is shut down, and its hosts can be powered off.\n{next}");
     let remedy = "the cluster stays shut down; repeat this command to try again, or run `bell cluster start`";
-    follow(session, &cluster, reply.task, done, remedy).await
+    follow(session, &cluster, reply.task, &done, remedy).await
 }
 
 pub async fn start(session: &Session<'_>, args: ClusterStartArgs) -> Result<(), Failure> {

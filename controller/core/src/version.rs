@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use crate::access::auth::AuthChange;
 use crate::backup::BackupChange;
 use crate::command::{Change, Rejection};
+use crate::maintenance::shutdown::ShutdownChange;
 use crate::notifications::NotificationChange;
 use crate::placement::returns::PlacementChange;
 use crate::state::State;
@@ -102,6 +103,8 @@ pub const CLAIMED_SHUTDOWN: u32 = 4;
 pub const DELETED_VM_SETTINGS: u32 = 4;
 /// From this version on, a join token records the key that has used it, so that its holder can repeat the join.
 pub const REPEATABLE_JOINS: u32 = 4;
+/// From this version on, a cluster that was shut down can start by itself when its hosts have rebooted.
+pub const AUTO_START: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -146,6 +149,9 @@ impl Change {
         match self {
             Self::Provision { profile, .. } if profile.test_task.is_some() => TEST_VMS,
             _ if self.needs_revisions() => REVISIONS,
+            Self::Shutdown(
+                ShutdownChange::Stop { auto_start: true, .. } | ShutdownChange::AutoStart { .. },
+            ) => AUTO_START,
             Self::RedeemTokenWithKey { .. } => REPEATABLE_JOINS,
             _ if self.needs_fault_tolerance() => FAULT_TOLERANCE,
             Self::BeginThinCheckpoint { .. }

@@ -1,7 +1,7 @@
 //! Maps shutdowns to the messages of `shutdown.proto`.
 
 use bellwether_core::maintenance::shutdown::{
-    ClusterShutdown, Leaving, ParkStage, Parked, Shutdown, ShutdownChange, ShutdownMode,
+    AutoStart, ClusterShutdown, Leaving, ParkStage, Parked, Shutdown, ShutdownChange, ShutdownMode,
     ShutdownPhase,
 };
 
@@ -11,15 +11,17 @@ use crate::{Convert, DecodeError, pb};
 enumeration!(ShutdownPhase { Stopping, Down, Starting });
 enumeration!(ShutdownMode { Save, ShutDown });
 message!(ClusterShutdown => ClusterShutdown {
-    task, phase, mode, guest_timeout_ms, node_timeout_ms, by, since,
+    task, phase, mode, guest_timeout_ms, node_timeout_ms, by, since, auto_start,
 });
+message!(AutoStart => AutoStartBoots { boots });
 message!(Leaving => Leaving { node, boot_id, since, timeout_ms, is_drained });
 message!(Parked => Parked { vm, node, returns, stage });
 oneof!(ParkStage => ParkStage in park_stage {
     Waiting, Saving, ShuttingDown, PoweringOff, Starting, Done, Failed(why),
 });
 oneof!(ShutdownChange => ShutdownChange in shutdown_change {
-    Stop { mode, guest_timeout_ms, by },
+    Stop { mode, guest_timeout_ms, by, auto_start },
+    AutoStart { task },
     Start { node_timeout_ms, by },
     Step { task, vm, stage },
     Finish { task },

@@ -82,6 +82,11 @@ const MAPPED_NETWORKS: Feature = Feature {
     version: version::SITE_SAFEGUARDS,
     instead: "set the limit after pairing",
 };
+const AUTO_START: Feature = Feature {
+    what: "an automatic start after a shutdown",
+    version: version::AUTO_START,
+    instead: "leave it out",
+};
 const RESUMPTION: Feature = Feature {
     what: "continuing an upload",
     version: version::TASKS,
@@ -134,6 +139,9 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Sites/PairSite" => |it| {
             v1::PairSiteRequest::decode(it).ok()?.only_mapped_networks.then_some(MAPPED_NETWORKS)
         },
+        "/bellwether.v1.Shutdowns/ShutDownCluster" => {
+            |it| v1::ShutDownClusterRequest::decode(it).ok()?.auto_start.then_some(AUTO_START)
+        }
         _ => return Ok(()),
     };
     let body = std::mem::replace(request.body_mut(), Body::empty());

@@ -36,7 +36,9 @@ impl AdminApi {
             }
         };
         let guest_timeout_ms = or_default(request.guest_timeout_ms, GUEST_TIMEOUT_MS);
-        self.begin_shutdown_task(ShutdownChange::Stop { mode, guest_timeout_ms, by }).await
+        let auto_start = request.auto_start;
+        self.begin_shutdown_task(ShutdownChange::Stop { mode, guest_timeout_ms, by, auto_start })
+            .await
     }
 
     async fn start_cluster(
@@ -71,6 +73,7 @@ pub fn status(state: &State) -> Option<v1::ShutdownStatus> {
         task: shutdown.task.0,
         by: shutdown.by.clone(),
         since_ms: shutdown.since,
+        auto_start: shutdown.auto_start.is_some(),
         vms: parked.len() as u64,
         vms_left: parked.values().filter(|it| !it.stage.is_final()).count() as u64,
     })

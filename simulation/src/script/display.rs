@@ -63,10 +63,11 @@ impl fmt::Display for Request {
                 write!(f, "bell cluster ha {how}{vm}")
             }
             Self::Unquarantine { node } => write!(f, "bell node unquarantine n{node}"),
-            Self::ShutDownCluster { mode: ShutdownMode::Save } => {
-                write!(f, "bell cluster shutdown")
+            Self::ShutDownCluster { mode, auto_start } => {
+                let mode = if *mode == ShutdownMode::Save { "" } else { " --mode shutdown" };
+                let auto_start = if *auto_start { " --auto-start" } else { "" };
+                write!(f, "bell cluster shutdown{mode}{auto_start}")
             }
-            Self::ShutDownCluster { .. } => write!(f, "bell cluster shutdown --mode shutdown"),
             Self::StartCluster => write!(f, "bell cluster start"),
             Self::SetCluster { patch } => write!(f, "bell cluster set{}", settings(patch)),
         }

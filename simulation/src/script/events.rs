@@ -235,13 +235,15 @@ fn request(words: &mut Words<'_>, known: &mut Known) -> Result<Request> {
 
 fn cluster_shutdown(words: &mut Words<'_>) -> Result<Request> {
     words.eat("--yes");
+    let mut auto_start = words.eat("--auto-start");
     let mode = match if words.eat("--mode") { words.take("a mode")? } else { "save" } {
         "save" => ShutdownMode::Save,
         "shutdown" => ShutdownMode::ShutDown,
         other => return Err(format!("`{other}` is not a mode; write save or shutdown")),
     };
+    auto_start |= words.eat("--auto-start");
     words.eat("--yes");
-    Ok(Request::ShutDownCluster { mode })
+    Ok(Request::ShutDownCluster { mode, auto_start })
 }
 
 fn ha_request(words: &mut Words<'_>, known: &Known) -> Result<Request> {

@@ -40,7 +40,15 @@ fn begin(model: &mut Model, change: ShutdownChange) -> TaskId {
 }
 
 fn shut_down(model: &mut Model, mode: ShutdownMode) -> TaskId {
-    begin(model, ShutdownChange::Stop { mode, guest_timeout_ms: 5_000, by: "admin".into() })
+    begin(
+        model,
+        ShutdownChange::Stop {
+            mode,
+            guest_timeout_ms: 5_000,
+            by: "admin".into(),
+            auto_start: false,
+        },
+    )
 }
 
 fn start(model: &mut Model) -> TaskId {
@@ -358,4 +366,33 @@ fn a_host_that_stays_up_takes_vms_again() {
     assert!(!model.state.nodes[&N2].cordoned);
     model.state.policy.host_shutdown = HostShutdown::Stop;
     assert!(matches!(departure(&model, N2), Departure::Free(_)));
+}
+
+#[test]
+fn a_cluster_starts_by_itself_once_half_of_the_online_nodes_have_rebooted() {
+    for is_withdrawn in [false, true] {
+        let mut model = cluster(HostShutdown::Stop);
+        model.state.version = version::AUTO_START;
+        let vm = run_on(&mut model, "web", N1);
+        let memory = model.memory(vm);
+        let (mode, by) = (ShutdownMode::Save, "ups".into());
+        let task = begin(
+            &mut model,
+            ShutdownChange::Stop { mode, guest_timeout_ms: 5_000, by, auto_start: true },
+        );
+        if is_withdrawn {
+            assert_eq!(shut_down(&mut model, mode), task);
+        }
+        assert_eq!(finish(&mut model, task), Ok(()));
+        reboot(&mut model, N1);
+        let early = model.apply(Change::Shutdown(ShutdownChange::AutoStart { task }));
+        assert!(early == Outcome::Unchanged && model.state.is_shut_down());
+
+        reboot(&mut model, N2);
+        assert_eq!(model.state.is_shut_down(), is_withdrawn);
+        if !is_withdrawn {
+            assert_eq!(node_of(&model, vm), Some(N1));
+            assert_eq!(model.memory(vm), memory);
+        }
+    }
 }

@@ -159,12 +159,13 @@ export function SuspendFailover({ vm }: { vm?: Vm }) {
 
 export function ShutDown() {
   const [mode, setMode] = useState<'save' | 'shutdown'>('save');
+  const [autoStart, setAutoStart] = useState(false);
   return (
     <Confirm
       title="Shut the cluster down"
       action="Shut down"
       typed="all VMs"
-      onSubmit={() => followTask(api.POST('/cluster/shutdown', { body: { mode } }))}
+      onSubmit={() => followTask(api.POST('/cluster/shutdown', { body: { mode, auto_start: autoStart } }))}
     >
       <p>
         All VMs stop, and stay stopped until you start the cluster. When the task is done, you can power the hosts off.
@@ -178,6 +179,7 @@ export function ShutDown() {
         value={mode}
         onChange={setMode}
       />
+      <Checkbox label="Start the cluster when the hosts have rebooted" value={autoStart} onChange={setAutoStart} />
     </Confirm>
   );
 }

@@ -3,8 +3,8 @@
 use bellwether_types::{BootId, NodeId, TaskId, VmId};
 
 use super::{
-    ClusterShutdown, Leaving, ParkStage, Parked, SHUT_DOWN, ShutdownChange, ShutdownMode,
-    ShutdownPhase, TIMEOUT_MS_MAX,
+    AutoStart, ClusterShutdown, Leaving, NODE_TIMEOUT_MS, ParkStage, Parked, SHUT_DOWN,
+    ShutdownChange, ShutdownMode, ShutdownPhase, TIMEOUT_MS_MAX,
 };
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
@@ -21,9 +21,12 @@ const NAMED_MAX: usize = 10;
 impl State {
     pub(crate) fn change_shutdown(&mut self, at: u64, change: ShutdownChange) -> Applied {
         match change {
-            ShutdownChange::Stop { mode, guest_timeout_ms, by } => {
-                self.shut_cluster_down(at, mode, checked(guest_timeout_ms)?, by)
+            ShutdownChange::Stop { mode, guest_timeout_ms, by, auto_start } => {
+                let outcome = self.shut_cluster_down(at, mode, checked(guest_timeout_ms)?, by)?;
+                self.set_auto_start(auto_start);
+                Ok(outcome)
             }
+            ShutdownChange::AutoStart { task } => self.start_by_itself(at, task),
             ShutdownChange::Start { node_timeout_ms, by } => {
                 self.start_cluster(at, checked(node_timeout_ms)?, by)
             }
@@ -122,6 +125,7 @@ impl State {
             node_timeout_ms,
             by,
             since: at,
+            auto_start: None,
         });
         Ok(Outcome::Task(task))
     }
@@ -147,6 +151,23 @@ impl State {
             returns: stage.map_or(is_wanted && !is_wanted_down, |it| it.returns),
             stage: stage.map_or(ParkStage::Waiting, |it| it.stage.clone()),
         }
+    }
+
+    /// The latest request for a shutdown decides whether the cluster starts by itself.
+    fn set_auto_start(&mut self, is_wanted: bool) {
+        let online = self.nodes.values().filter(|node| node.is_online());
+        let boots = online.filter_map(|node| node.boot_id).collect();
+        if let Some(shutdown) = &mut self.shutdown.cluster {
+            shutdown.auto_start = is_wanted.then_some(AutoStart { boots });
+        }
+    }
+
+    fn start_by_itself(&mut self, at: u64, task: TaskId) -> Applied {
+        let shutdown = self.shutdown.cluster.as_ref();
+        if !shutdown.is_some_and(|it| it.task == task && it.starts_by_itself_now(self)) {
+            return Ok(Outcome::Unchanged);
+        }
+        self.start_cluster(at, NODE_TIMEOUT_MS, Actor::Cluster.into())
     }
 
     fn start_cluster(&mut self, at: u64, node_timeout_ms: u64, by: String) -> Applied {

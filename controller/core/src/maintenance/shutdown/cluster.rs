@@ -38,6 +38,9 @@ pub(super) fn plan(state: &State, shutdown: &ClusterShutdown, now: u64) -> Vec<C
     let judge = match shutdown.phase {
         ShutdownPhase::Stopping => stop,
         ShutdownPhase::Starting => start,
+        ShutdownPhase::Down if shutdown.starts_by_itself_now(state) => {
+            return vec![Change::Shutdown(ShutdownChange::AutoStart { task: shutdown.task })];
+        }
         ShutdownPhase::Down => return Vec::new(),
     };
     let open = state.shutdown.parked.values().filter(|it| !it.stage.is_final());

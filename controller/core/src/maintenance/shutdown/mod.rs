@@ -70,6 +70,37 @@ pub struct ClusterShutdown {
     /// Who requested the task. `since` is the time of the request.
     pub by: String,
     pub since: u64,
+    pub auto_start: Option<AutoStart>,
+}
+
+/// Makes a cluster that is shut down start by itself when its hosts have rebooted, as after a power outage.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AutoStart {
+    /// The boots of the nodes that were online at the shutdown.
+    pub boots: Vec<BootId>,
+}
+
+impl AutoStart {
+    /// Whether the power has returned. One host that reboots while most others have yet to power off is no sign of
+    /// that. But a host that never lost power, or never returns, must not keep the cluster down.
+    fn is_due(&self, state: &State) -> bool {
+        let (mut rebooted, mut still_up) = (0_usize, 0_usize);
+        for node in state.nodes.values().filter(|node| node.is_online()) {
+            if node.boot_id.is_some_and(|boot| self.boots.contains(&boot)) {
+                still_up += 1;
+            } else if node.past_boots.iter().any(|boot| self.boots.contains(boot)) {
+                rebooted += 1;
+            }
+        }
+        rebooted > 0 && rebooted >= still_up
+    }
+}
+
+impl ClusterShutdown {
+    fn starts_by_itself_now(&self, state: &State) -> bool {
+        self.phase == ShutdownPhase::Down
+            && self.auto_start.as_ref().is_some_and(|it| it.is_due(state))
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -179,9 +210,11 @@ impl ParkStage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ShutdownChange {
     /// `bell cluster shutdown`.
-    Stop { mode: ShutdownMode, guest_timeout_ms: u64, by: String },
+    Stop { mode: ShutdownMode, guest_timeout_ms: u64, by: String, auto_start: bool },
     /// `bell cluster start`.
     Start { node_timeout_ms: u64, by: String },
+    /// Starts the cluster if the shutdown `task` has asked for an [`AutoStart`], and that is due.
+    AutoStart { task: TaskId },
     /// Moves a VM to a stage, and begins the VM task that the stage needs. `task` is the cluster's shutdown or start
     /// task, or `None` if only the VM's host is shutting down. The command is ignored if `task` is no longer current.
     Step { task: Option<TaskId>, vm: VmId, stage: ParkStage },
