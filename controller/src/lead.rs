@@ -91,6 +91,7 @@ const LOOPS: &[Loop] = &[
     ("instant-restores", |it| Box::pin(backup::restore::feeds::supervise_feeds(it))),
     ("disaster-recovery", |it| Box::pin(dr::run_loops(it))),
     ("expiry", |it| Box::pin(identity::expire_credentials(it))),
+    ("directory-accounts", |it| Box::pin(identity::recheck_accounts(it))),
     ("monitoring", |it| Box::pin(monitor::run_collectors(it))),
     ("notifications", |it| Box::pin(notify::supervise_senders(it))),
     ("certificate-renewal", |it| Box::pin(certificates::renewal::renew_certificates(it))),

@@ -131,6 +131,10 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
         }
         9 => {
             let (user, groups) = (format!("{USER}@{DIRECTORY}"), vec![GROUP.to_owned()]);
+            let is_logged_in = state.auth.sessions.values().any(|it| it.user == user);
+            if is_logged_in && state.version >= bellwether_core::version::DIRECTORY_ACCOUNTS {
+                return Some(("revoke", AuthChange::NoteDisabledAccount { user }));
+            }
             let method = LoginMethod::Ldap;
             ("login", AuthChange::OpenSession { key, user, method, groups, proof: None })
         }
@@ -147,6 +151,7 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
                 created_at_ms: 0,
                 expires_ms: state.events.back()?.at + 60_000,
                 is_expiry_announced: false,
+                refused_from_ms: None,
             };
             ("token", AuthChange::CreateToken { key, token })
         }

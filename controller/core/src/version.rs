@@ -105,6 +105,8 @@ pub const DELETED_VM_SETTINGS: u32 = 4;
 pub const REPEATABLE_JOINS: u32 = 4;
 /// From this version on, a cluster that was shut down can start by itself when its hosts have rebooted.
 pub const AUTO_START: u32 = 4;
+/// From this version on, the sessions and tokens of a directory user end when the account is disabled.
+pub const DIRECTORY_ACCOUNTS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -149,6 +151,9 @@ impl Change {
         match self {
             Self::Provision { profile, .. } if profile.test_task.is_some() => TEST_VMS,
             _ if self.needs_revisions() => REVISIONS,
+            Self::Auth(AuthChange::NoteDisabledAccount { .. } | AuthChange::NoteAccount { .. }) => {
+                DIRECTORY_ACCOUNTS
+            }
             Self::Shutdown(
                 ShutdownChange::Stop { auto_start: true, .. } | ShutdownChange::AutoStart { .. },
             ) => AUTO_START,

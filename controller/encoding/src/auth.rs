@@ -68,7 +68,7 @@ enumeration!(LoginMethod { Local, Ldap, Oidc });
 message!(Session => LoginSession { user, method, groups, expires_ms });
 message!(ApiToken => ApiToken {
     name, role, pool, created_by, owner, groups, certificate, ceiling, created_at_ms, expires_ms,
-    is_expiry_announced,
+    is_expiry_announced, refused_from_ms,
 });
 message!(CertificateId => CertificateId { name, not_before_ms });
 message!(AdminCertificate => AdminCertificate { name, not_before_ms, not_after_ms, first_used_ms, revoked_ms });
@@ -94,6 +94,8 @@ oneof!(AuthChange => AuthChange in auth_change {
     RevokeSerial { serial, current },
     RevokeName { name, not_before_ms, current },
     NoteWebUrl { controller, url },
+    NoteDisabledAccount { user },
+    NoteAccount { user, groups },
     Expire,
     AnnounceExpiry,
 });

@@ -3,6 +3,7 @@
 //! A user who is logging in is not authenticated yet. So if the directory cannot be queried, that user is told only
 //! that it is unavailable. The reason goes to the log, and `bell directory test` shows it.
 
+mod accounts;
 mod api;
 mod convert;
 mod logon_name;
@@ -22,6 +23,7 @@ use tonic::Status;
 
 use crate::base::controller::Controller;
 
+pub use self::accounts::{AccountStatus, account_status, is_searchable};
 pub use self::api::add_routes;
 pub use self::logon_name::{account_name, refuse_logon_name};
 

@@ -39,6 +39,10 @@ impl<'a> Holder<'a> {
                 )
             }
             Some(token) => match &token.owner {
+                Some(owner) if token.is_refused(now_ms) => format!(
+                    "the token's owner {owner} is disabled in the directory, or has not logged in for too long; the \
+                     token works again after their next login"
+                ),
                 Some(owner) if auth.users.get(owner).is_some_and(|user| user.disabled) => format!(
                     "the token's owner is disabled; an administrator can run `bell user set {owner} --enable`"
                 ),

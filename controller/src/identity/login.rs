@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::access::auth::{
-    AuthChange, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SUBJECT_BYTES_MAX, User,
+    Auth, AuthChange, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SUBJECT_BYTES_MAX, User,
 };
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -202,20 +202,23 @@ pub async fn open_session(
     controller: &Arc<Controller>,
     user: &str,
     kind: CallerKind,
-    mut groups: Vec<String>,
+    groups: Vec<String>,
 ) -> Result<v1::LoginReply, Status> {
     let method = if kind == CallerKind::Oidc { LoginMethod::Oidc } else { LoginMethod::Ldap };
+    let groups = kept_groups(&controller.state().auth, groups);
+    open(controller, user.to_owned(), method, groups, None).await
+}
+
+/// The groups that are stored with a directory user's sessions and tokens.
+pub(super) fn kept_groups(auth: &Auth, mut groups: Vec<String>) -> Vec<String> {
     groups.retain(|group| group.len() <= SUBJECT_BYTES_MAX);
     groups.sort();
     groups.dedup();
-    {
-        // A user may be in thousands of groups, and the list is truncated below. Put the groups that have a grant
-        // first, so that they are kept.
-        let state = controller.state();
-        groups.sort_by_cached_key(|group| state.auth.grants_to(true, group).is_empty());
-    }
+    // A user may be in thousands of groups, and the list is truncated below. Put the groups that have a grant first, so
+    // that they are kept.
+    groups.sort_by_cached_key(|group| auth.grants_to(true, group).is_empty());
     groups.truncate(SESSION_GROUPS_MAX);
-    open(controller, user.to_owned(), method, groups, None).await
+    groups
 }
 
 async fn open(

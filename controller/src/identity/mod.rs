@@ -7,6 +7,7 @@ mod certificates;
 mod login;
 mod password;
 mod peers;
+mod recheck;
 mod roles;
 mod secret;
 mod throttle;
@@ -33,6 +34,7 @@ use crate::base::controller::Controller;
 use crate::base::rpc::serve;
 
 pub use self::authenticate::authenticate;
+pub use self::recheck::recheck_accounts;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The size limit of requests to the `Sessions` service, which unauthenticated callers can use. The longest request

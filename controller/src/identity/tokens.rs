@@ -76,8 +76,7 @@ fn new_token(
     now_ms: u64,
 ) -> Result<ApiToken, Status> {
     let v1::CreateTokenRequest { name, role, pool, valid_s } = request;
-    // The cluster does not learn when a directory disables a user, so that user's token would keep working after they
-    // have lost access.
+    // The cluster learns late that a directory has disabled a user, and that user's token keeps working until then.
     if caller.kind != CallerKind::Local && !caller.rights.has(Permission::AccessManage) {
         return Err(Status::permission_denied(
             "only local users and holders of the permission access.manage can create tokens; ask an administrator \
@@ -148,6 +147,7 @@ fn view(token: &ApiToken, now_ms: u64) -> v1::ApiToken {
         created_at_ms: token.created_at_ms,
         expires_ms: token.expires_ms,
         expired: token.expires_ms <= now_ms,
+        owner_inactive: token.is_refused(now_ms),
     }
 }
 

@@ -48,8 +48,13 @@ pub async fn token(session: &Session<'_>, command: TokenCommand) -> Result<(), F
 fn print_tokens(session: &Session<'_>, tokens: &[v1::ApiToken]) -> Result<(), Failure> {
     let mut table = Table::new(&["NAME", "ROLE", "ON", "CREATED BY", "EXPIRES"]);
     for token in tokens {
-        let expires =
-            if token.expired { "expired".to_owned() } else { time_or_dash(token.expires_ms) };
+        let expires = if token.expired {
+            "expired".to_owned()
+        } else if token.owner_inactive {
+            "owner inactive".to_owned()
+        } else {
+            time_or_dash(token.expires_ms)
+        };
         let (name, role, by) = (token.name.clone(), token.role.clone(), token.created_by.clone());
         table.row(vec![name, role, scope(&token.pool), by, expires]);
     }

@@ -11,7 +11,7 @@ use crate::fencing::storage_access::AccessUpdate;
 use crate::fencing::watchdog::{self, NodeWatchdog};
 use crate::placement::topology::positions;
 use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token, TokenUse};
-use crate::version::{BY_ID, FACTS};
+use crate::version::{BY_ID, DIRECTORY_ACCOUNTS, FACTS};
 
 /// How long after its expiry a join token is forgotten, whether it was used or not.
 const TOKEN_MEMORY_MS: u64 = 24 * 3_600 * 1_000;
@@ -69,6 +69,9 @@ impl State {
             for line in self.tasks.values_mut().flat_map(|task| &mut task.log) {
                 line.is_proof = line.records_proof(from);
             }
+        }
+        if from < DIRECTORY_ACCOUNTS && to >= DIRECTORY_ACCOUNTS {
+            self.begin_login_deadlines(at);
         }
         let text = format!("the cluster version is now {to}; all controllers support it");
         self.event(at, Level::Info, EventSubject::default(), text);

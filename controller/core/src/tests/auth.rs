@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use super::model::Model;
 use crate::access::auth::{
     AdminCertificate, ApiToken, AuthChange, BuiltInRole, CertificateId, CustomRole, Grant,
-    LoginMethod, PasswordHash, PasswordProof, Permission, SESSION_MS, SESSIONS_PER_USER_MAX,
-    Secret,
+    LoginMethod, OIDC_TOKEN_MS, PasswordHash, PasswordProof, Permission, SESSION_MS,
+    SESSIONS_PER_USER_MAX, Secret,
 };
-use crate::access::directories::{Directory, DirectoryChange, LdapSettings, Source};
+use crate::access::directories::{Directory, DirectoryChange, LdapSettings, OidcSettings, Source};
 use crate::command::Change;
 use crate::{Command, Outcome, RejectionKind, State};
 
@@ -284,4 +284,63 @@ fn one_event_announces_that_a_token_expires_soon() {
         format!("API token {name} expires within {left}; replace it with `bell token create`")
     };
     assert_eq!(events, [(6, text("week", "3 days")), (77, text("scrape", "14 days"))]);
+}
+
+/// A cluster in which bob@corp has logged in, and has created the token `k`, at time 0.
+fn with_directory_user(source: Source, version: u32) -> State {
+    let mut state = with_ada("admin");
+    state.version = version;
+    state.directories.all.insert("corp".into(), Directory { source, ca_pem: String::new() });
+    apply(&mut state, 0, AuthChange::AddGrant(grant("bob@corp", "viewer"))).unwrap();
+    log_bob_in(&mut state, 0);
+    let (owner, expires_ms) = (Some("bob@corp".into()), 9 * OIDC_TOKEN_MS);
+    let token = ApiToken { owner, expires_ms, ..viewer_token("ci") };
+    apply(&mut state, 0, AuthChange::CreateToken { key: "k".into(), token }).unwrap();
+    state
+}
+
+fn log_bob_in(state: &mut State, at: u64) {
+    let is_ldap = !state.directories.ldap_names().is_empty();
+    let method = if is_ldap { LoginMethod::Ldap } else { LoginMethod::Oidc };
+    let (key, user, groups) = ("s".into(), "bob@corp".into(), Vec::new());
+    apply(state, at, AuthChange::OpenSession { key, user, method, groups, proof: None }).unwrap();
+}
+
+#[test]
+fn the_sessions_and_tokens_of_an_ldap_user_follow_the_account() {
+    let source = Source::Ldap(LdapSettings::default());
+    let mut state = with_directory_user(source, crate::version::DIRECTORY_ACCOUNTS);
+    let note = |state: &mut State, groups: Option<Vec<String>>| {
+        assert_eq!(Vec::from_iter(state.auth.active_users_of("corp", 1)), ["bob@corp"]);
+        let change = state.auth.account_update("bob@corp", groups.clone()).unwrap();
+        apply(state, 1, change).unwrap();
+        assert_eq!(state.auth.account_update("bob@corp", groups), None);
+    };
+    let team = vec!["team@corp".to_owned()];
+    note(&mut state, Some(team.clone()));
+    assert!(state.auth.sessions["s"].groups == team && state.auth.tokens["k"].groups == team);
+    note(&mut state, None);
+    assert!(state.auth.sessions.is_empty() && state.auth.tokens["k"].is_refused(0));
+    note(&mut state, Some(team));
+    assert!(!state.auth.tokens["k"].is_refused(u64::MAX));
+}
+
+#[test]
+fn the_tokens_of_an_openid_connect_user_need_a_recent_login() {
+    let latest = crate::version::DIRECTORY_ACCOUNTS;
+    for version in [latest - 1, latest] {
+        let mut state = with_directory_user(Source::Oidc(OidcSettings::default()), version);
+        assert_eq!(state.auth.tokens["k"].is_refused(OIDC_TOKEN_MS), version == latest);
+        let supported_by = state.controllers.keys().copied().collect();
+        state.apply(Command { at: 0, change: Change::RaiseVersion { to: latest, supported_by } });
+        for logins in 1..=2 {
+            let deadline = logins * OIDC_TOKEN_MS;
+            let token = &state.auth.tokens["k"];
+            assert!(!token.is_refused(deadline - 1) && token.is_refused(deadline));
+            assert!(token.needs_expiry_event(deadline - 1));
+            apply(&mut state, deadline - 1, AuthChange::AnnounceExpiry).unwrap();
+            assert!(state.events.back().unwrap().text.contains("bob@corp has not logged in"));
+            log_bob_in(&mut state, deadline);
+        }
+    }
 }

@@ -117,3 +117,41 @@ async fn a_certificate_without_names_is_refused_with_a_remedy() {
     let error = log_in_at(vec![url], &made.cert.pem()).await.unwrap_err().to_string();
     assert!(error.contains("reissue it"), "{error}");
 }
+
+async fn look_up_with(replies: Vec<Vec<u8>>) -> Result<Account> {
+    let urls = vec![server(replies).await];
+    look_up(&LdapSettings { urls, insecure: true, ..LdapSettings::default() }, "", "ann").await
+}
+
+#[tokio::test]
+async fn a_lookup_tells_disabled_and_deleted_accounts_from_lockouts_and_failures() {
+    let attribute = |name: &str, value: &str| {
+        let values = element(0x31, &[&element(4, &[value.as_bytes()])]);
+        element(0x30, &[&element(4, &[name.as_bytes()]), &values])
+    };
+    for (name, value, is_disabled) in [
+        ("userAccountControl", "514", true),
+        ("userAccountControl", "512", false),
+        ("accountExpires", "130000000000000000", true),
+        ("accountExpires", "0", false),
+        ("accountExpires", "9223372036854775807", false),
+        ("nsAccountLock", "TRUE", true),
+        ("pwdAccountLockedTime", "000001010000Z", true),
+        ("pwdAccountLockedTime", "20260101120000Z", false),
+    ] {
+        let attributes = element(0x30, &[&attribute("uid", "ann"), &attribute(name, value)]);
+        let entry = message(2, 0x64, &[b"\x04\x07uid=ann", &attributes]);
+        let replies = vec![done(1, 0x61, 0), entry, done(2, 0x65, 0), done(3, 0x65, 0)];
+        match look_up_with(replies).await {
+            Ok(_) => assert!(!is_disabled, "{name}: {value}"),
+            Err(Error::Refused(_)) => assert!(is_disabled, "{name}: {value}"),
+            Err(error) => panic!("{name}: {error}"),
+        }
+    }
+    let deleted = look_up_with(vec![done(1, 0x61, 0), done(2, 0x65, 0)]).await;
+    assert!(matches!(deleted, Err(Error::Refused(_))), "{deleted:?}");
+    for replies in [vec![done(1, 0x61, 49)], vec![done(1, 0x61, 0), done(2, 0x65, 52)]] {
+        let failed = look_up_with(replies).await;
+        assert!(matches!(failed, Err(Error::Failed(_))), "{failed:?}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Checks passwords against LDAP and Active Directory: search for the user, then bind as the entry that was found.
 
 mod connection;
+mod disabled;
 mod groups;
 #[cfg(test)]
 mod logins;
@@ -25,9 +26,6 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for a server before trying the next one in parallel. The delay is short, because a login must
 /// finish within 2 s if its user name has no `@DIRECTORY` suffix.
 const NEXT_SERVER_DELAY: Duration = Duration::from_millis(300);
-/// Active Directory's attribute with the flags of an account, and the flag of a disabled one.
-const ACCOUNT_FLAGS: &str = "userAccountControl";
-const ACCOUNTDISABLE: u32 = 2;
 
 /// A user's account in a directory.
 #[derive(Clone, Default, Debug)]
@@ -54,6 +52,12 @@ pub async fn log_in(
     }
     let mut connection = connect(settings, ca_pem).await?;
     within(TIMEOUT, account(&mut connection, settings, user, Some(password))).await
+}
+
+/// Returns the account that [`log_in`] has returned under this name, and [`Error::Refused`] if it is disabled or gone.
+pub async fn look_up(settings: &LdapSettings, ca_pem: &str, user: &str) -> Result<Account> {
+    let mut connection = connect(settings, ca_pem).await?;
+    within(TIMEOUT, account(&mut connection, settings, user, None)).await
 }
 
 /// Translates `DOMAIN\user` or `user@domain` into the name that [`log_in`] takes. An unknown name stays as it is.
@@ -129,12 +133,8 @@ async fn account(
         connection.bind(&entry.dn, password).await?;
         connection.bind_for_search(settings).await?;
     }
-    // The server refuses a disabled account's bind, but a test makes none.
-    if entry
-        .values(ACCOUNT_FLAGS)
-        .flat_map(|it| it.parse::<u32>())
-        .any(|it| it & ACCOUNTDISABLE != 0)
-    {
+    // The server refuses a disabled account's bind, but without a password there is none.
+    if disabled::is_disabled(&entry) {
         return Err(Error::Refused(format!("the account `{}` is disabled", excerpt(user))));
     }
     let groups = groups::of(connection, settings, &entry, &stored).await?;
@@ -148,10 +148,9 @@ async fn find(
     attribute: &str,
     value: &str,
 ) -> Result<Option<Entry>> {
-    let (filter, wanted) = (
-        user_filter(settings, attribute, value),
-        [user_attribute(settings), "memberOf", ACCOUNT_FLAGS],
-    );
+    let filter = user_filter(settings, attribute, value);
+    let mut wanted = vec![user_attribute(settings), "memberOf"];
+    wanted.extend(disabled::ATTRIBUTES);
     let found = connection.search(&settings.base_dn, &filter, &wanted, 1).await?;
     let several = || format!("more than one entry has {attribute} `{}`", excerpt(value));
     Ok(found.ok_or_else(|| Error::Refused(several()))?.pop())

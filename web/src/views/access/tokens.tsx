@@ -51,7 +51,12 @@ export function Tokens({ owner }: { owner?: string }) {
               { title: 'Created', cell: (it) => <Time ms={it.created_at_ms} /> },
               {
                 title: 'Expires',
-                cell: (it) => (it.expired ? <Badge tone="warn">Expired</Badge> : <Time ms={it.expires_ms} />),
+                cell: (it) =>
+                  it.expired || it.owner_inactive ? (
+                    <Badge tone="warn">{it.expired ? 'Expired' : 'Owner inactive'}</Badge>
+                  ) : (
+                    <Time ms={it.expires_ms} />
+                  ),
               },
               rowMenu(
                 (it: Token) => it.name,

@@ -95,6 +95,15 @@ pub enum AuthChange {
         controller: u64,
         url: String,
     },
+    /// The LDAP directory has disabled or deleted this user. Their sessions end, and their tokens are refused.
+    NoteDisabledAccount {
+        user: String,
+    },
+    /// The LDAP directory has this user, in these groups. Their tokens are accepted again.
+    NoteAccount {
+        user: String,
+        groups: Vec<String>,
+    },
     /// Removes expired sessions, and tokens that expired long ago.
     Expire,
     /// Raises one event for each API token that expires soon and has not had that event yet.

@@ -37,6 +37,10 @@ pub const TOKEN_MS_MAX: u64 = 3653 * DAY_MS;
 /// How long before a token's expiry an event warns of it. For a short-lived token, the warning comes only when a
 /// quarter of its lifetime is left.
 const TOKEN_WARNING_MS: u64 = 14 * DAY_MS;
+/// An OpenID Connect provider cannot be asked about a user. So a user's tokens work only this long after their last
+/// login, and an event warns `OIDC_WARNING_MS` earlier.
+pub const OIDC_TOKEN_MS: u64 = 14 * DAY_MS;
+const OIDC_WARNING_MS: u64 = 4 * DAY_MS;
 /// An expired token stays listed this long, so that its owner can see why a script fails.
 pub const EXPIRED_TOKEN_KEPT_MS: u64 = 30 * DAY_MS;
 /// The most administrator certificates that the state records. The same limit applies to revoked names.
@@ -154,7 +158,7 @@ pub enum LoginMethod {
 pub struct Session {
     pub user: String,
     pub method: LoginMethod,
-    /// The user's directory groups at the time of the login.
+    /// The user's directory groups, when the cluster last learned them.
     pub groups: Vec<String>,
     pub expires_ms: u64,
 }
@@ -168,7 +172,7 @@ pub struct ApiToken {
     /// The local user or `USER@DIRECTORY` whose current rights limit the token. The token is deleted with that user or
     /// directory.
     pub owner: Option<String>,
-    /// The owner's directory groups at their last login.
+    /// The owner's directory groups, when the cluster last learned them.
     pub groups: Vec<String>,
     /// The certificate whose revocation deletes this token.
     pub certificate: Option<CertificateId>,
@@ -179,6 +183,9 @@ pub struct ApiToken {
     pub expires_ms: u64,
     /// Whether the event that warns of its expiry has been raised.
     pub is_expiry_announced: bool,
+    /// The time from which the token is refused, until its owner's directory vouches for the owner again. It is 0 if
+    /// the directory has disabled the owner, which holds whatever the clock says.
+    pub refused_from_ms: Option<u64>,
 }
 
 /// Identifies a certificate together with all its renewals. A renewal keeps the name and the start of validity.

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bellwether_types::text::excerpt;
 
 use super::{
-    ApiToken, Auth, BuiltInRole, DAY_MS, EXPIRED_TOKEN_KEPT_MS, Grant, Permission, Rights,
-    TOKEN_WARNING_MS, User,
+    ApiToken, Auth, AuthChange, BuiltInRole, DAY_MS, EXPIRED_TOKEN_KEPT_MS, Grant, OIDC_WARNING_MS,
+    Permission, Rights, TOKEN_WARNING_MS, User,
 };
 use crate::command::Rejection;
 
@@ -98,6 +98,29 @@ impl Auth {
             || valid.any(|it| self.revoked_ms(&it.name, it.not_before_ms).is_none())
     }
 
+    /// The users of a directory who have a session or a token that has not expired.
+    pub fn active_users_of(&self, directory: &str, now_ms: u64) -> BTreeSet<String> {
+        let sessions = self.sessions.values().filter(|it| it.expires_ms > now_ms);
+        let tokens = self.tokens.values().filter(|it| it.expires_ms > now_ms);
+        let users = sessions.map(|it| &it.user).chain(tokens.filter_map(|it| it.owner.as_ref()));
+        users.filter(|user| super::directory_of(user) == Some(directory)).cloned().collect()
+    }
+
+    /// The command that records what an LDAP directory says of a user, unless that is known. `groups` is `None` if the
+    /// account is disabled or deleted.
+    pub fn account_update(&self, user: &str, groups: Option<Vec<String>>) -> Option<AuthChange> {
+        let mut sessions = self.sessions.values().filter(|it| it.user == user);
+        let mut tokens = self.tokens.values().filter(|it| it.owner.as_deref() == Some(user));
+        let Some(groups) = groups else {
+            let has_access =
+                sessions.next().is_some() || tokens.any(|it| it.refused_from_ms.is_none());
+            return has_access.then(|| AuthChange::NoteDisabledAccount { user: user.to_owned() });
+        };
+        let differs = sessions.any(|it| it.groups != groups)
+            || tokens.any(|it| it.groups != groups || it.refused_from_ms.is_some());
+        differs.then(|| AuthChange::NoteAccount { user: user.to_owned(), groups })
+    }
+
     /// Whether [`super::AuthChange::Expire`] would remove anything.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.sessions.values().any(|session| session.expires_ms <= now_ms)
@@ -111,9 +134,20 @@ impl ApiToken {
     pub fn needs_expiry_event(&self, now_ms: u64) -> bool {
         let lifetime_ms = self.expires_ms.saturating_sub(self.created_at_ms);
         let left_ms = self.expires_ms.saturating_sub(now_ms);
-        !self.is_expiry_announced
-            && lifetime_ms >= DAY_MS
-            && (1..=TOKEN_WARNING_MS.min(lifetime_ms / 4)).contains(&left_ms)
+        let expires_soon =
+            lifetime_ms >= DAY_MS && (1..=TOKEN_WARNING_MS.min(lifetime_ms / 4)).contains(&left_ms);
+        !self.is_expiry_announced && (expires_soon || self.needs_login_soon(now_ms))
+    }
+
+    /// Whether the token is about to be refused, unless its owner logs in.
+    pub(crate) fn needs_login_soon(&self, now_ms: u64) -> bool {
+        let Some(from_ms) = self.refused_from_ms else { return false };
+        from_ms < self.expires_ms && (1..=OIDC_WARNING_MS).contains(&from_ms.saturating_sub(now_ms))
+    }
+
+    /// Whether the token is refused because its owner's directory no longer vouches for the owner.
+    pub fn is_refused(&self, now_ms: u64) -> bool {
+        self.refused_from_ms.is_some_and(|from_ms| from_ms <= now_ms)
     }
 
     pub(crate) fn is_forgotten(&self, now_ms: u64) -> bool {

@@ -1,5 +1,6 @@
 //! Commands about users, roles, sessions, tokens and certificates.
 
+mod accounts;
 mod certificates;
 mod roles;
 mod sessions;
@@ -58,6 +59,8 @@ impl State {
                 })
             }
             AuthChange::NoteWebUrl { controller, url } => self.note_web_url(controller, url),
+            AuthChange::NoteDisabledAccount { user } => Ok(self.note_disabled_account(at, &user)),
+            AuthChange::NoteAccount { user, groups } => Ok(self.note_account(at, &user, &groups)),
             AuthChange::AnnounceExpiry => Ok(self.announce_token_expiry(at)),
             AuthChange::Expire => {
                 auth.sessions.retain(|_, session| session.expires_ms > at);

@@ -111,7 +111,12 @@ impl State {
         }
     }
 
-    pub(super) fn create_api_token(&mut self, at: u64, key: String, token: ApiToken) -> Applied {
+    pub(super) fn create_api_token(
+        &mut self,
+        at: u64,
+        key: String,
+        mut token: ApiToken,
+    ) -> Applied {
         check_name("token", &token.name)?;
         self.check_role_on(&token.role, token.pool.as_deref())?;
         if token.expires_ms.saturating_sub(at) > TOKEN_MS_MAX {
@@ -136,6 +141,11 @@ impl State {
             let owned = others().filter(|it| it.owner == token.owner).count();
             check_count("API tokens for each user", owned, TOKENS_PER_USER_MAX)?;
         }
+        // A token that another token creates has inherited that one's deadline, and cannot extend it.
+        if token.refused_from_ms.is_none() {
+            token.refused_from_ms =
+                token.owner.as_ref().and_then(|user| self.login_deadline(at, user));
+        }
         self.auth.tokens.retain(|_, old| old.name != token.name);
         self.auth.tokens.insert(key, token);
         Ok(Outcome::Done)
@@ -145,6 +155,13 @@ impl State {
         let mut texts = Vec::new();
         for token in self.auth.tokens.values_mut().filter(|it| it.needs_expiry_event(at)) {
             token.is_expiry_announced = true;
+            if token.needs_login_soon(at) {
+                let (name, owner) = (&token.name, token.owner.as_deref().unwrap_or_default());
+                texts.push(format!(
+                    "API token {name} will be refused within days, because {owner} has not logged in; have them log in"
+                ));
+                continue;
+            }
             let left = match (token.expires_ms - at).div_ceil(3_600_000) {
                 hours @ ..48 => format!("{hours} h"),
                 hours => format!("{} days", hours.div_ceil(24)),

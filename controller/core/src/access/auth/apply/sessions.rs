@@ -2,8 +2,8 @@
 
 use super::Applied;
 use crate::access::auth::{
-    ApiToken, Auth, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SESSIONS_MAX,
-    SESSIONS_PER_USER_MAX, Session,
+    Auth, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SESSIONS_MAX, SESSIONS_PER_USER_MAX,
+    Session,
 };
 use crate::command::{Outcome, Rejection};
 use crate::state::State;
@@ -21,7 +21,7 @@ impl State {
             LoginMethod::Local => self.auth.accept_proof(at, &session.user, proof)?,
             LoginMethod::Ldap | LoginMethod::Oidc => {
                 self.check_directory_login(&session)?;
-                self.auth.update_groups_of_tokens(&session);
+                self.vouch_for(at, &session.user, &session.groups);
             }
         }
         self.auth.end_oldest_session(SESSIONS_PER_USER_MAX, |it| it.user == session.user);
@@ -69,19 +69,6 @@ impl Auth {
         user.totp_step = proof.totp_step.unwrap_or(user.totp_step);
         user.last_login_ms = at;
         Ok(())
-    }
-
-    /// Copies the groups of a login into the user's API tokens. A login is the only time at which the cluster learns a
-    /// directory user's groups.
-    fn update_groups_of_tokens(&mut self, login: &Session) {
-        let is_stale =
-            |it: &ApiToken| it.owner.as_ref() == Some(&login.user) && it.groups != login.groups;
-        // Check first, because a mutable borrow copies the copy-on-write table.
-        if self.tokens.values().any(is_stale) {
-            for token in self.tokens.values_mut().filter(|token| is_stale(token)) {
-                token.groups.clone_from(&login.groups);
-            }
-        }
     }
 
     /// If at least `max` sessions match `select`, ends the one among them that expires first.
