@@ -96,6 +96,7 @@ const LOOPS: &[Loop] = &[
     ("notifications", |it| Box::pin(notify::supervise_senders(it))),
     ("certificate-renewal", |it| Box::pin(certificates::renewal::renew_certificates(it))),
     ("certificate-warnings", |it| Box::pin(certificates::watch(it))),
+    ("supplied-certificates", |it| Box::pin(certificates::supplied::watch(it))),
     ("tasks", |it| Box::pin(tasks::supervisor::adopt_orphans(it, JOBS))),
 ];
 

@@ -45,6 +45,12 @@ groups:
         annotations:
           summary: "Certificates of cluster {{ $labels.cluster }} expire within 90 days"
           description: "`bell cluster validate` names them; see `bellwether-controller renew --help`."
+      - alert: BellwetherSuppliedCertificateExpiring
+        expr: max by (cluster, kind, name) (bellwether_supplied_certificate_expiring) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.kind }} certificate of {{ $labels.name }} in cluster {{ $labels.cluster }} expires"
+          description: "`bell cluster validate` says when, and how to replace it."
       - alert: BellwetherFailoverSuspended
         expr: >-
           max by (cluster) (bellwether_cluster_failover_suspended) == 1

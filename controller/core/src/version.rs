@@ -107,6 +107,9 @@ pub const REPEATABLE_JOINS: u32 = 4;
 pub const AUTO_START: u32 = 4;
 /// From this version on, the sessions and tokens of a directory user end when the account is disabled.
 pub const DIRECTORY_ACCOUNTS: u32 = 4;
+/// From this version on, the validity of each controller's own web certificate is recorded, and events warn of
+/// supplied certificates that expire.
+pub const SUPPLIED_CERTIFICATES: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -151,6 +154,10 @@ impl Change {
         match self {
             Self::Provision { profile, .. } if profile.test_task.is_some() => TEST_VMS,
             _ if self.needs_revisions() => REVISIONS,
+            Self::Auth(AuthChange::NoteWebCertificate { .. })
+            | Self::Notification(NotificationChange::WarnOfCertificate { .. }) => {
+                SUPPLIED_CERTIFICATES
+            }
             Self::Auth(AuthChange::NoteDisabledAccount { .. } | AuthChange::NoteAccount { .. }) => {
                 DIRECTORY_ACCOUNTS
             }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use bellwether_core::access::auth::{
     AdminCertificate, ApiToken, Auth, AuthChange, CertificateId, CustomRole, Grant, LoginMethod,
-    PasswordHash, PasswordProof, RevokedName, Secret, Session, Shared, User,
+    PasswordHash, PasswordProof, RevokedName, Secret, Session, Shared, User, WebValidity,
 };
 
 use crate::{Convert, DecodeError, pb};
@@ -57,7 +57,10 @@ impl fmt::Debug for pb::AuthSecret {
     }
 }
 
-message!(Auth => Auth { users, roles, grants, sessions, tokens, certificates, revoked_names, web_urls });
+message!(Auth => Auth {
+    users, roles, grants, sessions, tokens, certificates, revoked_names, web_urls, web_certificates,
+});
+message!(WebValidity => WebValidity { controller, not_before_ms, not_after_ms });
 message!(PasswordHash => PasswordHash { memory_kib, passes, salt, hash });
 message!(User => LocalUser {
     description, disabled, password, totp, pending_totp, totp_step, created_at_ms, last_login_ms,
@@ -94,6 +97,7 @@ oneof!(AuthChange => AuthChange in auth_change {
     RevokeSerial { serial, current },
     RevokeName { name, not_before_ms, current },
     NoteWebUrl { controller, url },
+    NoteWebCertificate { controller, validity },
     NoteDisabledAccount { user },
     NoteAccount { user, groups },
     Expire,

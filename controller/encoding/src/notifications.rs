@@ -21,6 +21,7 @@ oneof!(NotificationChange => NotificationChange in notification_change {
     Delivered { name, cursor, dropped },
     Failed { name, error },
     NoteController { id, is_reachable },
+    WarnOfCertificate { text },
 });
 
 #[cfg(test)]

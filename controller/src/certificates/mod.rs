@@ -3,6 +3,7 @@
 //! Expiry dates are read in a TLS handshake with each member, so they are those of the certificates in use.
 
 pub mod renewal;
+pub mod supplied;
 
 use std::path::Path;
 use std::sync::Arc;

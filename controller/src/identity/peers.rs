@@ -1,6 +1,7 @@
 //! The RPCs through which other controllers report to the leader.
 
-use bellwether_core::access::auth::AuthChange;
+use bellwether_core::access::auth::{AuthChange, WebValidity};
+use bellwether_core::version;
 use bellwether_pki::Role;
 use bellwether_proto::v1;
 use bellwether_proto::v1::peers_server::Peers;
@@ -19,10 +20,25 @@ impl Peers for IdentityApi {
             return Err(Status::permission_denied("only controllers report a console's address"));
         }
         let controller = peer.id;
-        let url = request.into_inner().url;
+        let v1::WebReport { url, certificate_not_before_ms, certificate_not_after_ms } =
+            request.into_inner();
         let known = self.controller.state().auth.web_urls.get(&controller).cloned();
         if known.unwrap_or_default() != url {
             self.commit(AuthChange::NoteWebUrl { controller, url }).await?;
+        }
+        let validity = match (certificate_not_before_ms, certificate_not_after_ms) {
+            (Some(not_before_ms), Some(not_after_ms)) => {
+                Some(WebValidity { controller, not_before_ms, not_after_ms })
+            }
+            _ => None,
+        };
+        let is_new = {
+            let state = self.controller.state();
+            state.version >= version::SUPPLIED_CERTIFICATES
+                && state.auth.web_certificate(controller) != validity
+        };
+        if is_new {
+            self.commit(AuthChange::NoteWebCertificate { controller, validity }).await?;
         }
         Ok(Response::new(v1::Done {}))
     }

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use crate::base::agents::storage;
 use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
-use crate::certificates::{self, Expiring};
+use crate::certificates::{self, Expiring, supplied};
 use crate::fencing::power::{self, Device};
 use crate::members::cluster::controllers;
 use crate::recovery::check_backups;
@@ -147,7 +147,19 @@ impl Validation {
 
     async fn check_certificates(&self) {
         let expiring = certificates::expiring(&self.controller).await;
-        if expiring.is_empty() {
+        let (mut is_all_current, now_ms) = (expiring.is_empty(), self.controller.clock.now_ms());
+        let supplied = supplied::all(&self.controller.state());
+        for certificate in supplied {
+            let Some(text) = certificate.warning(now_ms) else { continue };
+            is_all_current = false;
+            // Clients refuse an expired web certificate, but a server may outlive the dates of a trusted CA.
+            let is_web = certificate.kind == supplied::Kind::Web;
+            let is_broken = is_web && certificate.has_expired(now_ms);
+            let fault = if is_broken { Fault::Failed(text) } else { Fault::Warning(text) };
+            let host = if is_web { certificate.name.as_str() } else { "" };
+            self.report(host, "certificate", Err(fault)).await;
+        }
+        if is_all_current {
             let text = "no certificate of a reachable controller or agent expires soon".to_owned();
             self.report("", "certificate", Ok(text)).await;
         }

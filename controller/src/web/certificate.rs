@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow};
+use bellwether_core::access::auth::WebValidity;
 use bellwether_input::read_text;
-use bellwether_pki::{CaPin, WEB_CERTIFICATE_DAYS, WebCertificate};
+use bellwether_pki::{CaPin, Validity, WEB_CERTIFICATE_DAYS, WebCertificate};
 use rustls::ServerConfig;
 
 use super::Warning;
 use crate::base::controller::Controller;
+use crate::certificates::supplied::unix_ms;
 use crate::config::web::WebConfig;
 
 /// When the web certificate is renewed: after half of its lifetime.
@@ -55,6 +57,17 @@ impl<'a> Certificates<'a> {
         let issued = self.issue_if_due(SystemTime::now());
         self.issue_warning.check(issued);
         self.issued.as_ref().map(|(_, issued)| Arc::clone(&issued.config))
+    }
+
+    /// When the operator's certificate is valid, if one is in use. A chain ends with the first of its certificates.
+    pub fn own_validity(&self) -> Option<WebValidity> {
+        let ([chain, _], _) = self.own.as_ref()?;
+        let first = Validity::of_each(chain).into_iter().min_by_key(|it| it.not_after)?;
+        Some(WebValidity {
+            controller: self.controller.member.id.0,
+            not_before_ms: unix_ms(first.not_before),
+            not_after_ms: unix_ms(first.not_after),
+        })
     }
 
     async fn read_own(&mut self) -> anyhow::Result<()> {

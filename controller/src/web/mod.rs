@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use bellwether_core::access::auth::WebValidity;
 use bellwether_core::version;
 use bellwether_gateway::{Gateway, WebRuntime, at_home};
 use bellwether_proto::v1::WebReport;
@@ -35,23 +36,30 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves the web port, and keeps the leader informed of its URL. It never returns.
+/// What the leader is told of the web port.
+#[derive(Clone, Default)]
+struct PortStatus {
+    /// Empty while nothing is served.
+    url: String,
+    certificate: Option<WebValidity>,
+}
+
+/// Serves the web port, and keeps the leader informed of its status. It never returns.
 pub async fn run(controller: Arc<Controller>, config: WebConfig, api: Api) -> anyhow::Result<()> {
-    let url = watch::Sender::new(None);
-    tokio::join!(serve(&controller, &config, api, &url), keep_reported(&controller, &url));
+    let status = watch::Sender::new(None);
+    tokio::join!(serve(&controller, &config, api, &status), keep_reported(&controller, &status));
     Ok(())
 }
 
-/// Serves the web port. After the first attempt to open the port, this publishes the port's URL in `url`. The URL is
-/// empty while nothing is served.
+/// Serves the web port. After the first attempt to open the port, this publishes its `status`.
 async fn serve(
     controller: &Arc<Controller>,
     config: &WebConfig,
     api: Api,
-    url: &watch::Sender<Option<String>>,
+    status: &watch::Sender<Option<PortStatus>>,
 ) {
     if !config.enabled {
-        url.send_replace(Some(String::new()));
+        status.send_replace(Some(PortStatus::default()));
         return;
     }
     let address = controller.member.address;
@@ -78,7 +86,8 @@ async fn serve(
             (_, None) => {}
         }
         let served = serving.as_ref().map(|_| config.public_url(address));
-        url.send_replace(Some(served.unwrap_or_default()));
+        let (url, certificate) = (served.unwrap_or_default(), certificates.own_validity());
+        status.send_replace(Some(PortStatus { url, certificate }));
         sleep(RETRY_INTERVAL).await;
     }
 }
@@ -107,18 +116,18 @@ async fn start(
     Ok(Serving { _runtime: runtime, tls })
 }
 
-async fn keep_reported(controller: &Controller, url: &watch::Sender<Option<String>>) {
-    let (mut changes, mut urls) = (Changes::of(controller), url.subscribe());
+async fn keep_reported(controller: &Controller, status: &watch::Sender<Option<PortStatus>>) {
+    let (mut changes, mut statuses) = (Changes::of(controller), status.subscribe());
     loop {
-        let url = urls.borrow_and_update().clone();
-        let Some(url) = url.filter(|url| needs_report(controller, url)) else {
+        let status = statuses.borrow_and_update().clone();
+        let Some(status) = status.filter(|status| needs_report(controller, status)) else {
             tokio::select! {
                 () = changes.rest(true, REPORT_INTERVAL) => {}
-                _ = urls.changed() => {}
+                _ = statuses.changed() => {}
             }
             continue;
         };
-        if let Err(error) = report(controller, url).await {
+        if let Err(error) = report(controller, status).await {
             tracing::debug!(%error, "cannot report the web port's URL");
             sleep(RETRY_INTERVAL).await;
         }
@@ -126,18 +135,26 @@ async fn keep_reported(controller: &Controller, url: &watch::Sender<Option<Strin
     }
 }
 
-fn needs_report(controller: &Controller, url: &str) -> bool {
+fn needs_report(controller: &Controller, status: &PortStatus) -> bool {
     let (state, id) = (controller.state(), controller.member.id.0);
-    state.version >= version::ACCESS
-        && state.controllers.contains_key(&id)
-        && state.auth.web_urls.get(&id).map_or("", String::as_str) != url
+    if state.version < version::ACCESS || !state.controllers.contains_key(&id) {
+        return false;
+    }
+    let has_new_certificate = state.version >= version::SUPPLIED_CERTIFICATES
+        && state.auth.web_certificate(id) != status.certificate;
+    has_new_certificate || state.auth.web_urls.get(&id).map_or("", String::as_str) != status.url
 }
 
-async fn report(controller: &Controller, url: String) -> anyhow::Result<()> {
+async fn report(controller: &Controller, status: PortStatus) -> anyhow::Result<()> {
     let (id, leader) = controller.raft.status().leader.context("there is no leader")?;
     let channel = controller.links.api(id, &leader, Use::Commands).map_err(anyhow::Error::msg)?;
     let mut peers = PeersClient::new(channel);
-    timeout(REPORT_TIMEOUT, peers.report_web(WebReport { url })).await??;
+    let report = WebReport {
+        url: status.url,
+        certificate_not_before_ms: status.certificate.map(|it| it.not_before_ms),
+        certificate_not_after_ms: status.certificate.map(|it| it.not_after_ms),
+    };
+    timeout(REPORT_TIMEOUT, peers.report_web(report)).await??;
     Ok(())
 }
 

@@ -68,6 +68,21 @@ pub struct Validity {
 }
 
 impl Validity {
+    /// The validity of each readable certificate in a PEM text.
+    pub fn of_each(pem: &str) -> Vec<Self> {
+        use rustls_pki_types::pem::PemObject;
+
+        let mut all = Vec::new();
+        for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok) {
+            if let (Ok(not_before), Ok(not_after)) =
+                (not_before(&certificate), not_after(&certificate))
+            {
+                all.push(Self { not_before, not_after });
+            }
+        }
+        all
+    }
+
     /// Valid for `days` days from `now`, and backdated by one day: a host whose clock is hours slow must still be
     /// able to join and to find its time server.
     pub fn days(now: SystemTime, days: u64) -> Self {

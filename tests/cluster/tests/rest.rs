@@ -271,7 +271,26 @@ async fn a_busy_port_and_a_bad_certificate_are_warnings() -> Result<()> {
         Ok(error.filter(|error| format!("{error:#}").contains("UnknownIssuer")).map(drop))
     })
     .await?;
+    an_expired_certificate_is_reported(&cluster, &directory).await?;
     cluster.finish()
+}
+
+async fn an_expired_certificate_is_reported(
+    cluster: &Cluster,
+    directory: &std::path::Path,
+) -> Result<()> {
+    const WARNING: &str = "the web certificate of controller node1 has expired";
+    let (key, mut params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::default());
+    params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    std::fs::write(directory.join("web.pem"), params.self_signed(&key)?.pem())?;
+    std::fs::write(directory.join("web-key.pem"), key.serialize_pem())?;
+    wait_for("an event about the certificate", SOON, async || {
+        Ok(cluster.bell().text(&["event", "list"]).await?.contains(WARNING).then_some(()))
+    })
+    .await?;
+    let validated = cluster.bell().run(&["cluster", "validate", "-o", "json"]).await?;
+    ensure!(validated.out.contains(WARNING), "{}{}", validated.out, validated.err);
+    Ok(())
 }
 
 /// The permissions of the token with which the generated requests are sent. None of them lets a request make the

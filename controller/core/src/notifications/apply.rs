@@ -35,6 +35,10 @@ impl State {
             NotificationChange::Failed { name, error } => {
                 Ok(self.note_undelivered(at, &name, &error))
             }
+            NotificationChange::WarnOfCertificate { text } => {
+                self.event(at, Level::Warn, EventSubject::default(), text);
+                Ok(Outcome::Done)
+            }
             NotificationChange::NoteController { id, is_reachable } => {
                 Ok(self.note_controller(at, id, is_reachable))
             }

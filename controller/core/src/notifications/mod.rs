@@ -116,6 +116,10 @@ pub enum NotificationChange {
         name: String,
         error: String,
     },
+    /// Raises an event that a supplied certificate expires soon, or has expired.
+    WarnOfCertificate {
+        text: String,
+    },
     /// Raises an event that a controller is lost or is back, unless the last event about it said the same.
     NoteController {
         id: u64,

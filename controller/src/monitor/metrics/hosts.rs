@@ -7,6 +7,7 @@ use super::MIB;
 use super::page::Page;
 use crate::base::controller::Controller;
 use crate::base::lock;
+use crate::certificates::supplied;
 use crate::monitor::Usage;
 use crate::tasks::Loops;
 
@@ -41,6 +42,18 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
         "Members whose certificates expire within 90 days.",
         expiring,
     );
+    let (supplied, now_ms) = (supplied::all(&state), controller.clock.now_ms());
+    page.table(&supplied, |it| {
+        vec![("kind", it.kind.as_str().to_owned()), ("name", it.name.clone())]
+    })
+    .gauge(
+        "supplied_certificate_expiry_timestamp_seconds",
+        "When this web certificate or CA file expires.",
+        |it| it.not_after_ms / 1000,
+    )
+    .gauge("supplied_certificate_expiring", "1 if that is soon, or past.", |it| {
+        it.warning(now_ms).is_some()
+    });
 }
 
 pub fn nodes(page: &mut Page, controller: &Controller, fresh_since_ms: u64) {

@@ -104,6 +104,11 @@ pub enum AuthChange {
         user: String,
         groups: Vec<String>,
     },
+    /// `validity` is `None` if the controller serves no certificate of the operator's.
+    NoteWebCertificate {
+        controller: u64,
+        validity: Option<super::WebValidity>,
+    },
     /// Removes expired sessions, and tokens that expired long ago.
     Expire,
     /// Raises one event for each API token that expires soon and has not had that event yet.

@@ -62,6 +62,16 @@ pub struct Auth {
     pub revoked_names: Shared<BTreeMap<String, RevokedName>>,
     /// The URL of each controller's web console, by controller ID.
     pub web_urls: BTreeMap<u64, String>,
+    /// The certificates that operators have supplied for the web ports, at most one for each controller.
+    pub web_certificates: Vec<WebValidity>,
+}
+
+/// When a controller's `[web] certificate` is valid.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WebValidity {
+    pub controller: u64,
+    pub not_before_ms: u64,
+    pub not_after_ms: u64,
 }
 
 /// A collection that copies of the state share until one of them changes it.
@@ -220,6 +230,10 @@ pub fn directory_of(subject: &str) -> Option<&str> {
 }
 
 impl Auth {
+    pub fn web_certificate(&self, controller: u64) -> Option<WebValidity> {
+        self.web_certificates.iter().find(|it| it.controller == controller).copied()
+    }
+
     /// Removes the grants, sessions and tokens of a directory's users and groups.
     pub fn forget_directory(&mut self, name: &str) {
         let is_in = |it: &str| directory_of(it).is_some_and(|it| it.eq_ignore_ascii_case(name));

@@ -61,6 +61,12 @@ impl State {
             AuthChange::NoteWebUrl { controller, url } => self.note_web_url(controller, url),
             AuthChange::NoteDisabledAccount { user } => Ok(self.note_disabled_account(at, &user)),
             AuthChange::NoteAccount { user, groups } => Ok(self.note_account(at, &user, &groups)),
+            AuthChange::NoteWebCertificate { controller, validity } => {
+                auth.web_certificates.retain(|it| it.controller != controller);
+                auth.web_certificates.extend(validity);
+                auth.web_certificates.retain(|it| self.controllers.contains_key(&it.controller));
+                Ok(Outcome::Done)
+            }
             AuthChange::AnnounceExpiry => Ok(self.announce_token_expiry(at)),
             AuthChange::Expire => {
                 auth.sessions.retain(|_, session| session.expires_ms > at);
