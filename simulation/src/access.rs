@@ -85,9 +85,13 @@ fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
         );
     }
     let url = ServerSecret { value: "https://chat.example/hook".into() };
+    let mut headers = Vec::new();
+    if state.version >= bellwether_core::version::WEBHOOK_HEADERS {
+        headers.push(ServerSecret { value: "Authorization: Bearer key".into() });
+    }
     let (nodes, vm_ids, vms, pools, text) = Default::default();
     let settings = TargetSettings {
-        channel: Channel::Webhook(WebhookSettings { url, ..WebhookSettings::default() }),
+        channel: Channel::Webhook(WebhookSettings { url, headers, ..WebhookSettings::default() }),
         ca_pem: String::new(),
         filter: EventFilter { level: Level::Warn, nodes, vm_ids, vms, pools, text },
     };

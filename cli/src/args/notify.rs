@@ -32,7 +32,8 @@ pub enum NotifyCommand {
 
 /// Post events as JSON to a URL, or replace the settings of such a target
 ///
-/// The URL of a webhook is often a secret, so it is not an argument.
+/// The URL of a webhook is often a secret, so it is not an argument. For a login, write it as
+/// https://USER:PASSWORD@HOST/PATH.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell notify add-webhook chat\n  \
     bell notify add-webhook pager --url-file url.txt --secret-file key.txt --level error")]
@@ -43,6 +44,12 @@ pub struct AddWebhookArgs {
     /// A file with the key that signs each request, or - for standard input [default: keep the key, if there is one]
     #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
+    /// A file with a line `Name: value` for each header to send [default: keep the headers, if there are any]
+    #[arg(long, value_name = "FILE")]
+    pub headers_file: Option<PathBuf>,
+    /// Remove the target's headers
+    #[arg(long, conflicts_with = "headers_file")]
+    pub no_headers: bool,
     #[command(flatten)]
     pub target: NotifyTarget,
 }

@@ -1,5 +1,8 @@
 //! `bell notify …`.
 
+use std::path::Path;
+
+use bellwether_input::read_text;
 use bellwether_proto::v1;
 use bellwether_schema::to_json;
 use serde_json::{Value, json};
@@ -9,7 +12,7 @@ use super::access::read_secret;
 use super::directory::read_ca;
 use crate::args::{AddMailArgs, AddWebhookArgs, NotifyCommand, NotifyTarget};
 use crate::client::Notifications;
-use crate::exit::{Failure, Subject};
+use crate::exit::{Exit, Failure, Subject};
 use crate::output::{Table, escape, local};
 
 pub async fn run(session: &Session<'_>, command: NotifyCommand) -> Result<(), Failure> {
@@ -54,8 +57,22 @@ fn webhook(session: &Session<'_>, args: AddWebhookArgs) -> Result<v1::Notificati
         .secret_file
         .map(|file| read_secret(session, "signing key", Some(&file)))
         .transpose()?;
-    let webhook = v1::WebhookSettings { url, secret: secret.unwrap_or_default() };
+    let headers = args.headers_file.as_deref().map(read_headers).transpose()?;
+    let webhook = v1::WebhookSettings {
+        url,
+        secret: secret.unwrap_or_default(),
+        clear_headers: args.no_headers || headers.is_some(),
+        headers: headers.unwrap_or_default(),
+        ..Default::default()
+    };
     Ok(v1::Notification { webhook: Some(webhook), ..target })
+}
+
+fn read_headers(file: &Path) -> Result<Vec<String>, Failure> {
+    let text = read_text(file).map_err(|error| {
+        Failure::usage(format!("cannot read the headers: {}: {error}", file.display()))
+    })?;
+    Ok(text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect())
 }
 
 fn mail(session: &Session<'_>, args: AddMailArgs) -> Result<v1::Notification, Failure> {
@@ -77,6 +94,13 @@ async fn set(session: &Session<'_>, request: v1::Notification) -> Result<(), Fai
         .cluster()?
         .change(&format!("set up target {name}"), &Subject::Cluster, call)
         .await?;
+    if let (Some(given), Some(stored)) = (&request.webhook, &target.webhook)
+        && stored.header_names.len() < given.headers.len()
+    {
+        let message =
+            format!("target {name} is set up without headers, which need cluster version 4");
+        return Err(Failure::new(Exit::Conflict, message).remedy("upgrade all controllers"));
+    }
     session.output.result(&to_json(&target), || escape(&format!("target {name} is set up")))?;
     session.output.note(&format!("To send a test message:\n  bell notify test {name}"));
     Ok(())

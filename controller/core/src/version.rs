@@ -110,6 +110,8 @@ pub const DIRECTORY_ACCOUNTS: u32 = 4;
 /// From this version on, the validity of each controller's own web certificate is recorded, and events warn of
 /// supplied certificates that expire.
 pub const SUPPLIED_CERTIFICATES: u32 = 4;
+/// From this version on, a webhook can have a login and headers.
+pub const WEBHOOK_HEADERS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -187,6 +189,11 @@ impl Change {
             }
             Self::Backup(change) if change.is_for_recovery() => BACKUP_RECOVERY,
             Self::Backup(change) if change.is_by_id() => BY_ID,
+            Self::Notification(NotificationChange::Set { settings, .. })
+                if settings.channel.has_headers() =>
+            {
+                WEBHOOK_HEADERS
+            }
             Self::Notification(NotificationChange::Set { settings, .. })
                 if !settings.filter.vm_ids.is_empty() =>
             {

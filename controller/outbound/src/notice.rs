@@ -25,18 +25,19 @@ impl Notice {
     /// A one-line summary that quotes the most severe event, or the first of several equally severe ones.
     pub(crate) fn summary(&self) -> String {
         let first = |level: &str| self.events.iter().find(|event| event.level == level);
-        let text = match first("error").or(first("warn")).or(self.events.first()) {
+        let quote = match first("error").or(first("warn")).or(self.events.first()) {
             Some(event) => {
-                let text = format!("{}: {}", event.level, shorten(&event.text, SUMMARY_CHARS_MAX));
+                let quote =
+                    format!("{}: {}", event.level, shorten(&text(event), SUMMARY_CHARS_MAX));
                 match self.events.len() - 1 {
-                    0 => text,
-                    more => format!("{text} (and {more} more)"),
+                    0 => quote,
+                    more => format!("{quote} (and {more} more)"),
                 }
             }
             None if self.is_test() => "test message".to_owned(),
             None => "events were dropped".to_owned(),
         };
-        format!("[{}] {text}", self.cluster)
+        format!("[{}] {quote}", self.cluster)
     }
 
     /// One line for each of the first `events_max` events, and lines that count the omitted and the dropped events.
@@ -65,7 +66,21 @@ impl Notice {
 fn line(event: &v1::Event) -> String {
     let seconds = i64::try_from(event.at_ms / 1_000).unwrap_or_default();
     let time = jiff::Timestamp::from_second(seconds).unwrap_or_default();
-    format!("{time} {} {}", event.level, shorten(&event.text, LINE_CHARS_MAX))
+    format!("{time} {} {}", event.level, shorten(&text(event), LINE_CHARS_MAX))
+}
+
+/// An event's text after the VM and the node that it is about. A list of events has columns for those, so the text may
+/// name neither. The VM is always named, because a name such as `backup` can be in the text by chance.
+fn text(event: &v1::Event) -> String {
+    let v1::Event { vm, node, text, .. } = event;
+    let mut words = text.split(|it: char| it.is_whitespace() || ",;:()".contains(it));
+    let lacks_node = !node.is_empty() && !words.any(|word| word == node.as_str());
+    match (vm.as_str(), lacks_node) {
+        ("", false) => text.clone(),
+        ("", true) => format!("node {node}: {text}"),
+        (vm, false) => format!("VM {vm}: {text}"),
+        (vm, true) => format!("VM {vm}, node {node}: {text}"),
+    }
 }
 
 #[cfg(test)]
@@ -84,6 +99,21 @@ pub(crate) mod tests {
             cluster_id: "c1".into(),
             events: events.collect(),
             dropped: 0,
+        }
+    }
+
+    #[test]
+    fn the_summary_and_each_line_name_the_vm_and_the_node() {
+        for (vm, node, text, expected) in [
+            ("web", "", "start failed", "VM web: start failed"),
+            ("web", "n1", "start failed on n10", "VM web, node n1: start failed on n10"),
+            ("", "n1", "the watchdog is off", "node n1: the watchdog is off"),
+            ("", "n1", "n1 is unreachable", "n1 is unreachable"),
+        ] {
+            let mut notice = notice(&[("error", text)]);
+            (notice.events[0].vm, notice.events[0].node) = (vm.into(), node.into());
+            assert_eq!(notice.summary(), format!("[lab] error: {expected}"));
+            assert_eq!(notice.lines(1), [format!("1970-01-01T00:00:00Z error {expected}")]);
         }
     }
 

@@ -87,6 +87,11 @@ const AUTO_START: Feature = Feature {
     version: version::AUTO_START,
     instead: "leave it out",
 };
+const WEBHOOK_HEADERS: Feature = Feature {
+    what: "a webhook with headers",
+    version: version::WEBHOOK_HEADERS,
+    instead: "leave them out",
+};
 const RESUMPTION: Feature = Feature {
     what: "continuing an upload",
     version: version::TASKS,
@@ -142,6 +147,10 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Shutdowns/ShutDownCluster" => {
             |it| v1::ShutDownClusterRequest::decode(it).ok()?.auto_start.then_some(AUTO_START)
         }
+        "/bellwether.v1.Notifications/SetNotification" => |it| {
+            let headers = v1::Notification::decode(it).ok()?.webhook?.headers;
+            (!headers.is_empty()).then_some(WEBHOOK_HEADERS)
+        },
         _ => return Ok(()),
     };
     let body = std::mem::replace(request.body_mut(), Body::empty());

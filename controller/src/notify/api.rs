@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bellwether_core::command::Change;
 use bellwether_core::notifications::{Channel, NotificationChange};
+use bellwether_core::version;
 use bellwether_outbound::{mail, webhook};
 use bellwether_proto::v1;
 use bellwether_proto::v1::notifications_server::{Notifications, NotificationsServer};
@@ -47,9 +48,22 @@ impl NotificationsApi {
         request: v1::Notification,
     ) -> Result<v1::Notification, Status> {
         let name = request.name.clone();
+        let given = request.webhook.clone().unwrap_or_default();
+        if webhook::has_login(&given.url) {
+            // A leader of an earlier release could not send to such a URL.
+            let support = self.controller.support(None);
+            version::require(&self.controller.state(), &support, version::WEBHOOK_HEADERS)
+                .map_err(refusal)?;
+        }
         let mut settings = convert::stored(&self.controller.state(), request)?;
         if let Some(old) = self.controller.state().notifications.targets.get(&name) {
             settings.channel.keep_secrets(&old.settings.channel, webhook::origin);
+        }
+        if let Channel::Webhook(it) = &mut settings.channel
+            && given.clear_headers
+            && given.headers.is_empty()
+        {
+            it.headers.clear();
         }
         self.controller.state().notifications.check(&name, &settings).map_err(refusal)?;
         let checked = match &settings.channel {

@@ -5,7 +5,7 @@ use bellwether_core::notifications::{
     Channel, EventFilter, MailSettings, TargetSettings, WebhookSettings,
 };
 use bellwether_core::state::{Level, State};
-use bellwether_outbound::webhook::origin;
+use bellwether_outbound::webhook::{header_name, origin};
 use bellwether_proto::v1;
 use tonic::Status;
 
@@ -16,6 +16,7 @@ pub fn stored(state: &State, request: v1::Notification) -> Result<TargetSettings
         (Some(it), None) => Channel::Webhook(WebhookSettings {
             url: ServerSecret { value: it.url },
             secret: ServerSecret { value: it.secret },
+            headers: it.headers.into_iter().map(|value| ServerSecret { value }).collect(),
         }),
         (None, Some(v1::MailSettings { server, insecure, user, password, from, to })) => {
             let password = ServerSecret { value: password };
@@ -39,7 +40,9 @@ pub fn stored(state: &State, request: v1::Notification) -> Result<TargetSettings
 pub fn shown(state: &State, name: &str, settings: &TargetSettings) -> v1::Notification {
     let (webhook, mail) = match &settings.channel {
         Channel::Webhook(it) => {
-            (Some(v1::WebhookSettings { url: origin(&it.url.value), secret: String::new() }), None)
+            let names = it.headers.iter().map(|header| header_name(&header.value).to_owned());
+            let (url, header_names) = (origin(&it.url.value), names.collect());
+            (Some(v1::WebhookSettings { url, header_names, ..Default::default() }), None)
         }
         Channel::Mail(it) => (None, Some(v1::MailSettings { password: String::new(), ..mail(it) })),
     };
@@ -63,7 +66,12 @@ pub fn shown(state: &State, name: &str, settings: &TargetSettings) -> v1::Notifi
 
 /// Converts the settings including their secrets, for use in sending to the webhook.
 pub fn webhook(settings: &WebhookSettings) -> v1::WebhookSettings {
-    v1::WebhookSettings { url: settings.url.value.clone(), secret: settings.secret.value.clone() }
+    v1::WebhookSettings {
+        url: settings.url.value.clone(),
+        secret: settings.secret.value.clone(),
+        headers: settings.headers.iter().map(|header| header.value.clone()).collect(),
+        ..Default::default()
+    }
 }
 
 /// Converts the settings including the password, for use in sending mail.

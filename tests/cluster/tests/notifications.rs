@@ -104,6 +104,15 @@ async fn add_targets(cluster: &Cluster, ca: &str, node: &str) -> Result<()> {
             "notify add-webhook {name} --url-file {url} --secret-file {key} --ca-file {ca} {filter}"
         );
         bell(cluster, &line).await?;
+        if name == "absent" {
+            let headers = write(cluster, "headers", &format!("X-Key: {KEY}\n"))?;
+            let given = format!("--headers-file {headers}");
+            for (option, count) in [(given.as_str(), 1), ("", 1), ("--no-headers", 0)] {
+                let shown = bell(cluster, &format!("{line} {option}")).await?;
+                let names = shown["webhook"]["header_names"].as_array().map_or(0, Vec::len);
+                ensure!(names == count && !shown.to_string().contains(KEY), "{shown}");
+            }
+        }
     }
     let server = cluster.spare_address(MAIL_PORT);
     let add = format!("notify add-mail mail --server smtp://{server} --from lab@example.com");

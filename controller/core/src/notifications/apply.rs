@@ -113,8 +113,10 @@ impl State {
 mod tests {
     use super::*;
     use crate::access::directories::ServerSecret;
+    use crate::command::Change;
     use crate::notifications::{Channel, EventFilter, WebhookSettings};
     use crate::state::EVENTS_MAX;
+    use crate::version;
 
     const NAME: &str = "chat";
 
@@ -131,7 +133,7 @@ mod tests {
 
     fn webhook(url: &str, secret: &str) -> Channel {
         let [url, secret] = [url, secret].map(|value| ServerSecret { value: value.into() });
-        Channel::Webhook(WebhookSettings { url, secret })
+        Channel::Webhook(WebhookSettings { url, secret, headers: Vec::new() })
     }
 
     fn set(state: &mut State, filter: EventFilter) {
@@ -212,6 +214,24 @@ mod tests {
             deliver(&mut state, 0);
         }
         assert_eq!(state.events.iter().filter(|it| it.level == Level::Warn).count(), 2);
+    }
+
+    #[test]
+    fn headers_need_version_4_and_never_follow_a_webhook_to_another_server() {
+        let old = Channel::Webhook(WebhookSettings {
+            url: ServerSecret { value: "a/1".into() },
+            headers: vec![ServerSecret { value: "X-Key: hunter2".into() }],
+            ..WebhookSettings::default()
+        });
+        for (url, version) in [("a/2", version::WEBHOOK_HEADERS), ("b/1", version::ACCESS)] {
+            let mut channel = webhook(url, "");
+            channel.keep_secrets(&old, |url| url[..1].to_owned());
+            assert_eq!(channel.has_headers(), url == "a/2");
+            let settings =
+                TargetSettings { channel, ca_pem: String::new(), filter: filter(Level::Warn) };
+            let change = NotificationChange::Set { name: NAME.into(), settings };
+            assert_eq!(Change::Notification(change).min_version(), version);
+        }
     }
 
     #[test]

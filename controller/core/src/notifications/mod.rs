@@ -24,6 +24,7 @@ use crate::storage::catalog::check_name;
 
 pub const TARGETS_MAX: usize = 32;
 const RECIPIENTS_MAX: usize = 32;
+const HEADERS_MAX: usize = 16;
 const FILTER_NAMES_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -56,6 +57,8 @@ pub enum Channel {
 pub struct WebhookSettings {
     pub url: ServerSecret,
     pub secret: ServerSecret,
+    /// Each is `Name: value`.
+    pub headers: Vec<ServerSecret>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -174,6 +177,9 @@ impl Channel {
                 }
                 if origin(&new.url.value) == server {
                     new.secret.inherit(&old.secret);
+                    if new.headers.is_empty() {
+                        new.headers.clone_from(&old.headers);
+                    }
                 }
             }
             (Self::Mail(new), Self::Mail(old))
@@ -186,10 +192,16 @@ impl Channel {
         }
     }
 
+    pub fn has_headers(&self) -> bool {
+        matches!(self, Self::Webhook(it) if !it.headers.is_empty())
+    }
+
     fn check(&self) -> Result<(), Rejection> {
         match self {
             Self::Webhook(it) => {
                 check_required("the URL", &it.url.value)?;
+                let headers = Vec::from_iter(it.headers.iter().map(|header| header.value.clone()));
+                check_list("headers", &headers, 0, HEADERS_MAX)?;
                 check_text("the secret", &it.secret.value)
             }
             Self::Mail(it) => {

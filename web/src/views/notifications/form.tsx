@@ -1,7 +1,7 @@
 import { api } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { words } from '../../format';
-import { Checkbox, FormDialog, SelectField, TextField, useForm } from '../../ui';
+import { Checkbox, FormDialog, SelectField, TextArea, TextField, useForm } from '../../ui';
 import { CaField, NameField } from '../shared/fields';
 
 export type Target = Schema<'Notification'>;
@@ -9,27 +9,41 @@ export type Target = Schema<'Notification'>;
 export const LEVELS: Record<string, string> = { error: 'Only errors', warn: 'Warnings and errors', info: 'All events' };
 
 /** Lists show only the start of a webhook's URL, so the form never sends that back. */
-function useWebhook(exists: boolean) {
-  const { values, bind } = useForm({ url: '', secret: '' });
+function useWebhook(old?: Schema<'WebhookSettings'> | null) {
+  const exists = !!old;
+  const names = old?.header_names.join(', ') ?? '';
+  const { values, bind } = useForm({ url: '', secret: '', headers: '', clear_headers: false });
   const fields = (
-    <div class="fields">
-      <TextField
-        label="URL"
-        type="url"
-        required={!exists}
-        placeholder={exists ? 'Unchanged' : 'https://hooks.example.org/…'}
-        {...bind('url')}
+    <>
+      <div class="fields">
+        <TextField
+          label="URL"
+          type="url"
+          required={!exists}
+          placeholder={exists ? 'Unchanged' : 'https://hooks.example.org/…'}
+          hint="For a login, write USER:PASSWORD@ before the host"
+          {...bind('url')}
+        />
+        <TextField
+          label="Signing key"
+          type="password"
+          autocomplete="new-password"
+          placeholder={exists ? 'Unchanged' : 'None'}
+          {...bind('secret')}
+        />
+      </div>
+      <TextArea
+        label="Headers"
+        rows={2}
+        placeholder={names ? `Unchanged: ${names}` : 'None'}
+        hint="One on each line, as Name: value"
+        {...bind('headers')}
       />
-      <TextField
-        label="Signing key"
-        type="password"
-        autocomplete="new-password"
-        placeholder={exists ? 'Unchanged' : 'None'}
-        {...bind('secret')}
-      />
-    </div>
+      {names && <Checkbox label="Remove the present headers" {...bind('clear_headers')} />}
+    </>
   );
-  return { fields, body: { webhook: values } };
+  const headers = values.headers.split('\n').filter((line) => line.trim());
+  return { fields, body: { webhook: { ...values, headers } } };
 }
 
 function useMail(old?: Schema<'MailSettings'> | null) {
@@ -86,7 +100,7 @@ export function EditTarget({ target, others }: { target?: Target; others: string
     text: target?.text ?? '',
     ca_pem: target?.ca_pem ?? '',
   });
-  const [webhook, mail] = [useWebhook(!!target?.webhook), useMail(target?.mail)];
+  const [webhook, mail] = [useWebhook(target?.webhook), useMail(target?.mail)];
   const { name, kind, ...rest } = values;
   const channel = kind === 'mail' ? mail : webhook;
   const body = { ...rest, ...channel.body, nodes: words(rest.nodes), vms: words(rest.vms), pools: words(rest.pools) };
