@@ -9,6 +9,7 @@
 //! on the host.
 
 mod disks;
+mod fstab;
 mod guest;
 mod guestfish;
 mod names;
@@ -35,7 +36,7 @@ pub fn run(
     let (backup, notes) = catalog.choose(&job.choice.clone().unwrap_or_default())?;
     link.meter.begin(format!("opening the disks of {}", backup.vm), 0);
     let disks = Disks::of(catalog, &backup)?;
-    let opened = Guestfish::launch(&disks).and_then(Guest::inspect);
+    let opened = Guestfish::launch(&disks).and_then(|fish| Guest::inspect(fish, &disks.names));
     let mut guest = disks.check().and(opened)?;
     loop {
         let last = match link.receive(&mut inputs)? {

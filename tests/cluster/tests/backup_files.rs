@@ -38,7 +38,8 @@ fill-pattern 0123456 3000000 /srv/large
 umount-all
 part-disk /dev/sdb mbr
 mkfs ntfs /dev/sdb1
-mount /dev/sdb1 / ; mkdir /Users ; write /Users/Report.txt windows ; umount-all
+mount /dev/sdb1 / ; mkdir /Users ; write /Users/Report.txt windows
+mkdir-p /dev/sdk ; write /dev/sdk/x kit ; umount-all
 mkfs ext4 /dev/sdc ; mount /dev/sdc / ; write /bare bare ; umount-all
 mkfs ext4 /dev/sdd blocksize:1024
 "#;
@@ -77,6 +78,7 @@ async fn files_are_read_from_every_layout_and_never_from_the_host() -> Result<()
         ("shop /srv/large", &large[..3_000_000]),
         ("shop /large --filesystem /dev/vg/srv", &large[..3_000_000]),
         ("data C:\\users\\report.TXT", "windows"),
+        ("data C:\\dev\\sdk\\x", "kit"),
         ("data /bare", "bare"),
         (&format!("data /bare {}", site.access(&site.repository())), "bare"),
     ] {

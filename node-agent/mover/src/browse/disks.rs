@@ -10,6 +10,7 @@ use bellwether_proto::v1;
 use prost::Message;
 use tonic::Status;
 
+use super::fstab::DiskNames;
 use crate::catalog::Catalog;
 use crate::failure::Result;
 
@@ -25,16 +26,19 @@ pub struct Disk {
 /// The name of each export is its position.
 pub struct Disks {
     pub all: Vec<Disk>,
+    pub names: DiskNames,
     error: OnceLock<Error>,
 }
 
 impl Disks {
     pub fn of(catalog: &Catalog, backup: &Manifest) -> Result<Arc<Self>> {
         let vm = v1::BackedUpVm::decode(backup.specification.as_slice()).unwrap_or_default();
-        let mut all = Vec::new();
-        for (disk, stored) in vm.spec.iter().flat_map(|it| &it.disks).zip(&vm.disks) {
+        let disks = vm.spec.unwrap_or_default().disks;
+        let (mut all, mut attached) = (Vec::new(), Vec::new());
+        for (index, (disk, stored)) in disks.iter().zip(&vm.disks).enumerate() {
             if disk.bus != "nvram" && stored.kind != "seed" {
                 let reader = catalog.repository.reader(backup.file(&stored.file)?)?;
+                attached.push(index);
                 all.push(Disk {
                     sector_bytes: disk.sector_bytes.max(512),
                     reader,
@@ -47,7 +51,7 @@ impl Disks {
                 Status::failed_precondition(format!("backup {} has no disk", backup.id)).into()
             );
         }
-        Ok(Arc::new(Self { all, error: OnceLock::new() }))
+        Ok(Arc::new(Self { all, names: DiskNames::new(&disks, &attached), error: OnceLock::new() }))
     }
 
     /// Fails if any read has.

@@ -7,6 +7,7 @@ use bellwether_types::text::{excerpt, shorten};
 use rustix::fs::FileType;
 use tonic::Status;
 
+use super::fstab::{self, DiskNames, Table};
 use super::guestfish::{Guestfish, Reply};
 use super::names::{self, to_bytes, to_text};
 use crate::failure::{Failure, Result};
@@ -19,7 +20,6 @@ const SYSTEM: &str = "";
 
 /// A file, with its path as the file system spells it.
 type Found = (Vec<u8>, v1::GuestFile);
-type Table = BTreeMap<String, String>;
 
 pub struct Guest {
     fish: Guestfish,
@@ -33,20 +33,43 @@ pub struct Guest {
 }
 
 impl Guest {
-    pub fn inspect(mut fish: Guestfish) -> Result<Self> {
+    pub fn inspect(mut fish: Guestfish, disks: &DiskNames) -> Result<Self> {
         let mut filesystems = table(&fish.ask("list-filesystems", &[])?.map_err(damaged)?);
         filesystems.retain(|_, kind| !["swap", "unknown"].contains(&kind.as_str()));
         if filesystems.is_empty() {
             return Err(damaged("no file system was found on its disks".into()));
         }
         let roots = to_text(&fish.ask("inspect-os", &[])?.unwrap_or_default());
-        let system = match Vec::from_iter(roots.lines())[..] {
-            [root] => {
-                table(&fish.ask("inspect-get-mountpoints", &[&to_bytes(root)])?.unwrap_or_default())
-            }
-            _ => Table::new(),
+        let mut guest = Self {
+            fish,
+            filesystems,
+            system: Table::new(),
+            mounted: None,
+            unmounted: Table::new(),
         };
-        Ok(Self { fish, filesystems, system, mounted: None, unmounted: Table::new() })
+        if let [root] = Vec::from_iter(roots.lines())[..] {
+            guest.system = guest.mounts_of(root, disks)?;
+        }
+        Ok(guest)
+    }
+
+    /// The mount points of the operating system whose root file system is `root`.
+    fn mounts_of(&mut self, root: &str, disks: &DiskNames) -> Result<Table> {
+        let found = self.fish.ask("inspect-get-mountpoints", &[&to_bytes(root)])?;
+        let mut mounts = table(&found.unwrap_or_default());
+        self.mount(root)?;
+        let text = to_text(&self.fish.ask("download", &[b"/etc/fstab", b"-"])?.unwrap_or_default());
+        let mut properties = BTreeMap::new();
+        if fstab::needs_properties(&text) {
+            for name in self.filesystems.keys() {
+                let found = self.fish.ask("blkid", &[&to_bytes(name)])?;
+                properties.insert(name.clone(), table(&found.unwrap_or_default()));
+            }
+        }
+        fstab::correct(&mut mounts, &text, disks, &properties);
+        // The kernel has mounted the root before anything reads the fstab, so that line may be wrong or missing.
+        mounts.insert("/".into(), root.into());
+        Ok(mounts)
     }
 
     pub fn list(&mut self, request: &v1::GuestFilesRequest) -> Result<v1::GuestFiles> {
@@ -105,7 +128,7 @@ impl Guest {
             offset += data.len() as u64;
             if offset > total_bytes { Err(resized()) } else { send(frame) }
         };
-        self.fish.stream("download", &[&path, b"-"], relay)?.map_err(damaged)?;
+        self.fish.stream("download", &[&names::as_file(&path), b"-"], relay)?.map_err(damaged)?;
         let last = v1::DataFrame { offset, total_bytes, last: true, ..<_>::default() };
         (offset == total_bytes).then_some(last).ok_or_else(resized)
     }

@@ -139,7 +139,8 @@ impl Guestfish {
             let (pipe, into): (&mut dyn Read, _) = match pipes.map(|it| !it.revents().is_empty()) {
                 [true, _] => (stderr, &mut errors),
                 _ if is_done => {
-                    return Ok(if errors.is_empty() { Ok(()) } else { Err(message(&errors)) });
+                    let error = message(&errors);
+                    return Ok(if error.is_empty() { Ok(()) } else { Err(error) });
                 }
                 [_, true] => (stdout, &mut output),
                 _ => return Err(unusable("it has not answered for ten minutes")),
@@ -172,8 +173,11 @@ fn quote(argument: &[u8]) -> String {
     format!(" \"{}\"", String::from_iter(argument.iter().map(|it| format!("\\x{it:02x}"))))
 }
 
+/// The errors in a command's standard error, as one line. It is empty if the command has only warned.
 fn message(errors: &[u8]) -> String {
-    let text = String::from_utf8_lossy(errors).replace("libguestfs: error: ", "");
+    let text = String::from_utf8_lossy(errors);
+    let lines = text.lines().filter(|line| !line.starts_with("libguestfs: warning: "));
+    let text = Vec::from_iter(lines).join(" ").replace("libguestfs: error: ", "");
     Vec::from_iter(text.split_whitespace()).join(" ")
 }
 
@@ -183,4 +187,17 @@ fn unusable(why: impl std::fmt::Display) -> Failure {
          `libguestfs-test-tool` works for an ordinary user",
         shorten(&why.to_string(), 300)
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_is_no_error() {
+        let warning = "libguestfs: warning: current user is not a member of the KVM group\n";
+        assert_eq!(message(warning.as_bytes()), "");
+        let both = format!("libguestfs: error: statns: /a: No such file or directory\n{warning}");
+        assert_eq!(message(both.as_bytes()), "statns: /a: No such file or directory");
+    }
 }

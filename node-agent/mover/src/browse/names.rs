@@ -47,3 +47,20 @@ pub fn path(text: &str) -> Result<Vec<u8>> {
     let path = to_bytes(&format!("/{}", text.trim_matches('/')));
     if path.contains(&0) { invalid("a path cannot contain a zero byte") } else { Ok(path) }
 }
+
+/// Spells a path for a command that also takes devices. libguestfs would take a path such as `/dev/sdk/x` for one of
+/// the appliance's devices.
+pub fn as_file(path: &[u8]) -> Vec<u8> {
+    [b"/.".as_slice(), path].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_below_dev_is_not_spelled_as_a_device() {
+        let Ok(path) = path(r"C:\dev\sdk\x") else { panic!("the path is refused") };
+        assert_eq!(as_file(&path), b"/./dev/sdk/x");
+    }
+}
