@@ -420,9 +420,7 @@ fn build_vcpus(
         if spec.options.hardware.hyperv {
             hyperv::check()?;
             hyperv::show(&mut cpuid);
-            if spec.is_revised() {
-                hyperv::recommend_hypercalls(&mut cpuid);
-            }
+            hyperv::revise(&mut cpuid, spec.ext.revision);
             vcpu.enable_synic()?;
         }
         vcpu.reset(cpuid)?;

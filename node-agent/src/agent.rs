@@ -209,6 +209,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::HOST_COMMANDS,
         capability::PC_HARDWARE,
         capability::REVISED_HARDWARE,
+        capability::REVISED_HARDWARE_3,
         capability::MANAGED_CEPH,
         capability::FAULT_TOLERANCE,
     ];

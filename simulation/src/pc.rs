@@ -2,7 +2,7 @@
 //!
 //! With [`Cluster::tpm_nodes`](crate::Cluster::tpm_nodes), every second VM has a TPM and an NVRAM disk. The oracle
 //! checks that such a VM keeps its machine type and its NVRAM disk, and runs only where a TPM can be emulated.
-//! These VMs have machine revision 2, and [`request`] makes them grow and reports on their applications.
+//! These VMs have machine revision 2 or 3, and [`request`] makes them grow and reports on their applications.
 
 use bellwether_core::command::Change;
 use bellwether_core::vm::hardware::drives::{self, disk_on, lacks_nvram};
@@ -10,7 +10,8 @@ use bellwether_core::vm::monitor::{Monitor, Verdict};
 use bellwether_core::vm::profile::{Edit, ProfileChange};
 use bellwether_core::{HardwareChange, State, version};
 use bellwether_types::capability::{
-    MACHINE_PC_1, MACHINE_REVISION_2, PC_HARDWARE, REVISED_HARDWARE, TPM,
+    MACHINE_PC_1, MACHINE_REVISION_2, MACHINE_REVISION_3, PC_HARDWARE, REVISED_HARDWARE,
+    REVISED_HARDWARE_3, TPM,
 };
 use bellwether_types::vm::{DiskBus, Hardware, MachineType, Revision, Spec};
 
@@ -25,9 +26,15 @@ use crate::world::{Shared, World};
 pub fn capabilities(cluster: &Cluster, host: u64) -> &'static [&'static str] {
     match cluster.tpm_nodes {
         0 => &[],
-        last if host <= last => {
-            &[MACHINE_PC_1, MACHINE_REVISION_2, PC_HARDWARE, REVISED_HARDWARE, TPM]
-        }
+        last if host <= last => &[
+            MACHINE_PC_1,
+            MACHINE_REVISION_2,
+            MACHINE_REVISION_3,
+            PC_HARDWARE,
+            REVISED_HARDWARE,
+            REVISED_HARDWARE_3,
+            TPM,
+        ],
         _ if host.is_multiple_of(2) => &[MACHINE_PC_1, PC_HARDWARE],
         _ => &[],
     }
@@ -48,6 +55,9 @@ pub async fn equip(world: &Shared, spec: &mut Spec) {
     }
     if world.committed(|state| state.version >= version::REVISIONS) {
         (spec.ext.revision, spec.ext.max_memory_mib) = (Revision::Second, spec.memory_mib + 256);
+    }
+    if position == Some(0) && world.committed(|state| state.version >= version::THIRD_REVISION) {
+        spec.ext.revision = Revision::Third;
     }
 }
 

@@ -15,6 +15,8 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_types::vm::Revision;
+
 use crate::access::auth::AuthChange;
 use crate::backup::BackupChange;
 use crate::command::{Change, Rejection};
@@ -112,6 +114,8 @@ pub const DIRECTORY_ACCOUNTS: u32 = 4;
 pub const SUPPLIED_CERTIFICATES: u32 = 4;
 /// From this version on, a webhook can have a login and headers.
 pub const WEBHOOK_HEADERS: u32 = 4;
+/// From this version on, VMs can have machine revision 3.
+pub const THIRD_REVISION: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -140,6 +144,23 @@ impl Change {
         }
     }
 
+    fn needs_third_revision(&self) -> bool {
+        match self {
+            Self::CreateVm { spec, .. } | Self::Provision { spec, .. } => {
+                spec.ext.revision >= Revision::Third
+            }
+            Self::Reconfigure { hardware, .. }
+            | Self::ReconfigureNow { hardware, .. }
+            | Self::Placement(PlacementChange::Reconfigure { hardware, .. }) => {
+                hardware.iter().any(|it| matches!(it, HardwareChange::Revision(Revision::Third)))
+            }
+            Self::Backup(BackupChange::ReplaceDisks { replacement, .. }) => {
+                replacement.ext.revision >= Revision::Third
+            }
+            _ => false,
+        }
+    }
+
     fn needs_fault_tolerance(&self) -> bool {
         match self {
             Self::Provision { profile, .. } => profile.fault_tolerance.is_on(),
@@ -154,6 +175,7 @@ impl Change {
     /// The lowest cluster version at which this change may be proposed.
     pub fn min_version(&self) -> u32 {
         match self {
+            _ if self.needs_third_revision() => THIRD_REVISION,
             Self::Provision { profile, .. } if profile.test_task.is_some() => TEST_VMS,
             _ if self.needs_revisions() => REVISIONS,
             Self::Auth(AuthChange::NoteWebCertificate { .. })

@@ -5,6 +5,14 @@ use bellwether_types::text::excerpt;
 use bellwether_types::vm::{Os, Revision, Spec};
 use tonic::Status;
 
+/// Whether the VM that [`completed`] returns has the Hyper-V enlightenments.
+pub fn has_hyperv(message: &v1::VmSpec, os: &str) -> bool {
+    match &message.hardware {
+        Some(hardware) => hardware.hyperv,
+        None => Os::from_word(os).is_some_and(|os| os.hardware().hyperv),
+    }
+}
+
 pub fn completed(mut message: v1::VmSpec, os: &str, newest: Revision) -> Result<Spec, Status> {
     let unknown = || {
         Status::invalid_argument(format!(
@@ -63,6 +71,7 @@ mod tests {
             ..<_>::default()
         };
         let windows = completed(plain.clone(), "windows", Revision::First).unwrap();
+        assert!(has_hyperv(&plain, "windows") && !has_hyperv(&plain, "linux"));
         assert!(windows.ext.secure_boot && windows.is_revised() && windows.options.hardware.tpm);
         assert_eq!(
             [0, 1].map(|it| windows.disks[it].options.bus),

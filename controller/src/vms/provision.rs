@@ -232,7 +232,8 @@ impl AdminApi {
         let mut spec = spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
         self.scope.resolve_networks(&self.controller.state(), &mut spec.nics)?;
         hardware::recall_sector_sizes(&self.controller.state(), &mut spec.disks);
-        super::os::completed(spec, os, self.controller.state().newest_revision())
+        let has_hyperv = super::os::has_hyperv(&spec, os);
+        super::os::completed(spec, os, self.controller.state().default_revision(has_hyperv))
     }
 
     /// Adds a cloud-init seed disk for these settings, and the NVRAM disk if the VM needs one.

@@ -106,7 +106,9 @@ impl AdminApi {
             .try_for_each(|it| super::hardware::check_sector_size(&next.spec, it))?;
         let state = self.controller.state();
         if !wanted.machine.is_empty() && wanted.machine_revision == 0 {
-            wanted.machine_revision = next.spec.ext.revision.max(state.newest_revision()).number();
+            let has_hyperv = wanted.hyperv.unwrap_or(next.spec.options.hardware.hyperv);
+            let revision = next.spec.ext.revision.max(state.default_revision(has_hyperv));
+            wanted.machine_revision = revision.number();
         }
         self.scope.resolve_networks(&state, &mut wanted.add_nics)?;
         self.scope.resolve_networks(&state, &mut wanted.set_nics)?;

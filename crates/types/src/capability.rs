@@ -35,6 +35,9 @@ pub const MACHINE_PC_1: &str = "machine:pc-1";
 /// The VMM has revision 2 of the machine types.
 pub const MACHINE_REVISION_2: &str = "machine-revision:2";
 
+/// The VMM has revision 3 of the machine types.
+pub const MACHINE_REVISION_3: &str = "machine-revision:3";
+
 /// The VMM can keep a standby in sync, and can be one.
 pub const STANDBY: &str = "standby";
 
@@ -55,6 +58,7 @@ pub const OF_VMM: &[&str] = &[
     MOVED_CHECKPOINT,
     ARCH_CAPABILITIES,
     MACHINE_REVISION_2,
+    MACHINE_REVISION_3,
     STANDBY,
     LUKS,
     THIN_CHECKPOINTS,
@@ -64,6 +68,8 @@ pub const OF_VMM: &[&str] = &[
 pub const PC_HARDWARE: &str = "pc-hardware";
 /// The agent passes the settings of revision 2 on to its VMM.
 pub const REVISED_HARDWARE: &str = "revised-hardware";
+/// The agent accepts a specification of revision 3.
+pub const REVISED_HARDWARE_3: &str = "revised-hardware:3";
 /// The agent serves `HostStandbys`, and passes on what a standby needs to take over.
 pub const FAULT_TOLERANCE: &str = "fault-tolerance";
 /// The agent can run and mount managed Ceph.

@@ -9,6 +9,7 @@
 
 use std::ops::RangeInclusive;
 
+use bellwether_types::vm::Revision;
 use kvm_bindings::{
     KVM_CAP_HYPERV, KVM_CAP_HYPERV_CPUID, KVM_CAP_HYPERV_SYNIC, KVM_CAP_HYPERV_TIME,
     KVM_CAP_HYPERV_VAPIC, KVM_CAP_HYPERV_VP_INDEX, KVM_EXIT_HYPERV_HCALL, kvm_cpuid_entry2,
@@ -43,6 +44,8 @@ const ACCESS_VP_INDEX: u32 = 1 << 6;
 const ACCESS_TSC_PAGE: u32 = 1 << 9;
 const ACCESS_FREQUENCIES: u32 = 1 << 11;
 // Leaf 0x40000003, EDX.
+/// From machine revision 3 on. Without it, Windows ignores added vCPUs.
+const HAS_DYNAMIC_PARTITIONING: u32 = 1 << 3;
 const HAS_FREQUENCIES: u32 = 1 << 8;
 const HAS_DIRECT_TIMERS: u32 = 1 << 19;
 // Leaf 0x40000004, EAX. A guest that uses AutoEOI makes KVM turn the hardware's APIC virtualization off.
@@ -112,11 +115,16 @@ pub fn show(cpuid: &mut Vec<kvm_cpuid_entry2>) {
     }));
 }
 
-/// Adds the enlightenments of machine revision 2 to the leaves of [`show`].
-pub fn recommend_hypercalls(cpuid: &mut [kvm_cpuid_entry2]) {
-    for leaf in cpuid.iter_mut().filter(|leaf| leaf.function == LEAVES.start() + 4) {
-        leaf.eax |= USE_REMOTE_TLB_FLUSH | USE_CLUSTER_IPI | USE_PROCESSOR_SETS;
-        leaf.ebx = SPINLOCK_RETRIES;
+/// Adds the enlightenments of a machine revision to the leaves of [`show`], which are those of revision 1.
+pub fn revise(cpuid: &mut [kvm_cpuid_entry2], revision: Revision) {
+    for leaf in cpuid {
+        if revision >= Revision::Second && leaf.function == LEAVES.start() + 4 {
+            leaf.eax |= USE_REMOTE_TLB_FLUSH | USE_CLUSTER_IPI | USE_PROCESSOR_SETS;
+            leaf.ebx = SPINLOCK_RETRIES;
+        }
+        if revision >= Revision::Third && leaf.function == LEAVES.start() + 3 {
+            leaf.edx |= HAS_DYNAMIC_PARTITIONING;
+        }
     }
 }
 
@@ -256,6 +264,20 @@ mod tests {
             [0x4000_0005, 0, 0, 0, 0],
         ];
         assert_eq!(leaves, expected);
+    }
+
+    #[test]
+    fn only_revision_3_announces_added_vcpus() {
+        for (revision, expected) in [
+            (Revision::First, [0x8_0100, 0x220, u32::MAX]),
+            (Revision::Second, [0x8_0100, 0xe24, 0xfff]),
+            (Revision::Third, [0x8_0108, 0xe24, 0xfff]),
+        ] {
+            let mut cpuid = Vec::new();
+            show(&mut cpuid);
+            revise(&mut cpuid, revision);
+            assert_eq!([cpuid[3].edx, cpuid[4].eax, cpuid[4].ebx], expected, "{revision:?}");
+        }
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl v1::HardwareChanges {
 
 /// Parses a machine revision; 0 gives `None`.
 pub fn machine_revision(number: u32) -> Result<Option<Revision>, ConvertError> {
-    let (field, value, expected) = ("machine_revision", number.to_string(), "give 1 or 2");
+    let (field, value, expected) = ("machine_revision", number.to_string(), "give 1, 2 or 3");
     let known =
         Revision::from_number(number).ok_or(ConvertError::Invalid { field, value, expected });
     (number > 0).then_some(known).transpose()

@@ -1,6 +1,8 @@
 //! Machine revisions and what came with them: growth, the kept firmware, sector sizes and application monitors.
 
-use bellwether_types::capability::{MACHINE_REVISION_2, REVISED_HARDWARE, SECURE_BOOT, UEFI};
+use bellwether_types::capability::{
+    MACHINE_REVISION_2, MACHINE_REVISION_3, REVISED_HARDWARE, REVISED_HARDWARE_3, SECURE_BOOT, UEFI,
+};
 use bellwether_types::vm::{DiskSpec, Firmware, MachineType, Revision};
 use bellwether_types::{ClusterPatch, NodeId, VmId, VmPatch};
 
@@ -79,6 +81,34 @@ fn growth_needs_room_in_the_pool_the_node_and_the_reserve() {
     change(&mut model, web, vec![To::Vcpus(2)]);
     assert_eq!(model.state.used_by_pool("dev").vcpus, 2);
     assert_eq!([size(&model, db), size(&model, web)], [(1, 3072), (2, 256)]);
+}
+
+#[test]
+fn revision_3_needs_version_4_and_an_upgraded_agent_and_vmm() {
+    let only_vmm = [NEW, &[MACHINE_REVISION_3]].concat();
+    let upgraded = [NEW, &[MACHINE_REVISION_3, REVISED_HARDWARE_3]].concat();
+    let mut model = cluster(&[NEW, only_vmm.as_slice(), upgraded.as_slice()]);
+    let mut mixed = model.state.clone();
+    mixed.version = crate::version::THIRD_REVISION;
+    assert_eq!(mixed.default_revision(true), Revision::Second);
+    let mut third = spec("win");
+    third.ext.revision = Revision::Third;
+    let (vm, creation) = creation(&model, third);
+    assert_eq!(creation.min_version(), crate::version::THIRD_REVISION);
+    assert_eq!(model.apply(creation), Outcome::Done);
+    run(&mut model, vm, TaskKind::Start);
+    assert_eq!(node_of(&model, vm), Some(NodeId(3)));
+    let spec = &model.state.vms[&vm].spec;
+    for node in [NodeId(1), NodeId(2)] {
+        assert_eq!(unmet(spec, false, &model.state.nodes[&node]), Some(Need::ThirdRevision));
+    }
+
+    let mut state = cluster(&[upgraded.as_slice()]).state.clone();
+    state.version = crate::version::THIRD_REVISION;
+    assert_eq!(state.default_revision(true), Revision::Third);
+    assert_eq!(state.default_revision(false), Revision::Second);
+    state.version = crate::version::REVISIONS;
+    assert_eq!(state.default_revision(true), Revision::Second);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use bellwether_core::version::{BY_ID, REVISIONS};
+use bellwether_core::version::{BY_ID, REVISIONS, THIRD_REVISION};
 use bellwether_core::vm::definition::{Definition, Forward, NicSettings, Purpose};
 use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::vm::profile::{Edit, Profile, Quarantine};
@@ -106,6 +106,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
             "VM {name} needs cluster version {REVISIONS}; upgrade all controllers"
         )));
     }
+    check_revision(state, &spec)?;
     let (old_rules, mut notes) = (rules.unwrap_or_default(), Vec::new());
     let start_after = dependencies(state, &old_rules.start_after, &start_after_ids, &mut notes);
     let mut rules = read_rules(&old_rules, start_after)?;
@@ -239,4 +240,15 @@ fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Status> {
 
 fn invalid(what: &str) -> Status {
     Status::data_loss(format!("{what} is invalid"))
+}
+
+fn check_revision(state: &State, spec: &Spec) -> Result<(), Status> {
+    if state.version < THIRD_REVISION && spec.ext.revision >= bellwether_types::vm::Revision::Third
+    {
+        return Err(Status::failed_precondition(format!(
+            "VM {} needs cluster version {THIRD_REVISION}; upgrade all controllers",
+            spec.name
+        )));
+    }
+    Ok(())
 }

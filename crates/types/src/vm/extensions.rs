@@ -29,13 +29,15 @@ pub enum Revision {
     #[default]
     First = 1,
     Second = 2,
+    /// Differs only in the Hyper-V enlightenments, which let Windows use added vCPUs.
+    Third = 3,
 }
 
 impl Revision {
-    pub const NEWEST: Self = Self::Second;
+    pub const NEWEST: Self = Self::Third;
 
     pub fn from_number(number: u32) -> Option<Self> {
-        [Self::First, Self::Second].into_iter().find(|it| it.number() == number)
+        [Self::First, Self::Second, Self::Third].into_iter().find(|it| it.number() == number)
     }
 
     pub const fn number(self) -> u32 {
@@ -64,7 +66,7 @@ impl FromStr for MachineName {
         };
         parse().ok_or_else(|| {
             format!(
-                "`{}` is not a machine type; give virt-1 or pc-1, optionally with revision 1 or 2, as in pc-1.2",
+                "`{}` is not a machine type; give virt-1 or pc-1, optionally with revision 1, 2 or 3, as in pc-1.2",
                 excerpt(text)
             )
         })

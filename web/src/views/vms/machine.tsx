@@ -31,7 +31,7 @@ export const hasDisplay = (vm: Vm) => vm.spec?.hardware?.display === 'vga';
 
 /** The serial number that puts a CD into the second drive. */
 export const SECOND_CD_SERIAL = 'bellwether-cd2';
-const MACHINES = ['virt-1.1', 'virt-1.2', 'pc-1.1', 'pc-1.2'];
+const MACHINES = ['virt-1.1', 'virt-1.2', 'virt-1.3', 'pc-1.1', 'pc-1.2', 'pc-1.3'];
 
 const machineOf = (spec: Vm['spec']) => `${spec?.hardware?.machine ?? 'virt-1'}.${spec?.machine_revision || 1}`;
 

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use bellwether_types::capability::{
-    DISK_KEYS, HYPERV, LUKS, MACHINE_PC_1, MACHINE_REVISION_2, NETWORK_BOOT, PC_HARDWARE,
-    REVISED_HARDWARE, SECURE_BOOT, TPM, UEFI, VGA_BIOS,
+    DISK_KEYS, HYPERV, LUKS, MACHINE_PC_1, MACHINE_REVISION_2, MACHINE_REVISION_3, NETWORK_BOOT,
+    PC_HARDWARE, REVISED_HARDWARE, REVISED_HARDWARE_3, SECURE_BOOT, TPM, UEFI, VGA_BIOS,
 };
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{BootDevice, Display, Firmware, Revision, Spec};
@@ -24,6 +24,7 @@ const NAMED_MAX: usize = 8;
 pub enum Need {
     Pc,
     Revision,
+    ThirdRevision,
     Encryption,
     SecureBoot,
     Tpm,
@@ -39,6 +40,7 @@ impl Need {
         match self {
             Self::Pc => has(MACHINE_PC_1) && has(PC_HARDWARE),
             Self::Revision => has(MACHINE_REVISION_2) && has(REVISED_HARDWARE),
+            Self::ThirdRevision => has(MACHINE_REVISION_3) && has(REVISED_HARDWARE_3),
             Self::Encryption => has(LUKS) && has(DISK_KEYS),
             Self::SecureBoot => has(SECURE_BOOT),
             Self::Tpm => has(TPM),
@@ -55,6 +57,7 @@ impl fmt::Display for Need {
         f.write_str(match self {
             Self::Pc => "lacks the machine type pc-1; upgrade it",
             Self::Revision => "lacks revision 2 of the machine types; upgrade it",
+            Self::ThirdRevision => "lacks revision 3 of the machine types; upgrade it",
             Self::Encryption => "cannot open encrypted disks; upgrade it",
 Self::SecureBoot => {
                 "has no firmware that enforces Secure Boot; install ovmf, and copy OVMF_CODE_4M.fd from Debian \
@@ -83,6 +86,7 @@ pub fn needs(spec: &Spec, boots: bool) -> impl Iterator<Item = Need> + use<> {
     let all = [
         (Need::Pc, hardware.is_pc()),
         (Need::Revision, spec.is_revised()),
+        (Need::ThirdRevision, spec.ext.revision >= Revision::Third),
         (Need::Encryption, spec.disks.iter().any(|disk| is_encrypted(&disk.path))),
         (Need::Tpm, hardware.tpm),
         (Need::Hyperv, hardware.hyperv),
@@ -111,14 +115,24 @@ pub fn reserved_mib(spec: &Spec) -> u64 {
 impl State {
     /// The newest machine revision that the controllers and all registered nodes support.
     pub fn newest_revision(&self) -> Revision {
-        let mut known = self.compute_nodes().filter(|node| node.boot_id.is_some());
-        if self.version >= crate::version::REVISIONS
-            && known.all(|node| Need::Revision.is_met_by(node))
-        {
+        let all_meet = |need: Need| {
+            let mut known = self.compute_nodes().filter(|node| node.boot_id.is_some());
+            known.all(|node| need.is_met_by(node))
+        };
+        if self.version < crate::version::REVISIONS || !all_meet(Need::Revision) {
+            Revision::First
+        } else if self.version < crate::version::THIRD_REVISION || !all_meet(Need::ThirdRevision) {
             Revision::Second
         } else {
-            Revision::First
+            Revision::Third
         }
+    }
+
+    /// The revision for a VM that names none. Revision 3 changes only the Hyper-V enlightenments. A VM without them
+    /// therefore gets revision 2, with which a cluster of release 0.3 can restore it and be its recovery site.
+    pub fn default_revision(&self, has_hyperv: bool) -> Revision {
+        let newest = self.newest_revision();
+        if has_hyperv { newest } else { newest.min(Revision::Second) }
     }
 
     /// The nodes that may run a VM and have registered.
