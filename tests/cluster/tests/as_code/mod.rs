@@ -2,6 +2,7 @@
 
 mod ansible;
 mod definitions;
+mod plans;
 mod terraform;
 
 use std::fs;
