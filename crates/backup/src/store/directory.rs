@@ -149,7 +149,7 @@ impl Store for Directory {
         for entry in fs::read_dir(&self.root).map_err(failed)? {
             let is_ours = |file: &Object| file.name.ends_with(".config");
             let is_ignored = match entry.name.to_str() {
-                Some("lost+found") => true,
+                Some(name) if fs::SYSTEM_ENTRIES.contains(&name) => true,
                 // An interrupted creation of a repository leaves this directory behind.
                 Some(TEMPORARY) => {
                     files_in(&self.root.join(TEMPORARY)).is_ok_and(|it| it.iter().all(is_ours))

@@ -67,7 +67,9 @@ fn a_repository_is_created_only_in_an_empty_directory() {
     fs::write(directory.path().join("notes.txt"), "mine").unwrap();
     assert_eq!(kind(Repository::open_or_create(&place, KEY)), Some(ErrorKind::Invalid));
     fs::remove_file(directory.path().join("notes.txt")).unwrap();
-    fs::create_dir(directory.path().join("lost+found")).unwrap();
+    for name in ["lost+found", "#recycle", "@eaDir"] {
+        fs::create_dir(directory.path().join(name)).unwrap();
+    }
     assert_eq!(kind(Repository::open_or_create(&place, KEY)), None);
 }
 

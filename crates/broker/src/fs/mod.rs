@@ -36,6 +36,24 @@ const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
 /// The file system types of the kernel's Ceph client and of ceph-fuse.
 pub const CEPH_MAGICS: [u64; 2] = [CEPH_SUPER_MAGIC, FUSE_SUPER_MAGIC];
 
+/// The entries that a file system, a NAS or a desktop puts into the root of a share. They do not make it non-empty.
+pub const SYSTEM_ENTRIES: [&str; 14] = [
+    "lost+found",
+    "#recycle",
+    "#snapshot",
+    "@eaDir",
+    "@Recycle",
+    "@Recently-Snapshot",
+    ".@__thumb",
+    ".recycle",
+    ".snapshot",
+    ".snapshots",
+    ".zfs",
+    ".DS_Store",
+    "$RECYCLE.BIN",
+    "System Volume Information",
+];
+
 /// Whether a file may be on CephFS. The result is also true for every FUSE file system. The check works without
 /// `/proc`.
 ///

@@ -10,11 +10,10 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::Open;
+use bellwether_broker::fs::{Open, SYSTEM_ENTRIES};
 use bellwether_claim::DiskLock;
 use bellwether_claim::identity::refresh_name;
 
-use super::plan::LOST_AND_FOUND;
 use crate::disk::lock;
 use crate::error::{Context, Result, VolumeError, if_found};
 use crate::part::{FILE_MODE, open, wait_for_writer};
@@ -140,8 +139,9 @@ pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn require_empty(to: &Path) -> Result<()> {
-    refresh_name(to.join(LOST_AND_FOUND));
-    let allowed = [LOST_AND_FOUND, JOURNAL].map(Path::new);
+    refresh_name(to.join(JOURNAL));
+    let mut allowed = SYSTEM_ENTRIES.map(Path::new).to_vec();
+    allowed.push(Path::new(JOURNAL));
     match list(to)?.into_iter().find(|name| !allowed.contains(&name.as_path())) {
         Some(name) => Err(not_empty(to, &name)),
         None => Ok(()),

@@ -6,7 +6,7 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::parent;
+use bellwether_broker::fs::{SYSTEM_ENTRIES, parent};
 use rustix::io::Errno;
 
 use super::STAGED;
@@ -16,8 +16,6 @@ use crate::part::{part_path, sidecar_path};
 use crate::source::Source;
 use crate::{Progress, Report};
 
-/// This directory belongs to the file system, not to the storage.
-pub(super) const LOST_AND_FOUND: &str = "lost+found";
 const ENTRIES_MAX: usize = 1_000_000;
 
 #[derive(Default)]
@@ -41,12 +39,12 @@ pub(super) enum Kind {
 }
 
 impl Plan {
-    /// Lists everything below `from`, except the marker file `mark`, a copy's own files and `lost+found`. `from`
+    /// Lists everything below `from`, except the marker file `mark`, a copy's own files and [`SYSTEM_ENTRIES`]. `from`
     /// must be canonical.
     pub(super) fn new(from: &Path, to: &Path, mark: &Path, report: Report) -> Result<Self> {
         let mut plan = Self::default();
-        let mut skipped =
-            vec![mark.to_owned(), JOURNAL.into(), super::MOVED_TO.into(), LOST_AND_FOUND.into()];
+        let mut skipped = vec![mark.to_owned(), JOURNAL.into(), super::MOVED_TO.into()];
+        skipped.extend(SYSTEM_ENTRIES.map(PathBuf::from));
         let staged = Path::new(STAGED);
         skipped.extend([staged.to_owned(), part_path(staged), sidecar_path(staged)]);
         let mut directories = vec![PathBuf::new()];

@@ -82,6 +82,16 @@ fn loops_and_special_files_are_refused_by_name() {
 }
 
 #[test]
+fn the_folders_of_a_nas_are_neither_copied_nor_in_the_way() {
+    let (_dir, from, to) = storages();
+    for directory in [from.join("@eaDir"), to.join("#recycle")] {
+        fs::create_dir(directory).unwrap();
+    }
+    copy_storage(&from, &to, MARK, &proceed).unwrap();
+    assert!(to.join("disks").exists() && !to.join("@eaDir").exists());
+}
+
+#[test]
 fn the_target_must_be_empty_and_outside_the_source_storage() {
     let (_dir, from, to) = storages();
     fs::write(to.join("notes"), "mine").unwrap();
