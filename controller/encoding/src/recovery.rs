@@ -1,7 +1,7 @@
 //! Maps a recovery to the messages of `recovery.proto` and `recovery_change.proto`.
 
 use bellwether_core::recovery::{
-    AccessList, Adoption, Fill, FoundCopy, ReconstructedVm, Recovery, RecoveryChange,
+    AccessList, Adoption, Fill, FoundCopy, FoundTestVm, ReconstructedVm, Recovery, RecoveryChange,
     SuspendedAccess,
 };
 use bellwether_types::{TaskId, VmId};
@@ -15,7 +15,8 @@ message!(Recovery => RecoveryState {
 message!(SuspendedAccess => SuspendedAccess { users, token_keys, directories });
 message!(AccessList => AccessList { users, tokens, directories });
 message!(Fill => DiskFill { repository_id, backup, file });
-message!(Adoption => Adoption { volumes, missing, unfed, copies, notes });
+message!(Adoption => Adoption { volumes, missing, unfed, copies, notes, test_vms });
+message!(FoundTestVm => FoundTestVm { vm, task_suffix });
 message!(FoundCopy => FoundCopy { vm, checkpoint, path, disks, slot, bytes, at });
 pair!((u64, String) => LostController { id, address });
 pair!((VmId, TaskId) => KeptCheckpoint { vm, task });

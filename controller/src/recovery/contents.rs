@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bellwether_core::recovery::{Contents, Fill, FoundCopy, FoundFile, NodeSurvey};
+use bellwether_core::recovery::{Contents, Fill, FoundCopy, FoundFile, FoundTestVm, NodeSurvey};
 use bellwether_core::storage::catalog::Storage;
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
@@ -81,7 +81,7 @@ pub fn disk_paths(
     Vec::from_iter(paths)
 }
 
-/// Adds the checkpoints, and the sources of incomplete disks, which the default storage records.
+/// Adds the checkpoints, the sources of incomplete disks and the test VMs, which the default storage records.
 pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<(), Status> {
     for copy in &read.copies {
         contents.copies.push(FoundCopy {
@@ -96,6 +96,11 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
     }
     for v1::RecordedFill { disk, repository_id, backup, file } in read.fills.iter().cloned() {
         contents.fills.insert(disk, Fill { repository_id, backup, file });
+    }
+    for test in &read.test_vms {
+        contents
+            .test_vms
+            .push(FoundTestVm { vm: parse(&test.vm_id)?, task_suffix: test.task_suffix.clone() });
     }
     Ok(())
 }

@@ -305,7 +305,12 @@ impl AdminApi {
         self.inspect(&spec, None).await?;
         let _requested = self.check_unshared(id, &spec).await?;
         let volumes = new.finished.clone();
+        let test_task = profile.test_task.clone();
         let change = Change::Provision { id, spec, rules, arbiter, profile, volumes, copied };
-        new.commit(step, change).await.map(drop)
+        new.commit(step, change).await?;
+        if let Some(suffix) = test_task {
+            super::temporary::record(&self.controller, id, suffix).await;
+        }
+        Ok(())
     }
 }

@@ -15,8 +15,10 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use crate::base::agents::{on_any_node, storage, within};
 use crate::base::commit::until;
 use crate::base::controller::Controller;
+use crate::base::files::CALL_TIMEOUT;
 use crate::base::pace::Changes;
 use crate::scope::handler::AdminApi;
 use crate::tasks::Task;
@@ -37,6 +39,20 @@ pub fn lost_node(state: &State, vm: &Vm) -> Option<String> {
         return None;
     }
     Some(format!("node {} is unreachable", state.node_name(runner.node)))
+}
+
+/// Records a test VM on the storage, for a recovery from a state that does not know it. After a failure, that recovery
+/// adopts it as an ordinary VM.
+pub async fn record(controller: &Controller, id: VmId, task_suffix: String) {
+    let vm = Some(v1::RecordedTestVm { vm_id: id.to_string(), task_suffix });
+    let request = v1::RecordTestVmRequest { storage: storage(&controller.state()), vm };
+    let recorded = on_any_node(controller, |mut agent| {
+        let request = within(CALL_TIMEOUT, request.clone());
+        async move { agent.record_test_vm(request).await }
+    });
+    if let Err(status) = recorded.await {
+        tracing::warn!(vm_id = %id, error = status.message(), "cannot record a test VM on the storage");
+    }
 }
 
 impl AdminApi {

@@ -130,6 +130,19 @@ impl HostRecovery for RecoveryService {
         .await
     }
 
+    async fn record_test_vm(
+        &self,
+        request: Request<v1::RecordTestVmRequest>,
+    ) -> Answered<v1::Done> {
+        let v1::RecordTestVmRequest { storage, vm } = request.into_inner();
+        let test = vm.unwrap_or_default();
+        let vm = crate::wire::vm_id(&test.vm_id)?;
+        self.on_storage(storage, move |root| {
+            moves::record_test_vm(&root, vm, &test).map(|()| v1::Done {})
+        })
+        .await
+    }
+
     async fn check_move_mark(
         &self,
         request: Request<v1::MoveMarkRequest>,

@@ -8,7 +8,8 @@
 //! A command that gives a VMM the target disk proves that the move is committed. The agent then renames the record to
 //! `.done`, before the guest can write to that disk.
 //!
-//! The same directory records the source of each disk that is filled while the VM runs, as `DISK.fill`.
+//! The same directory records the source of each disk that is filled while the VM runs, as `DISK.fill`, and that
+//! the VM exists only for a test, as `vm.test`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,6 +26,7 @@ use crate::storage::{StorageError, make_dir};
 const BEGUN: &str = "begun";
 const DONE: &str = "done";
 const FILL: &str = "fill";
+const TEST: &str = "test";
 
 fn directory(storage: &Path, vm: VmId) -> PathBuf {
     claim_path(storage, vm).with_extension("moves")
@@ -89,6 +91,21 @@ pub fn fills(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedFill>, StorageE
     read_all(&directory(storage, vm), FILL)
 }
 
+pub fn record_test_vm(
+    storage: &Path,
+    vm: VmId,
+    test: &v1::RecordedTestVm,
+) -> Result<(), StorageError> {
+    let directory = directory(storage, vm);
+    make_dir(&directory)?;
+    write_shared(&record_path(&directory, Path::new("vm"), TEST), &test.encode_to_vec())
+}
+
+/// Reads the record of a test VM, if the VM is one. The VM's directory of records must exist.
+pub fn test_vm(storage: &Path, vm: VmId) -> Result<Option<v1::RecordedTestVm>, StorageError> {
+    Ok(read_all(&directory(storage, vm), TEST)?.pop())
+}
+
 fn read_all<T: Message + Default>(
     directory: &Path,
     extension: &str,
@@ -120,6 +137,21 @@ fn unless_absent(result: io::Result<()>) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::recovery::survey::of_storage;
+
+    #[test]
+    fn survey_finds_the_records_of_fills_and_test_vms() {
+        let dir = tempfile::tempdir().unwrap();
+        let (storage, vm) = (dir.path(), VmId::from_uuid(uuid::Uuid::from_u128(1)));
+        for name in ["claims", "state"] {
+            std::fs::create_dir(storage.join(name)).unwrap();
+        }
+        let fills = vec![v1::RecordedFill { disk: "/a/web.raw".into(), ..Default::default() }];
+        let test = v1::RecordedTestVm { vm_id: vm.to_string(), task_suffix: "1a2b".into() };
+        record_fills(storage, vm, &fills).unwrap();
+        record_test_vm(storage, vm, &test).unwrap();
+        let found = of_storage(storage, Vec::new()).unwrap();
+        assert_eq!((found.fills, found.test_vms, found.moves), (fills, vec![test], vec![]));
+    }
 
     #[test]
     fn survey_finds_a_disk_move_only_after_its_target_was_used() {

@@ -56,10 +56,11 @@ pub fn of_storage(
 ) -> Result<v1::StorageSurvey, StorageError> {
     let ids = ids_in(&storage.join("claims"), ".claim")?;
     let claims = ids.into_iter().map(|vm| claim(storage, vm)).collect::<Result<_, _>>()?;
-    let (mut moves, mut fills) = (Vec::new(), Vec::new());
+    let (mut moves, mut fills, mut test_vms) = (Vec::new(), Vec::new(), Vec::new());
     for vm in ids_in(&storage.join("claims"), ".moves")? {
         moves.extend(moves::committed(storage, vm)?);
         fills.extend(moves::fills(storage, vm)?);
+        test_vms.extend(moves::test_vm(storage, vm)?);
     }
     disks.extend(moves.iter().map(|it| it.from.clone()));
     let copies = contents::copies(storage, &disks)?;
@@ -68,6 +69,7 @@ pub fn of_storage(
         state_names: names_in(&state_dir(storage))?,
         moves,
         fills,
+        test_vms,
         copies,
     })
 }

@@ -28,6 +28,15 @@ pub struct Adoption {
     pub copies: Vec<FoundCopy>,
     /// For the event log: what cannot be adopted.
     pub notes: Vec<String>,
+    /// The adopted VMs that exist only for a test. Their tasks are gone, so the leader deletes them.
+    pub test_vms: Vec<FoundTestVm>,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub struct FoundTestVm {
+    pub vm: VmId,
+    /// See [`Profile::test_task`](crate::vm::profile::Profile::test_task).
+    pub task_suffix: String,
 }
 
 /// Where the missing blocks of an incomplete disk come from. See [`Restoring`].
@@ -77,7 +86,7 @@ impl State {
     }
 
     pub(super) fn adopt(&mut self, at: u64, adoption: Adoption) {
-        let Adoption { volumes, missing, unfed, copies, notes } = adoption;
+        let Adoption { volumes, missing, unfed, copies, notes, test_vms } = adoption;
         self.forget_missing(at, &missing);
         self.adopt_found_volumes(at, volumes);
         let mut checkpoints: BTreeMap<(VmId, String), Vec<FoundCopy>> = BTreeMap::new();
@@ -89,6 +98,12 @@ impl State {
         for ((vm, checkpoint), copies) in checkpoints {
             self.change_and_settle(at, Some(vm), |state| {
                 state.adopt_checkpoint(at, vm, &checkpoint, &copies);
+                Ok(Outcome::Done)
+            });
+        }
+        for FoundTestVm { vm, task_suffix } in test_vms {
+            self.change_and_settle(at, Some(vm), |state| {
+                state.vms.entry(vm).and_modify(|vm| vm.profile.test_task = Some(task_suffix));
                 Ok(Outcome::Done)
             });
         }

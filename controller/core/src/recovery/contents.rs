@@ -6,7 +6,7 @@ use std::path::Path;
 use bellwether_types::encryption::KeyId;
 use bellwether_types::{VmId, thin};
 
-use super::adopt::{Adoption, Fill, FoundCopy};
+use super::adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
 use super::survey::{Moved, Survey};
 use crate::state::{State, Vm};
 use crate::storage::catalog::{Volume, VolumeKind, VolumeState};
@@ -36,6 +36,7 @@ pub struct Contents {
     pub copies: Vec<FoundCopy>,
     /// The source of every disk that was ever filled while its VM ran, by the disk's path.
     pub fills: BTreeMap<String, Fill>,
+    pub test_vms: Vec<FoundTestVm>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
@@ -86,7 +87,7 @@ pub(super) fn ended_fills(state: &State, contents: &Contents) -> BTreeSet<String
 
 /// What the state lacks. `settled` are the VMs that the survey adds to the state, or corrects.
 ///
-/// After the recovery has ended, files come and go again. A late survey therefore adopts only the checkpoints of the VMs
+/// After the recovery has ended, files come and go again. A late survey therefore adopts only what belongs to the VMs
 /// that it adds.
 pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>) -> Adoption {
     let contents = &survey.storage.contents;
@@ -101,6 +102,12 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
             adoption.copies.push(FoundCopy { disks: followed(&copy.disks, moves), ..copy.clone() });
         } else {
             ownerless.insert(copy.path.clone());
+        }
+    }
+    for test in &contents.test_vms {
+        let is_marked = state.vms.get(&test.vm).is_some_and(|vm| vm.profile.test_task.is_some());
+        if settled.contains(&test.vm) && !is_marked {
+            adoption.test_vms.push(test.clone());
         }
     }
     if !state.is_recovering() {

@@ -29,7 +29,7 @@ use crate::state::{Desired, Place, State, Vm};
 use crate::storage::disk_move::DiskMove;
 
 pub use access::{AccessList, SuspendedAccess};
-pub use adopt::{Adoption, Fill, FoundCopy};
+pub use adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
 pub use contents::{Contents, FoundFile};
 pub use reconstruct::reconcile;
 pub use survey::{

@@ -10,7 +10,7 @@ use super::recovery::Case;
 use crate::access::auth::{ApiToken, AuthChange, LoginMethod, PasswordHash, PasswordProof};
 use crate::backup::{BackupChange, Repository, Restoring};
 use crate::command::Change;
-use crate::recovery::{AccessList, Fill, FoundCopy, FoundFile, Moved, RecoveryChange};
+use crate::recovery::{AccessList, Fill, FoundCopy, FoundFile, FoundTestVm, Moved, RecoveryChange};
 use crate::state::Index;
 use crate::storage::catalog::{CatalogChange, Volume, VolumeKind, VolumeState};
 use crate::storage::disk_move::Relocation;
@@ -169,6 +169,19 @@ fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
     assert_eq!(case.model.apply(Change::Profile { vm, change }), Outcome::Done);
     assert_eq!(case.model.state.catalog.volumes[&path].state, VolumeState::Deleting);
     assert_eq!(case.model.state.unknown_checkpoints(vm).count(), 0);
+}
+
+#[test]
+fn a_test_vm_that_only_the_storage_knows_is_marked_for_deletion() {
+    let mut case = case_after(|_, _| {});
+    finds(&mut case, DISK, &[DISK]);
+    let (test, runner) = (VmId::from_uuid(uuid::Uuid::from_u128(77)), case.recorded.clone());
+    case.runs(test, &runner, Some(case.spec().map(|it| VmSpec { disks: Vec::new(), ..it })));
+    let found = FoundTestVm { vm: test, task_suffix: "1a2b".into() };
+    case.survey.storage.contents.test_vms.push(found);
+    case.settle();
+    let task_of = |vm: VmId| case.model.state.vms[&vm].profile.test_task.as_deref();
+    assert_eq!((task_of(test), task_of(case.vm)), (Some("1a2b"), None));
 }
 
 fn create_user(model: &mut Model, name: &str) {
