@@ -19,7 +19,8 @@ pub const CEPH: [(&str, &[&str]); 5] = [
     ("ceph-mds", &["ceph-mds"]),
     ("ceph-fuse", &["ceph-fuse"]),
 ];
-const SERVERS: [(&str, &[&str]); 5] = [
+const SERVERS: [(&str, &[&str]); 6] = [
+    ("radosgw", &["radosgw"]),
     ("/usr/sbin/slapd", &["slapd"]),
     ("/usr/share/doc/samba-ad-dc/copyright", &["samba-ad-dc", "samba-ad-provision"]),
     ("ldbmodify", &["ldb-tools"]),

@@ -50,7 +50,7 @@ impl Minio {
         Ok(server)
     }
 
-    /// Sends a signed request, and returns the body of the reply. A query must be sorted, and have `=` after each name.
+    /// See [`ask`].
     pub fn ask(
         &self,
         method: &str,
@@ -58,33 +58,7 @@ impl Minio {
         headers: &[(&str, &str)],
         body: &str,
     ) -> Result<String> {
-        let mut curl = Command::new("curl");
-        curl.args([
-            "--silent",
-            "--insecure",
-            "--fail-with-body",
-            "--noproxy",
-            "*",
-            "--request",
-            method,
-        ]);
-        curl.args([
-            "--aws-sigv4",
-            "aws:amz:us-east-1:s3",
-            "--user",
-            &format!("{ACCESS_KEY}:{SECRET_KEY}"),
-        ]);
-        for (name, value) in headers
-            .iter()
-            .chain(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD"), ("content-type", "text/xml")])
-        {
-            curl.args(["--header", &format!("{name}: {value}")]);
-        }
-        let output =
-            curl.args(["--data-raw", body]).arg(format!("{}{target}", self.url)).output()?;
-        let reply = String::from_utf8(output.stdout)?;
-        ensure!(output.status.success(), "{method} {target}: {}: {reply}", output.status);
-        Ok(reply)
+        ask(&self.url, method, target, headers, body)
     }
 
     /// Creates the bucket `locked`, with Object Lock, and returns its URL.
@@ -129,6 +103,42 @@ impl Minio {
         }
         Ok(())
     }
+}
+
+/// Sends a signed request, and returns the body of the reply. A query must be sorted, and have `=` after each name.
+pub fn ask(
+    url: &str,
+    method: &str,
+    target: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> Result<String> {
+    let mut curl = Command::new("curl");
+    curl.args([
+        "--silent",
+        "--insecure",
+        "--fail-with-body",
+        "--noproxy",
+        "*",
+        "--request",
+        method,
+    ]);
+    curl.args([
+        "--aws-sigv4",
+        "aws:amz:us-east-1:s3",
+        "--user",
+        &format!("{ACCESS_KEY}:{SECRET_KEY}"),
+    ]);
+    for (name, value) in headers
+        .iter()
+        .chain(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD"), ("content-type", "text/xml")])
+    {
+        curl.args(["--header", &format!("{name}: {value}")]);
+    }
+    let output = curl.args(["--data-raw", body]).arg(format!("{url}{target}")).output()?;
+    let reply = String::from_utf8(output.stdout)?;
+    ensure!(output.status.success(), "{method} {target}: {}: {reply}", output.status);
+    Ok(reply)
 }
 
 impl Drop for Minio {

@@ -17,12 +17,12 @@ fn start() -> Server {
     server
 }
 
-fn add(location: &S3Location, lock_s: u32, key: &[u8]) -> Result<Repository> {
+pub fn add(location: &S3Location, lock_s: u32, key: &[u8]) -> Result<Repository> {
     let location = Location::S3(S3Location { lock_s, ..location.clone() });
     Ok(Repository::open_or_create(&location, key)?.0.with_tuning(PATIENT))
 }
 
-fn until(what: &str, test: impl Fn() -> bool) {
+pub fn until(what: &str, test: impl Fn() -> bool) {
     retry_every(Duration::from_millis(500), what, Duration::from_secs(90), || {
         Ok(test().then_some(()))
     })

@@ -12,5 +12,6 @@ mod memory;
 mod opening;
 mod pins;
 mod retention;
+mod rgw;
 mod s3;
 mod support;
