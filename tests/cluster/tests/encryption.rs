@@ -189,7 +189,7 @@ async fn crashes_damage_and_an_older_configuration_lose_nothing() -> Result<()> 
     output(Command::new(tool("qemu-img")?).current_dir(&root).args(convert.split(' ')))?;
     same_bytes(&fs::read(root.join("plain.raw"))?, &data)?;
 
-    restore_old_configuration(&mut site).await?;
+    crate::recovery::restore_site(&mut site, "old.bwconfig", "old.key").await?;
     let is_refused = async || site.refused(&export("again.key"), "--from-file").await.map(Some);
     wait_for("the restored cluster to ask for the newer key", SOON, is_refused).await?;
     site.bell(&format!(
@@ -219,19 +219,4 @@ async fn damage_and_repair(site: &Site, disk: &Path) -> Result<()> {
         offline(site, disk, "repair --key-file disk.key --recovery-key-file recovery.key")?;
     }
     Ok(())
-}
-
-async fn restore_old_configuration(site: &mut Site) -> Result<()> {
-    let root = site.cluster.root().display().to_string();
-    let node = site.cluster.node(1);
-    node.kill_controller();
-    fs::remove_dir_all(node.controller_dir())?;
-    let line = format!(
-        "cluster restore {root}/old.bwconfig --yes --name node1 --data-dir {} --key-file {root}/old.key --address {}",
-        node.controller_dir().display(),
-        node.address,
-    );
-    site.bell(&line).await?;
-    site.cluster.ensure_running()?;
-    crate::recovery::recovered(&site.cluster).await
 }

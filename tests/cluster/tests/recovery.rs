@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::backup::Site;
 use bellwether_cluster_tests::{Cluster, Options, wait_for};
 use tokio::process::Command;
 
@@ -35,6 +36,22 @@ pub async fn recovered(cluster: &Cluster) -> Result<()> {
             .then_some(()))
     })
     .await
+}
+
+/// Replaces a site's only controller with one that is restored from these files in the site's directory.
+pub async fn restore_site(site: &mut Site, backup: &str, key: &str) -> Result<()> {
+    let root = site.cluster.root().display().to_string();
+    let node = site.cluster.node(1);
+    node.kill_controller();
+    std::fs::remove_dir_all(node.controller_dir())?;
+    let line = format!(
+        "cluster restore {root}/{backup} --yes --name node1 --data-dir {} --key-file {root}/{key} --address {}",
+        node.controller_dir().display(),
+        node.address,
+    );
+    site.bell(&line).await?;
+    site.cluster.ensure_running()?;
+    recovered(&site.cluster).await
 }
 
 async fn exits_as_removed(cluster: &mut Cluster, number: usize) -> Result<()> {

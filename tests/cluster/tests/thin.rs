@@ -8,12 +8,14 @@ use bellwether_cluster_tests::backup::{
     JOURNAL_BYTES, SOON, Site, Subject, files_below, reach, same_bytes,
 };
 use bellwether_cluster_tests::dr::{DATA_BYTES, EAST, Pair, WEST, append_random};
-use bellwether_cluster_tests::encryption::read_disk;
+use bellwether_cluster_tests::encryption::{RECOVERY_KEY, read_disk};
+use bellwether_cluster_tests::rest::Rest;
 use bellwether_cluster_tests::wan::Shape;
 use bellwether_cluster_tests::{Options, wait_for};
 use bellwether_proto::v1;
 use bellwether_types::thin::is_thin;
 
+use crate::recovery::restore_site;
 use crate::tasks::through_kills;
 
 async fn run(site: &Site, lines: &[&str]) -> Result<()> {
@@ -188,4 +190,79 @@ async fn a_vm_runs_and_migrates_before_its_image_is_copied() -> Result<()> {
     run(&site, &["vm checkpoint create web", "image delete big --yes"]).await?;
     drop(web);
     site.finish().await
+}
+
+#[tokio::test]
+async fn a_restored_configuration_follows_the_storage() -> Result<()> {
+    let mut site = Site::without_repository(Options::patient(1)).await?;
+    stale_mark_is_removed(&mut site).await?;
+    drop(Subject::run(&site, "web").await?);
+    let guest = site.cluster.guest("image")?;
+    let image = guest.disk.context("the guest has no disk")?;
+    append_random(&image, 16 << 20)?;
+    site.new_recovery_key().await?;
+    let token = site.cluster.token("ci", "viewer").await?;
+    let root = site.cluster.root().display().to_string();
+    run(
+        &site,
+        &["cluster set --thin-checkpoints on", &format!("cluster backup --to {root}/before")],
+    )
+    .await?;
+
+    let first = data(&site).await?;
+    run(
+        &site,
+        &["vm checkpoint create web", &format!("image import {} --name big", image.display())],
+    )
+    .await?;
+    change(&site).await?;
+    let half = site.cluster.failpoints()?.hold("mover-fed-half")?;
+    let create = site.spawn_json(&format!(
+        "vm create new --image big --encrypt --memory 64M --no-nic --no-cloud-init --start --kernel {}",
+        guest.kernel.display()
+    ));
+    drop(reach(&half, create).await?);
+    site.bell(&format!("cluster backup --to {root}/during")).await?;
+    restore_site(&mut site, "before", RECOVERY_KEY).await?;
+
+    site.refused("image delete big --yes", "vm new").await?;
+    half.release();
+    site.event(&["VM new was filled from image big"]).await?;
+    let disk = Subject::restored(&site, "new").await?.disk;
+    same_bytes(&read_disk(&disk)?[JOURNAL_BYTES..], &fs::read(&image)?[JOURNAL_BYTES..])?;
+    let checkpoints = site.cluster.admin().vm("web").await?.checkpoints;
+    let name = &checkpoints.first().context("the checkpoint is in no list")?.name;
+    site.bell("vm stop web --yes").await?;
+    reverts(&site, name, &first).await?;
+    run(&site, &[&format!("vm checkpoint delete web {name} --yes"), "image delete big --yes"])
+        .await?;
+    let are_gone = async || {
+        let files = files_below(site.cluster.storage());
+        Ok((!files
+            .iter()
+            .any(|it| is_thin(it) || it.parent().is_some_and(|it| it.ends_with("images"))))
+        .then_some(()))
+    };
+    wait_for("the copy and the image to be removed", SOON, are_gone).await?;
+
+    site.cluster.wait_for_web().await?;
+    let rest = Rest::new(&site.cluster, 1)?.with_token(&token);
+    let refused = rest.get("/api/v1/vms").await?;
+    ensure!(refused.status == 401 && refused.text.contains("confirm-access"), "{refused:?}");
+    ensure!(site.bell("cluster confirm-access").await?["tokens"][0] == "ci");
+    site.bell("cluster confirm-access --token ci").await?;
+    ensure!(rest.get("/api/v1/vms").await?.status == 200);
+
+    restore_site(&mut site, "during", RECOVERY_KEY).await?;
+    site.bell("vm checkpoint create new").await?;
+    site.finish().await
+}
+
+/// The mark of a move whose node or leader was gone when it was aborted would refuse every recovery.
+async fn stale_mark_is_removed(site: &mut Site) -> Result<()> {
+    let mark = site.cluster.storage().join("storage-moved-to");
+    site.cluster.node(1).kill_controller();
+    fs::write(&mark, "/elsewhere")?;
+    site.cluster.ensure_running()?;
+    wait_for("the mark to be removed", SOON, async || Ok((!mark.exists()).then_some(()))).await
 }

@@ -15,6 +15,7 @@ use crate::{kvm, prerequisites, setup, sim};
 const SLOW_TESTS: &str = "\
     (package(bellwether-model) & test(/^standard::invariants_hold_for_(direct_migration|handover|leases|migration)$/)) \
     | test(random_clusters_are_filled_to_within_five_percent_of_the_bound) \
+    | test(thin::a_restored_configuration_follows_the_storage) \
     | test(results_do_not_depend_on_the_thread_count) \
     | test(pre_copy::migration_is_safe_if_any_process_is_killed_during_pre_copy) \
     | test(migration_faults::migration_is_safe_if_an_agent_or_the_leader_is_killed_before_a_commands_reply) \
