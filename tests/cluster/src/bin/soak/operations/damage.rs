@@ -13,6 +13,7 @@ use crate::compare::{items, text};
 use crate::driver::{Scope, Soak};
 use crate::model::{Contents, Vm};
 use crate::release::V0_3;
+use crate::setup::STORAGES;
 
 const SCOPE: Scope = Scope::BothSites;
 /// The distance between damaged bytes of a pack. Every chunk with data is longer, even when compressed.
@@ -67,6 +68,7 @@ async fn damage_packs(soak: &mut Soak) -> Result<()> {
 async fn damage_key_files(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.is_running() && vm.can_run() && !vm.is_replicated())?;
     require(soak.model.vms.iter().all(|vm| !vm.is_replicated()))?;
+    readiness::require_no_policy(soak, &vm)?;
     if !vm.disks[0].is_encrypted {
         disks::encrypt_disk(soak, &vm, &vm.disks[0]).await?;
     }
@@ -99,10 +101,11 @@ async fn damage_key_files(soak: &mut Soak) -> Result<()> {
     recovery::fail_group_over(soak, &[vm]).await
 }
 
-/// The key files on a site's default storage that belong to none of its disks.
+/// The key files on a site's storages that belong to none of its disks.
 async fn key_files_of_replicas(soak: &Soak, site: usize) -> Result<Vec<PathBuf>> {
     let disks = soak.query(site, "disk list").await?;
     let mut files = files_below(soak.pair.cluster(site).storage());
+    files.extend(files_below(&soak.file(site, STORAGES[1])));
     files.retain(|file| file.to_string_lossy().ends_with(".luks.key"));
     for disk in items(&disks) {
         let own = PathBuf::from(format!("{}.key", text(&disk["path"])));

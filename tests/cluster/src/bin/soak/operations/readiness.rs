@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::wait_for;
 use serde_json::Value;
 
+use crate::choice::require;
 use crate::compare::{items, read, same, text, writable_disks};
 use crate::driver::{Scope, Soak};
 use crate::model::{Backup, Vm};
@@ -36,6 +37,11 @@ async fn wait_for_state(soak: &mut Soak, vm: &Vm, of: Protection, expected: &str
         Ok(Some(()))
     })
     .await
+}
+
+/// Ends the operation if a VM's site has a backup policy, which could make the VM's replication not ready.
+pub fn require_no_policy(soak: &Soak, vm: &Vm) -> Result<()> {
+    require(soak.model.sites[vm.site].policy.is_none())
 }
 
 pub async fn becomes_ready(soak: &mut Soak, vm: &Vm, protection: Protection) -> Result<()> {

@@ -1,6 +1,6 @@
 //! The other site's cluster uses a site's repository too.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bellwether_cluster_tests::backup::faults::FEEDING;
 
 use super::readiness::{self, Protection};
@@ -56,14 +56,12 @@ async fn prune(soak: &mut Soak) -> Result<()> {
     readiness::restore_probe_instantly(soak, other, &source).await?;
     hold.wait_reached(soak.timeout).await?;
     let deletion = format!("backup delete {} --yes", backup.id());
-    let is_deleted = soak.attempt(site, &deletion).await?;
+    ensure!(!soak.attempt(site, &deletion).await?, "a backup that a restore reads was deleted");
     soak.command(site, "backup prune").await?;
     hold.release();
     readiness::check_probe(soak, other, &backup.vm).await?;
+    soak.command(site, &deletion).await?;
     soak.command(other, "backup repo remove shared").await?;
-    if !is_deleted {
-        soak.command(site, &deletion).await?;
-    }
     soak.model.sites[site].backups.retain(|it| it.id != backup.id);
     readiness::delete_probe(soak, other).await
 }

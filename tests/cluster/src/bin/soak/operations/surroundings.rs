@@ -3,10 +3,11 @@
 use std::ffi::CString;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::dr::EAST;
 use bellwether_cluster_tests::wait_for;
 use rustix::mount::{MountFlags, mount_remount};
+use serde_json::Value;
 
 use super::readiness::{self, Protection};
 use super::{Need, Operation, crashes, recovery};
@@ -70,6 +71,7 @@ async fn fill_recovery_site(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.is_replicated() && vm.is_running())?;
     let group = soak.model.group_of(&vm);
     require(group.iter().all(|vm| vm.can_run() && vm.power != Power::Paused))?;
+    readiness::require_no_policy(soak, &vm)?;
     fill(soak, vm.other_site()).await?;
     readiness::becomes_not_ready(soak, &vm, Protection::Replication).await?;
     make_room(soak, vm.other_site())?;
@@ -97,18 +99,34 @@ async fn jump_clocks(soak: &mut Soak) -> Result<()> {
     // The leap day may fall into the jump. The policy would then run once more, and still keep one backup.
     let options = format!("--schedule 0~0~29~2~* --keep-last 1 --vm {}", vm.name);
     soak.command(site, &format!("backup policy set nightly {options}")).await?;
+    soak.model.sites[site].policy = Some([vm.key].into());
     set_clocks(soak, site, days * DAY_S)?;
-    soak.command(site, "backup policy run nightly").await?;
+    replace_backup(soak, &vm).await?;
     set_clocks(soak, site, 0)?;
     soak.write(&vm).await?;
-    soak.command(site, "backup policy run nightly").await?;
-    let taken = Backup::of(soak.model.vm(vm.key).clone());
-    soak.model.sites[site].backups.push(taken);
-    soak.model.sites[site].policy = Some([vm.key].into());
+    replace_backup(soak, &vm).await?;
     readiness::is_ready_and_restores(soak, &vm).await?;
     soak.step(site, "backup policy delete nightly")
         .changes(|model| model.sites[site].policy = None)
         .await
+}
+
+/// Runs the policy, and waits until the new backup is the VM's only one.
+async fn replace_backup(soak: &mut Soak, vm: &Vm) -> Result<()> {
+    let taken = Backup::of(soak.model.vm(vm.key).clone());
+    let old =
+        Vec::from_iter(soak.model.sites[vm.site].backups.extract_if(.., |it| it.vm.key == vm.key));
+    soak.command(vm.site, "backup policy run nightly").await?;
+    let is_replaced = |listed: Value| {
+        for backup in &old {
+            let is_kept = items(&listed).iter().any(|it| it["id"] == backup.id());
+            ensure!(!is_kept, "the policy has kept the older backup {}", backup.id());
+        }
+        Ok(())
+    };
+    soak.until(vm.site, "backup list", is_replaced).await?;
+    soak.model.sites[vm.site].backups.push(taken);
+    soak.verify(vm.site, Scope::Site).await
 }
 
 /// The test VM must be gone afterwards, and the backup must not be blamed.
