@@ -385,9 +385,8 @@ fn an_address_filter_allows_each_nic_its_lease_and_its_exceptions() {
     let place = next_place(&model.state, web).unwrap();
     assert!(place.contains("n1 (its release lacks `address-filter`"), "{place}");
 
-    let (db, _) = provision(&mut model, "db", &[], None);
-    let (db, floating) = (&model.state.vms[&db], Ipv4Addr::new(10, 88, 0, 3));
-    assert!(db.profile.attachments[0].address.is_some_and(|it| it != floating));
+    // The floating address is the only one of the range that has no lease.
+    assert_refused(provision(&mut model, "db", &[], None).1, "no free address");
     delete(&mut model, web);
     assert!(overlay(&model).filters_addresses && overlay(&model).address_exceptions.is_empty());
 }
