@@ -40,7 +40,12 @@ impl Convert<pb::State> for State {
             ceph_clients: self.ceph_clients.to_wire(),
             authorities: unless_empty(self.authorities.to_wire()),
             maintenance: self.maintenance.to_wire(),
-            recovery: unless_empty(self.recovery.to_wire()),
+            // Its message is never empty, because it has a nested one.
+            recovery: if self.recovery == bellwether_core::recovery::Recovery::default() {
+                None
+            } else {
+                self.recovery.to_wire()
+            },
             ha: unless_empty(self.ha.to_wire()),
             readiness: unless_empty(self.readiness.to_wire()),
             shutdown: unless_empty(self.shutdown.to_wire()),
