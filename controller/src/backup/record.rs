@@ -68,7 +68,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     let Definition {
         mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
         cpu_limit_percent, nics, forwards, quarantine, generation_seed, monitor, fault_tolerance,
-        // A VM that is created from a backup or replica does not inherit the pool.
+        // Elsewhere, a pool of this name may be someone else's. The cluster itself remembers a deleted VM's pool.
         pool: _,
     } = Definition::of(state, vm);
     let [cdrom, second_cdrom] = [false, true].map(|is_second| {

@@ -163,7 +163,7 @@ async fn an_interrupted_restore_test_blames_no_backup_and_its_vm_is_deleted() ->
     left_no_trace(&site).await?;
 
     site.bell("node drain node1").await?;
-    site.refused("backup test mute --latest", "no node can run the test VM").await?;
+    site.refused("backup test mute --latest", "no node can run the test vm").await?;
     left_no_trace(&site).await?;
     site.finish().await
 }
