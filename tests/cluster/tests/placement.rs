@@ -81,7 +81,7 @@ async fn warnings(cluster: &mut Cluster) -> Result<()> {
     let down = cluster.other_than(&[leader])?;
     let drained = cluster.other_than(&[leader, down])?;
     let name = cluster.node(drained).name.clone();
-    cluster.bell().text(&["vm", "stop", "db"]).await?;
+    cluster.bell().text(&["vm", "stop", "db", "--yes"]).await?;
     let drain = cluster.bell().run(&["node", "drain", &name]).await?;
     ensure!(drain.code == 0 && !drain.err.contains("do not shut down"), "{}", drain.err);
     cluster.bell().text(&["vm", "set", "db", "--owner", &name]).await?;
