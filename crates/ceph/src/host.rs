@@ -43,6 +43,15 @@ pub fn check_packages() -> Result<()> {
     Err(Error(format!("Ceph is not installed; run `apt-get install {}`", missing.join(" "))))
 }
 
+/// The number of the installed release, such as 18.
+pub fn installed_release() -> Option<u32> {
+    parse_release(&run(command("ceph-mon").arg("--version")).ok()?)
+}
+
+fn parse_release(version: &str) -> Option<u32> {
+    version.strip_prefix("ceph version ")?.split('.').next()?.parse().ok()
+}
+
 /// This host's address in the storage network, or `management` if there is no such network.
 pub fn address(network: Option<Cidr>, management: IpAddr) -> Result<IpAddr> {
     let Some(network) = network else { return Ok(management) };
@@ -69,4 +78,15 @@ pub fn check_monitor_ports(address: IpAddr) -> Result<()> {
             ))
         })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_release;
+
+    #[test]
+    fn the_release_is_the_first_number_of_a_version() {
+        assert_eq!(parse_release("ceph version 16.2.15 (618f4408) pacific (stable)\n"), Some(16));
+        assert_eq!(parse_release("ceph version Development (no_version) reef (dev)\n"), None);
+    }
 }

@@ -244,3 +244,76 @@ fn an_online_node_is_watched_only_while_a_new_mds_may_be_waiting_for_it() {
     it.model.state.ceph_clients.retain(|it| it.node != NODES[0]);
     assert!(evictions.client_updates(&it.model.state).is_empty(), "it would be evicted twice");
 }
+
+#[test]
+fn standby_replay_is_off_while_an_upgraded_mds_may_need_promotion() {
+    let mut it = Cluster::with(3);
+    it.seen.mds_versions = 2;
+    assert_eq!(it.rounds(1), [Order::SetStandbyReplay(false)]);
+    it.seen.lacks_standby_replay = true;
+    assert_eq!(it.rounds(1), []);
+    it.seen.mds_versions = 1;
+    it.seen.has_active_mds = false;
+    assert_eq!(it.rounds(1), []);
+    it.seen.has_active_mds = true;
+    assert_eq!(it.rounds(1), [Order::SetStandbyReplay(true)]);
+
+    it.seen.lacks_standby_replay = false;
+    it.seen.has_active_mds = false;
+    assert_eq!(it.rounds(2), [], "an ordinary failover");
+    assert_eq!(it.rounds(10), [Order::SetStandbyReplay(false)]);
+}
+
+#[test]
+fn an_upgrade_of_ceph_is_finished_when_every_daemon_has_it() {
+    let mut it = Cluster::with(3);
+    it.seen.osd_release_min = "quincy".into();
+    it.seen.releases = ["quincy".into(), "reef".into()].into();
+    assert_eq!(it.rounds(1), []);
+    it.seen.releases = ["reef".into()].into();
+    it.seen.osds[0].is_up = false;
+    assert_eq!(it.rounds(6), []);
+    it.seen.osds[0].is_up = true;
+    assert_eq!(it.rounds(6), [Order::RequireRelease("reef".into())]);
+    it.seen.osd_release_min = "reef".into();
+    assert_eq!(it.rounds(1), []);
+}
+
+#[test]
+fn a_host_with_an_older_ceph_gets_no_monitor() {
+    for (release, gets_monitor) in [(16, false), (18, true)] {
+        let mut it = Cluster::with(3);
+        it.seen.monitors.remove(&NODES[2]);
+        it.seen.monitor_release_min = 18;
+        it.model.state.ceph.as_mut().unwrap().hosts.retain(|host| host.node != NODES[2]);
+        let report = HostReport {
+            address: "a".into(),
+            can_run_monitor: true,
+            release: Some(release),
+            mounted_in: it.model.state.nodes[&NODES[2]].boot_id,
+            ..HostReport::default()
+        };
+        assert_eq!(it.seen.check_release(&report).is_ok(), gets_monitor);
+        let reports = Reports::from([(NODES[2], report)]);
+        let (change, _) = it.watch.round(&it.model.state, &reports, Some(&it.seen), it.model.now);
+        let Some(ManagedChange::Note { hosts, .. }) = change else { panic!("nothing is noted") };
+        assert_eq!(hosts[2].is_monitor, gets_monitor);
+    }
+}
+
+#[test]
+fn two_dead_disks_do_not_block_each_others_replacement() {
+    let mut it = Cluster::with(3);
+    let [first, second, third] = NODES.map(|node| Removal {
+        node,
+        osds: [node.to_string()].into(),
+        is_whole_host: false,
+        may_reduce: false,
+    });
+    it.seen.osds[0].is_up = false;
+    assert!(!first.describe_wait(&it.seen).contains("is down"));
+    it.seen.osds[1].is_up = false;
+    assert!(first.describe_wait(&it.seen).contains("osd.2 is down"));
+    assert_ne!(first.target_of_replacement(&it.seen), second.target_of_replacement(&it.seen));
+    assert_eq!(third.target_of_replacement(&it.seen), "ceph");
+}

@@ -103,6 +103,8 @@ fn commands(order: Order) -> Vec<Value> {
         Order::SetWeight { osd, bytes } => vec![
             json!({"prefix": "osd crush reweight", "name": format!("osd.{osd}"), "weight": bytes as f64 / TIB}),
         ],
+        Order::SetStandbyReplay(is_on) => vec![of_fs("allow_standby_replay", &is_on.to_string())],
+        Order::RequireRelease(release) => vec![json!({"prefix": "osd require-osd-release", "release": release})],
         Order::Purge(osd) => vec![
             json!({"prefix": "osd down", "ids": [osd.to_string()]}),
             json!({"prefix": "auth rm", "entity": format!("osd.{osd}")}),

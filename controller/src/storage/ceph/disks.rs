@@ -198,7 +198,12 @@ impl AdminApi {
         }
         let is_new = self.controller.state().ceph.as_ref().map(|it| it.is_new);
         let osds = if is_new == Some(false) {
-            Monitors::read(&self.controller).await?.1.osds
+            let seen = Monitors::read(&self.controller).await?.1;
+            if let Some(report) = Latest::of(&self.controller).host_reports().get(&node.id) {
+                seen.check_release(report)
+                    .map_err(|it| Status::failed_precondition(format!("on {}, {it}", node.name)))?;
+            }
+            seen.osds
         } else {
             Vec::new()
         };
@@ -274,13 +279,17 @@ impl AdminApi {
             is_whole_host: request.all,
             may_reduce: request.reduce_redundancy,
         };
+        let target = match Latest::of(&self.controller).seen {
+            Some(seen) if !request.replacement.is_empty() => removal.target_of_replacement(&seen),
+            _ => STORAGE.into(),
+        };
         let begin = Begin {
             subject: format!(
                 "removal of {} on {} from Ceph",
                 if request.all { "everything" } else { &request.disk },
                 node.name
             ),
-            targets: vec![Target::Storage(STORAGE.into())],
+            targets: vec![Target::Storage(target)],
             request: v1::RemoveCephDiskRequest { node: node.id.to_string(), ..request.clone() }
                 .encode_to_vec(),
             ..Begin::default()
@@ -442,9 +451,5 @@ async fn check_safe(monitors: &Monitors, removal: &Removal, seen: &Snapshot) -> 
     {
         return Ok(());
     }
-    waiting(
-        seen.rebuilt_percent().map_or("waiting until Ceph no longer needs the disk".into(), |it| {
-            format!("moving data: {it}% is in place")
-        }),
-    )
+    waiting(removal.describe_wait(seen))
 }

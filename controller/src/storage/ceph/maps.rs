@@ -1,6 +1,6 @@
 //! Reads Ceph's JSON output into a snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_core::storage::ceph::snapshot::{
     DATA_POOL, Data, METADATA_POOL, Osd, Pool, Snapshot,
@@ -17,6 +17,10 @@ const POOLS: [&str; 4] = [DATA_POOL, METADATA_POOL, "device_health_metrics", ".m
 /// CRUSH weights are in units of 2^-16 TiB.
 const WEIGHT_BYTES: u64 = 1 << 24;
 const FILE_BYTES_DEFAULT: u64 = 1 << 40;
+/// `CEPH_MDSMAP_ALLOW_STANDBY_REPLAY` in the flags of a file system.
+const STANDBY_REPLAY: u64 = 1 << 5;
+/// These checks mean that nothing can be written, so they count even if they are muted.
+const STOPS_WRITES: [&str; 2] = ["OSD_FULL", "MDS_READ_ONLY"];
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
@@ -41,13 +45,14 @@ fn host(named: &Value) -> Option<NodeId> {
 
 pub async fn read(monitors: &Monitors) -> Result<Snapshot, Status> {
     let ask = |words| monitors.ask::<Value>(words);
-    let (status, osd_map, crush, monitor_map, file_systems, space) = tokio::try_join!(
+    let (status, osd_map, crush, monitor_map, file_systems, space, versions) = tokio::try_join!(
         ask("status"),
         ask("osd dump"),
         ask("osd crush dump"),
         ask("mon dump"),
         ask("fs dump"),
-        ask("df")
+        ask("df"),
+        ask("versions")
     )?;
     let mut all = items(&file_systems["filesystems"]).map(|it| &it["mdsmap"]);
     let file_system = all.find(|it| it["fs_name"] == FILE_SYSTEM).unwrap_or(&Value::Null);
@@ -77,13 +82,18 @@ pub async fn read(monitors: &Monitors) -> Result<Snapshot, Status> {
         is_reconnecting: servers.iter().any(|it| it["state"] == "up:reconnect"),
         has_active_mds: servers.iter().any(|it| it["state"] == "up:active"),
         mds: servers.into_iter().filter_map(host).collect(),
+        lacks_standby_replay: number(&file_system["flags"]) & STANDBY_REPLAY == 0,
+        mds_versions: entries(&versions["mds"]).count(),
+        releases: releases(&versions),
+        osd_release_min: text(&osd_map["require_osd_release"]).into(),
+        monitor_release_min: number(&monitor_map["min_mon_release"]),
         held: held.filter_map(|it| node_of(it.0)).collect(),
         data: states
             .max()
             .filter(|_| status["mgrmap"]["available"] == true)
             .unwrap_or(Data::Unknown),
-        checks: entries(&status["health"]["checks"]).map(|it| it.0.clone()).collect(),
-        has_error: entries(&status["health"]["checks"]).any(is_error),
+        checks: checks(&status).map(|it| it.0.clone()).collect(),
+        has_error: checks(&status).any(is_error),
         used_bytes: number(&space["stored"]),
         free_bytes: number(&space["max_avail"]),
         objects: count("degraded_total").max(count("misplaced_total")),
@@ -92,9 +102,22 @@ pub async fn read(monitors: &Monitors) -> Result<Snapshot, Status> {
     })
 }
 
-/// The manager's Python modules can fail without harm to the data.
+/// The health checks that fail, without those that an operator has muted.
+fn checks(status: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    entries(&status["health"]["checks"])
+        .filter(|(code, check)| check["muted"] != true || STOPS_WRITES.contains(&code.as_str()))
+}
+
+/// The names in versions such as `ceph version 16.2.15 (618f4408) pacific (stable)`.
+fn releases(versions: &Value) -> BTreeSet<String> {
+    let names = entries(&versions["overall"]).filter_map(|it| it.0.split(' ').nth(4));
+    names.map(str::to_owned).collect()
+}
+
+/// The manager's Python modules can fail without harm to the data, and an older type of key stops no daemon.
 fn is_error((code, check): (&String, &Value)) -> bool {
-    code == "MDS_READ_ONLY" || (check["severity"] == "HEALTH_ERR" && code != "MGR_MODULE_ERROR")
+    let is_harmless = code == "MGR_MODULE_ERROR" || code.starts_with("AUTH_INSECURE_");
+    code == "MDS_READ_ONLY" || (check["severity"] == "HEALTH_ERR" && !is_harmless)
 }
 
 fn osds(map: &Value, crush: &Value) -> Vec<Osd> {
@@ -143,7 +166,28 @@ pub async fn usage(monitors: &Monitors) -> BTreeMap<u32, (u64, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn muted_checks_and_old_key_types_do_not_degrade_ceph() {
+        let status = |code: &str, is_muted: bool| json!({"health": {"checks": {code: {"severity": "HEALTH_ERR", "muted": is_muted}}}});
+        assert!(checks(&status("PG_DAMAGED", false)).any(is_error));
+        assert_eq!(checks(&status("PG_DAMAGED", true)).count(), 0);
+        assert!(checks(&status("OSD_FULL", true)).any(is_error));
+        let old_keys = status("AUTH_INSECURE_SERVICE_KEY_TYPE", false);
+        assert_eq!(Vec::from_iter(checks(&old_keys).map(is_error)), [false]);
+    }
+
+    #[test]
+    fn point_releases_have_one_name() {
+        let versions = json!({"overall": {
+            "ceph version 16.2.11 (3cf40e2d) pacific (stable)": 1,
+            "ceph version 16.2.15 (618f4408) pacific (stable)": 2,
+        }});
+        assert_eq!(Vec::from_iter(releases(&versions)), ["pacific"]);
+    }
 
     #[test]
     fn data_that_is_only_being_moved_is_complete() {

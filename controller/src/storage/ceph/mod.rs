@@ -60,6 +60,7 @@ impl Latest {
                     .map(|it| it.to_string())
                     .unwrap_or_default(),
                 can_run_monitor: it.can_run_monitor,
+                release: it.release,
                 has_disks: !it.disks.is_empty(),
                 mounted_in: it.boot_id.parse().ok().filter(|_| it.is_mounted),
                 problems: disks

@@ -58,17 +58,16 @@ impl Managed {
         let [staged, complete, map] = [STAGED, &name, "monmap"].map(|it| self.dir.path().join(it));
         if config.is_new {
             let addresses = monitor_addresses(self.address(&config.network)?);
-            run(command("monmaptool")
-                .args([
-                    "--create",
-                    "--clobber",
-                    "--fsid",
-                    &config.fsid,
-                    "--addv",
-                    &host,
-                    &addresses,
-                ])
-                .arg(&map))?;
+            let create = |options: &[&str]| {
+                run(command("monmaptool")
+                    .args(["--create", "--clobber", "--fsid", &config.fsid])
+                    .args(["--addv", &host, &addresses])
+                    .args(options)
+                    .arg(&map))
+            };
+            // Our keys have the type `aes`, which older kernels need. Releases that know `aes256k` allow only that by
+            // default, and the others refuse this option.
+            create(&["--auth-allowed-ciphers=aes,aes256k"]).or_else(|_| create(&[]))?;
         } else {
             let words = ["--connect-timeout=30", "mon", "getmap", "--out-file"];
             run(command("ceph").arg("--conf").arg(self.dir.conf()).args(words).arg(&map))?;

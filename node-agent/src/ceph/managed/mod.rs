@@ -40,6 +40,9 @@ const CONFIG_FILE: &str = "config.pb";
 struct Known {
     address: Option<IpAddr>,
     can_run_monitor: bool,
+    /// The number of the installed release.
+    release: Option<u32>,
+    release_read: Option<Instant>,
     /// The ID of this node's client, while the file system is mounted.
     client: Option<u64>,
     reserved_mib: u64,

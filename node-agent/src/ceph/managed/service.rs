@@ -113,6 +113,7 @@ impl Managed {
             boot_id: self.node.boot_id.to_string(),
             address: known.address.map(|it| it.to_string()).unwrap_or_default(),
             can_run_monitor: known.can_run_monitor,
+            release: known.release,
             is_mounted: known.client.is_some(),
             problems: known
                 .problems

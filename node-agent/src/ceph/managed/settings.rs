@@ -1,12 +1,14 @@
 //! Writes Ceph's configuration file and keyrings, and budgets the daemons' memory.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bellwether_ceph::Result;
-use bellwether_ceph::host::{check_monitor_ports, monitor_addresses};
+use bellwether_ceph::host::{check_monitor_ports, installed_release, monitor_addresses};
 use bellwether_types::ceph::{FILE_SYSTEM, host_name};
+use tokio::time::Instant;
 
 use super::Managed;
 use crate::capacity::host_memory_mib;
@@ -38,6 +40,8 @@ const LOG_LEVELS: [(&str, u8); 8] = [
     ("osd", 1),
     ("paxos", 1),
 ];
+/// How soon an upgrade of Ceph's packages is noticed.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
 /// The header of a key: its type (AES), its time of creation, and its length.
 const KEY_HEADER: [u8; 12] = [1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 16, 0];
 
@@ -103,6 +107,7 @@ impl Managed {
         let address = self.address(&self.config().network)?;
         let can_run_monitor = self.dir.check_host().is_ok()
             && (self.is_monitor() || check_monitor_ports(address).is_ok());
+        self.note_release();
         self.known().can_run_monitor = can_run_monitor;
         self.known().address = Some(address);
         if self.monitors().is_empty() {
@@ -115,6 +120,16 @@ impl Managed {
             0o600,
         )?;
         self.dir.write("ceph.conf", self.conf(address).as_bytes(), 0o640).map(drop)
+    }
+
+    fn note_release(&self) {
+        if self.known().release_read.is_some_and(|at| at.elapsed() < RELEASE_INTERVAL) {
+            return;
+        }
+        let release = installed_release();
+        let mut known = self.known();
+        known.release = release;
+        known.release_read = release.map(|_| Instant::now());
     }
 
     /// The directory of the daemons' logs. Ceph's packages rotate those in `/var/log/ceph`.

@@ -14,7 +14,8 @@ const SETTLE_MS: u64 = 8_000;
 /// An outage or a node's problem is announced after this long, because every failover and start causes short ones.
 const GRACE_MS: u64 = 15_000;
 const PROBLEMS_MAX: usize = 20;
-const NO_ANSWER: &str = "its monitors do not answer; more than half of them must be up";
+const NO_ANSWER: &str =
+    "its monitors do not answer; more than half of them must be up, and their clocks must agree";
 const NO_IO: &str = "some data cannot be read or written until a host or disk is back";
 const LACKS_COPIES: &str = "some data has too few copies";
 const NOT_KNOWN: &str = "it is checking its data after a change";
@@ -57,7 +58,9 @@ fn describe_check(code: &str) -> Option<String> {
         "OSD_SLOW_PING_TIME_BACK" | "OSD_SLOW_PING_TIME_FRONT" => {
             "the storage network has been slow"
         }
-        "MON_CLOCK_SKEW" => "the hosts' clocks differ; synchronise them with NTP",
+        "MON_CLOCK_SKEW" => {
+            "the hosts' clocks differ, and a monitor that is a second ahead serves nothing; synchronise them with NTP"
+        }
         "MON_DISK_LOW" | "MON_DISK_CRIT" => "the system disk of a monitor's host is low on space",
         "SLOW_OPS" | "MDS_SLOW_METADATA_IO" | "MDS_SLOW_REQUEST" => {
             "some requests have waited for over 30 s"
@@ -92,6 +95,7 @@ impl Watch {
         self.maps = maps.map(|it| (it, since));
         let is_settled = now.saturating_sub(since) >= SETTLE_MS;
 
+        let reports = &plan::with_releases_checked(reports, seen);
         let hosts = plan::hosts(state, ceph, reports, seen);
         let mut health = self.judge(state, (ceph, &hosts), reports, seen, now);
         if health.condition == CephCondition::Healthy && !is_settled {
@@ -199,7 +203,7 @@ fn faults(state: &State, seen: &Snapshot) -> Vec<String> {
         .monitors
         .difference(&seen.quorum)
         .map(|it| format!("the monitor on {} is down", state.node_name(*it)));
-    let down = seen.osds.iter().filter(|it| !it.is_up && it.up_from > 0 && it.weight_bytes > 0);
+    let down = seen.osds.iter().filter(|it| it.is_missing());
     let disks = down.filter_map(|it| {
         let held = if seen.held.contains(&it.node?) {
             ", and is not rebuilt elsewhere until the node is resumed"

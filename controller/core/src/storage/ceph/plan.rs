@@ -3,7 +3,7 @@
 use bellwether_types::NodeId;
 
 use super::snapshot::{DATA_POOL, Data, METADATA_POOL, Reports, Snapshot};
-use super::{CephHost, MONITORS_WANTED, ManagedCeph};
+use super::{CephCondition, CephHost, MONITORS_WANTED, ManagedCeph};
 use crate::state::State;
 
 /// The placement groups of a new data pool.
@@ -31,6 +31,9 @@ pub enum Order {
         osd: u32,
         bytes: u64,
     },
+    SetStandbyReplay(bool),
+    /// Ends an upgrade, by refusing OSDs of a release before this one.
+    RequireRelease(String),
     RemoveMonitor(NodeId),
     /// Removes an OSD from Ceph's maps.
     Purge(u32),
@@ -48,6 +51,19 @@ pub(super) fn next_monitor(state: &State, ceph: &ManagedCeph, reports: &Reports)
     });
     let is_witness = |node| state.nodes.get(node).is_some_and(|it| it.is_witness());
     able.min_by_key(|(node, it)| (!it.has_disks, is_witness(*node))).map(|(node, _)| *node)
+}
+
+/// The reports, in which a node whose Ceph is too old can run no monitor, and has that as a problem.
+pub(super) fn with_releases_checked(reports: &Reports, seen: Option<&Snapshot>) -> Reports {
+    let mut checked = reports.clone();
+    let Some(seen) = seen else { return checked };
+    for report in checked.values_mut() {
+        if let Err(problem) = seen.check_release(report) {
+            report.can_run_monitor = false;
+            report.problems.push(problem);
+        }
+    }
+    checked
 }
 
 /// The hosts, with the addresses that they report and the monitors that they should run.
@@ -110,6 +126,7 @@ pub(super) fn orders(state: &State, seen: &Snapshot, is_settled: bool) -> Vec<Or
             [METADATA_POOL, DATA_POOL].into_iter().filter(|it| !seen.pools.contains_key(*it));
         return missing.map(Order::CreatePool).chain([Order::CreateFileSystem]).collect();
     }
+    orders.extend(standby_replay(state, seen, is_settled));
     // Add one copy at a time: with three wanted and only one made, I/O would stop.
     let has = seen.redundancy().copies;
     let copies = has + u32::from(has < possible && is_settled && seen.data == Data::Complete);
@@ -135,5 +152,31 @@ pub(super) fn orders(state: &State, seen: &Snapshot, is_settled: bool) -> Vec<Or
             (is_held != seen.held.contains(&node)).then_some(Order::Hold { node, is_held }),
         );
     }
+    if is_settled {
+        orders.extend(finished_upgrade(seen));
+    }
     orders
+}
+
+/// With standby-replay, Ceph promotes no MDS that has features which the file system lacks. So it is off while the MDSs
+/// differ, and in an outage without an active one: all may have been upgraded at once.
+fn standby_replay(state: &State, seen: &Snapshot, is_settled: bool) -> Option<Order> {
+    if seen.lacks_standby_replay {
+        let is_upgraded = seen.mds_versions == 1 && seen.has_active_mds && is_settled;
+        return is_upgraded.then_some(Order::SetStandbyReplay(true));
+    }
+    // An ordinary failover must keep its standby, which Ceph restarts when the flag is cleared.
+    let is_stuck =
+        !seen.has_active_mds && state.ceph.as_ref()?.health.condition == CephCondition::Unavailable;
+    (seen.mds_versions > 1 || is_stuck).then_some(Order::SetStandbyReplay(false))
+}
+
+/// This cannot be undone, so it waits for every OSD and monitor: one that is down may be older.
+fn finished_upgrade(seen: &Snapshot) -> Option<Order> {
+    let release = seen.releases.first()?;
+    let are_all_up = seen.quorum == seen.monitors && seen.osds.iter().all(|it| it.is_up);
+    if !are_all_up || seen.releases.len() > 1 || *release == seen.osd_release_min {
+        return None;
+    }
+    Some(Order::RequireRelease(release.clone()))
 }

@@ -8,10 +8,11 @@
 use std::collections::BTreeSet;
 
 use bellwether_types::NodeId;
+use bellwether_types::ceph::STORAGE;
 use bellwether_types::size::describe;
 
 use super::MONITORS_WANTED;
-use super::plan::{Order, next_monitor};
+use super::plan::{Order, next_monitor, with_releases_checked};
 use super::snapshot::{Osd, Reports, Snapshot};
 use crate::state::State;
 
@@ -38,6 +39,31 @@ pub(super) fn usable_bytes(mut hosts: Vec<u64>, copies: u32) -> u64 {
 impl Removal {
     pub fn osds_in<'a>(&self, seen: &'a Snapshot) -> impl Iterator<Item = &'a Osd> {
         seen.osds.iter().filter(|it| self.osds.contains(&it.uuid))
+    }
+
+    /// What the task has to itself, if the disk gets a replacement. Ceph gives up a dead disk only when all data has its
+    /// copies, so the replacements of dead disks must not wait for each other. They leave each host with a disk.
+    pub fn target_of_replacement(&self, seen: &Snapshot) -> String {
+        match self.osds_in(seen).find(|it| !it.is_up) {
+            Some(dead) => format!("{STORAGE} (osd.{})", dead.id),
+            None => STORAGE.into(),
+        }
+    }
+
+    /// What the removal waits for while Ceph still needs the disks.
+    pub fn describe_wait(&self, seen: &Snapshot) -> String {
+        let mut text = match seen.rebuilt_percent() {
+            Some(percent) => format!("moving data: {percent}% is in place"),
+            None => "waiting until Ceph no longer needs the disk".into(),
+        };
+        let other = seen.osds.iter().find(|it| it.is_missing() && !self.osds.contains(&it.uuid));
+        if let Some(other) = other {
+            text = format!(
+                "{text}; osd.{} is down, so bring it back or run `bell storage ceph replace-disk` for it meanwhile",
+                other.id
+            );
+        }
+        text
     }
 
     /// The sizes of the hosts afterwards. Disks that are down count, so that an outage never lowers the redundancy.
@@ -70,6 +96,7 @@ impl Removal {
                 "Ceph stores {used}, and the other disks have room for only {fits}; add a disk first"
             ));
         }
+        let reports = &with_releases_checked(reports, Some(seen));
         let has_successor =
             state.ceph.as_ref().and_then(|it| next_monitor(state, it, reports)).is_some();
         match self.other_monitors(seen).map(|count| count + usize::from(has_successor)) {

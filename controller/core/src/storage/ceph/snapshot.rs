@@ -24,6 +24,11 @@ pub struct Osd {
 }
 
 impl Osd {
+    /// Whether it is down, though it has run and Ceph still counts on it.
+    pub fn is_missing(&self) -> bool {
+        !self.is_up && self.up_from > 0 && self.weight_bytes > 0
+    }
+
     pub fn takes_data(&self) -> bool {
         self.is_up && self.is_in && self.weight_bytes > 0
     }
@@ -63,6 +68,16 @@ pub struct Snapshot {
     pub is_reconnecting: bool,
     /// The nodes with an active or standby MDS.
     pub mds: BTreeSet<NodeId>,
+    /// Whether the file system lacks the flag that lets a standby MDS follow the active one's journal.
+    pub lacks_standby_replay: bool,
+    /// The number of different versions among the running MDSs.
+    pub mds_versions: usize,
+    /// The names of the running daemons' releases, such as `reef`.
+    pub releases: BTreeSet<String>,
+    /// The name of the oldest release that an OSD may have.
+    pub osd_release_min: String,
+    /// The number of the oldest release that a monitor may have, such as 18.
+    pub monitor_release_min: u64,
     /// The nodes whose data is not rebuilt elsewhere while they are down.
     pub held: BTreeSet<NodeId>,
     pub data: Data,
@@ -116,6 +131,17 @@ impl Snapshot {
         self.monitors.difference(&self.quorum).copied().filter(|_| self.is_reconnecting).collect()
     }
 
+    /// Checks that a node's packages are new enough for its daemons to join.
+    pub fn check_release(&self, report: &HostReport) -> Result<(), String> {
+        match report.release {
+            Some(release) if u64::from(release) < self.monitor_release_min => Err(format!(
+                "Ceph {release} is installed, but the cluster needs {} or later; upgrade the packages",
+                self.monitor_release_min
+            )),
+            _ => Ok(()),
+        }
+    }
+
     pub fn rebuilt_percent(&self) -> Option<u32> {
         let done = self.objects.saturating_sub(self.objects_to_move);
         (done * 100)
@@ -130,6 +156,8 @@ impl Snapshot {
 pub struct HostReport {
     pub address: String,
     pub can_run_monitor: bool,
+    /// The number of the release that its packages have, if known.
+    pub release: Option<u32>,
     pub has_disks: bool,
     /// The node's boot, if it has mounted the file system.
     pub mounted_in: Option<BootId>,
