@@ -19,7 +19,7 @@ use super::new_volumes::follow_copy;
 use crate::base::agents::within;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
-use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
+use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref, workers};
 use crate::base::lock;
 use crate::base::pace::Changes;
 use crate::tasks::Task;
@@ -100,17 +100,30 @@ pub async fn make_full(
     Ok(())
 }
 
+/// Prefers the runner's node. On CephFS, a look from another node makes the writer give up its cached state.
+async fn inspector(controller: &Controller, storage: &Storage, vm: &Vm) -> Result<Worker, Status> {
+    let runner = vm.place.runner().map(|it| it.node);
+    let nodes = workers(&controller.state());
+    if let Some(node) =
+        nodes.iter().find(|it| Some(it.id) == runner && it.lacking_for_thin().is_none())
+    {
+        let worker = Worker::on(controller, node)?;
+        if worker.check(storage).await.is_ok() {
+            return Ok(worker);
+        }
+    }
+    Worker::find(controller, storage, Some(&vm.spec)).await
+}
+
 /// Inspects a VM's copies, and records those that are invalid.
 pub async fn refresh(controller: &Controller, vm: &Vm) -> Result<(), Status> {
     let (copies, mut reasons) = (controller.state().thin_copies(vm), BTreeMap::new());
-    let mut workers = BTreeMap::new();
+    let mut inspectors = BTreeMap::new();
     for copy in copies {
         let (storage, request) = prepare(controller, (&copy.disk, &copy.path))?;
-        let worker = match workers.entry(storage.path.clone()) {
+        let worker = match inspectors.entry(storage.path.clone()) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => {
-                new.insert(Worker::find(controller, &storage, Some(&vm.spec)).await?)
-            }
+            Entry::Vacant(new) => new.insert(inspector(controller, &storage, vm).await?),
         };
         let status = worker.checkpoints.inspect_thin_copy(within(CALL_TIMEOUT, request)).await;
         let status = status.map_err(|it| worker.failed(&it))?.into_inner();

@@ -42,6 +42,8 @@ struct Staged {
     file: v1::FileRef,
     disk: String,
     source: String,
+    /// Whether even a thin copy must not be written into the disk's file.
+    needs_new_file: bool,
 }
 
 impl AdminApi {
@@ -160,7 +162,9 @@ impl AdminApi {
         let (copies, mut staged) = (self.controller.state().revert_copies(&vm, &name), Vec::new());
         for (disk, source) in copies {
             let (worker, file) = self.worker_for(&disk, Some(&vm.spec)).await?;
+            let needs_new_file = needs_new_file(task, &disk, &source).await?;
             staged.push(Staged {
+                needs_new_file,
                 worker,
                 file: v1::FileRef { path: staged_path(&disk), ..file },
                 disk,
@@ -191,6 +195,24 @@ impl AdminApi {
     }
 }
 
+/// Decides this before the disk is staged, and a resumed task keeps the decision.
+async fn needs_new_file(task: &Task, disk: &str, source: &str) -> Result<bool, Status> {
+    let step = format!("new file {disk}");
+    if task.recall::<()>(&step).is_some() {
+        return Ok(true);
+    }
+    let is_needed = task.recall::<()>(&stage_step(source)).is_none()
+        && task.controller.state().revert_needs_new_file(disk.as_ref(), source.as_ref());
+    if is_needed {
+        task.note(Step::new(step, &())).await?;
+    }
+    Ok(is_needed)
+}
+
+fn stage_step(source: &str) -> String {
+    format!("stage {source}")
+}
+
 async fn replace_disks(
     task: &Task,
     (vm, name): (&Vm, String),
@@ -199,7 +221,7 @@ async fn replace_disks(
     let change = |change| Change::Profile { vm: vm.id, change };
     if task.recall::<()>(REVERTING_STEP).is_none() {
         for it in staged {
-            let step = format!("stage {}", it.source);
+            let step = stage_step(&it.source);
             if task.recall::<()>(&step).is_none() {
                 it.prepare(task, vm).await?;
                 task.note(Step::new(step, &())).await?;
@@ -234,7 +256,9 @@ async fn replace_disks(
 impl Staged {
     /// A thin copy from before the disk was encrypted is full, and needs the conversion of an ordinary copy.
     fn is_in_place(&self) -> bool {
-        is_thin(&self.source) && KeyId::of(&self.source) == KeyId::of(&self.disk)
+        !self.needs_new_file
+            && is_thin(&self.source)
+            && KeyId::of(&self.source) == KeyId::of(&self.disk)
     }
 
     async fn change(&self, task: &Task, vm: &Vm, verb: Verb) -> Result<(), Status> {

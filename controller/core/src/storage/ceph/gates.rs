@@ -7,6 +7,9 @@ use bellwether_types::NodeId;
 use super::{CephCondition, Health};
 use crate::state::{Node, State, Vm};
 
+/// The length of a stripe of a large file (ADR 0058).
+const STRIPE_BYTES: u64 = 2 << 30;
+
 impl State {
     fn ceph_health(&self) -> Option<&Health> {
         self.ceph.as_ref().map(|it| &it.health)
@@ -14,6 +17,15 @@ impl State {
 
     pub fn is_on_ceph(&self, path: &Path) -> bool {
         self.ceph.as_ref().is_some_and(|it| path.starts_with(&it.path))
+    }
+
+    /// Whether a revert of a disk to a copy must replace the disk's file. A file keeps its stripes when it shrinks, and
+    /// Ceph extends one that is shorter than a stripe after the loss of its host.
+    pub fn revert_needs_new_file(&self, disk: &Path, copy: &Path) -> bool {
+        let (Some(now), Some(then)) = (self.volume_at(disk), self.volume_at(copy)) else {
+            return false;
+        };
+        self.is_on_ceph(disk) && shrinks_below_a_stripe(now.bytes, then.bytes)
     }
 
     pub fn is_default_on_ceph(&self) -> bool {
@@ -137,5 +149,22 @@ impl State {
         }
         self.check_none_drained(|_| true)?;
         self.check_ceph_survives(node)
+    }
+}
+
+fn shrinks_below_a_stripe(from_bytes: u64, to_bytes: u64) -> bool {
+    from_bytes >= STRIPE_BYTES && to_bytes < STRIPE_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::shrinks_below_a_stripe;
+
+    #[test]
+    fn only_a_revert_to_less_than_a_stripe_needs_a_new_file() {
+        assert!(shrinks_below_a_stripe(16 << 30, 1 << 30));
+        assert!(shrinks_below_a_stripe(4 << 30, 1 << 30), "it may have been larger before");
+        assert!(!shrinks_below_a_stripe(16 << 30, 2 << 30));
+        assert!(!shrinks_below_a_stripe(1 << 30, 1 << 29));
     }
 }
