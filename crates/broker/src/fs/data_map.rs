@@ -122,11 +122,15 @@ pub fn register_ceph_mount(mount: &Path, conf: &Path) -> io::Result<()> {
     if link.is_symlink() { Ok(()) } else { std::os::unix::fs::symlink(conf, link) }
 }
 
+/// Whether a file is empty, and its length is about to become large.
+pub(super) fn becomes_large(file: BorrowedFd, bytes: u64) -> bool {
+    bytes >= STRIPED_BYTES_MIN && rustix::fs::fstat(file).is_ok_and(|it| it.st_size == 0)
+}
+
 /// Gives an empty file on managed Ceph stripes, if its length is about to become large. Each object remains one stripe
 /// unit, so no byte changes its place.
 pub(super) fn stripe_if_large(file: BorrowedFd, bytes: u64) {
-    let is_empty = || rustix::fs::fstat(file).is_ok_and(|it| it.st_size == 0);
-    if bytes >= STRIPED_BYTES_MIN && link_of(file).is_ok_and(|it| it.is_symlink()) && is_empty() {
+    if becomes_large(file, bytes) && link_of(file).is_ok_and(|it| it.is_symlink()) {
         let (name, count) = ("ceph.file.layout.stripe_count", STRIPE_COUNT.to_string());
         // Ceph refuses this for a file that has had data. Its failover is then only slower.
         let _or_stays = rustix::fs::fsetxattr(file, name, count.as_bytes(), XattrFlags::empty());

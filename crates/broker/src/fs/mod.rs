@@ -177,8 +177,14 @@ pub fn fallocate(file: impl AsFd, mode: FallocateFlags, offset: u64, bytes: u64)
 
 /// Sets a file's length, which is durable after the next `fdatasync` at the latest, also on CephFS.
 pub fn set_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
-    on_files(OnFile::SetLen(bytes), &[file.as_fd()])?;
-    await_mds(file.as_fd())
+    let file = file.as_fd();
+    // Only the jailer can give a file stripes, and the kernel's Ceph client would not refuse this process.
+    if is_jailed() && data_map::becomes_large(file, bytes) && may_be_cephfs(file) {
+        in_jailer(OnFile::SetLen(bytes), &[file])?;
+    } else {
+        on_files(OnFile::SetLen(bytes), &[file])?;
+    }
+    await_mds(file)
 }
 
 /// Makes a writable file's data, length and modification time durable, also on CephFS.
@@ -241,12 +247,16 @@ fn on_path(path: impl AsRef<Path>, operation: OnPath) -> io::Result<(Outcome, Ve
 fn on_files(operation: OnFile, files: &[BorrowedFd]) -> io::Result<u64> {
     match operation.run(files) {
         Err(error) if is_jailed() && error.kind() == ErrorKind::PermissionDenied => {
-            match call(Service::Files, &Request::OnFile(operation), files)?.0 {
-                Outcome::Number(number) => Ok(number),
-                _ => Err(unexpected()),
-            }
+            in_jailer(operation, files)
         }
         outcome => outcome,
+    }
+}
+
+fn in_jailer(operation: OnFile, files: &[BorrowedFd]) -> io::Result<u64> {
+    match call(Service::Files, &Request::OnFile(operation), files)?.0 {
+        Outcome::Number(number) => Ok(number),
+        _ => Err(unexpected()),
     }
 }
 
