@@ -114,7 +114,7 @@ async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     site.event(&["verification of repository main", damaged[1].id()]).await?;
     site.add_repository("far", &site.cluster.root().join("far")).await?;
     let copy = site.bell("backup copy --from main --to far --detach").await?["task_id"].clone();
-    site.refused(&format!("task wait {copy}"), "cannot be restored").await?;
+    site.refused(&format!("task wait {copy}"), "were not copied").await?;
     let task = site.cluster.admin().task(copy.as_u64().context("no task")?).await?;
     ensure!(task.outcome == "failed", "{task:?}");
     site.bell("backup repo remove far").await?;
