@@ -199,7 +199,7 @@ async fn a_restored_configuration_follows_the_storage() -> Result<()> {
     drop(Subject::run(&site, "web").await?);
     let guest = site.cluster.guest("image")?;
     let image = guest.disk.context("the guest has no disk")?;
-    append_random(&image, 16 << 20)?;
+    append_random(&image, 40 << 20)?;
     site.new_recovery_key().await?;
     let token = site.cluster.token("ci", "viewer").await?;
     let root = site.cluster.root().display().to_string();
