@@ -46,7 +46,8 @@ fn assert_holds(text: &str) {
 #[test]
 fn a_guest_that_shuts_down_while_its_agent_is_down_is_not_booted_elsewhere() {
     assert_holds(
-        "vm web memory 2G on n1
+        "storage nfs ownership
+         vm web memory 2G on n1
          at 10s kill agent n1 for 60s
          at 15s halt guest web
          until 50s
@@ -58,7 +59,8 @@ fn a_guest_that_shuts_down_while_its_agent_is_down_is_not_booted_elsewhere() {
 #[test]
 fn a_guest_that_shuts_down_unseen_is_not_booted_after_its_host_has_rebooted() {
     assert_holds(
-        "vm web memory 2G on n1 owner n1
+        "storage nfs ownership
+         vm web memory 2G on n1 owner n1
          at 10s kill agent n1 for 60s
          at 15s halt guest web
          at 20s power off n1 for 10s
