@@ -11,7 +11,6 @@ use terraform_provider_bellwether::value::{items, text};
 
 use super::{is_heads, one_of, pick};
 
-const ROUNDS: u64 = 8;
 const VMS: [&str; 3] = ["a", "b", "c"];
 const DISKS: [&str; 3] = ["x", "y", "z"];
 const MACS: [&str; 2] = ["02:00:5e:10:00:01", "02:00:5e:10:00:02"];
@@ -28,15 +27,16 @@ const SHOWN_AS: [(&str, &str); 6] = [
 /// The definition of each VM that exists.
 type Snapshot = BTreeMap<&'static str, Value>;
 
-pub async fn run(site: &Site, token: &str, mut rng: Rng) -> Result<()> {
+pub async fn run(site: &Site, token: &str, seed: u64, rounds: u64) -> Result<()> {
+    let mut rng = Rng::new(seed);
     let rest = Rest::new(&site.cluster, 1)?.with_token(token);
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         for &vm in snapshot(&rest).await?.keys() {
             if is_heads(&mut rng) {
                 site.bell(&random_drift(&mut rng, vm)).await?;
             }
         }
-        let file = random_file(&mut rng, 1 + round / 3);
+        let file = random_file(&mut rng, 1 + round / 2);
         apply(site, &rest, &file).await.with_context(|| format!("round {round}: {file}"))?;
     }
     Ok(())

@@ -11,6 +11,10 @@ use bellwether_test_support::own_network;
 use serde_json::{Value, json};
 
 const DEFAULT_SEED: u64 = 1;
+/// The files that `bell apply` gets. Each resource of the provider gets twice as many plans.
+const DEFAULT_ROUNDS: u64 = 3;
+/// With `BELLWETHER_SEED`. A longer run begins like a shorter one.
+const CHOSEN_ROUNDS: u64 = 8;
 
 fn is_heads(rng: &mut Rng) -> bool {
     rng.below(2) == 0
@@ -33,15 +37,17 @@ fn in_process_random_plans_change_exactly_what_they_show() {
             for words in ["link set lo up", "link add br1 type bridge"] {
                 own_network::run(std::process::Command::new("ip").args(words.split(' ')));
             }
-            let seed =
-                std::env::var("BELLWETHER_SEED").map_or(DEFAULT_SEED, |it| it.parse().unwrap());
+            let (seed, rounds) = match std::env::var("BELLWETHER_SEED") {
+                Ok(seed) => (seed.parse().unwrap(), CHOSEN_ROUNDS),
+                Err(_) => (DEFAULT_SEED, DEFAULT_ROUNDS),
+            };
             println!("BELLWETHER_SEED={seed}");
-            tokio::runtime::Runtime::new().unwrap().block_on(run(seed)).unwrap();
+            tokio::runtime::Runtime::new().unwrap().block_on(run(seed, rounds)).unwrap();
         },
     );
 }
 
-async fn run(seed: u64) -> Result<()> {
+async fn run(seed: u64, rounds: u64) -> Result<()> {
     // The agent only creates the files of disks. No guest runs.
     let options = Options {
         in_process: Some(bellwether_controller::program::run_in_process),
@@ -56,9 +62,9 @@ async fn run(seed: u64) -> Result<()> {
     let settings = json!({
         "servers": [site.cluster.nodes()[0].web_url()], "token": token, "ca_file": site.cluster.ca_file(),
     });
-    tokio::task::spawn_blocking(move || provider::run(&settings, Rng::new(seed)))
+    tokio::task::spawn_blocking(move || provider::run(&settings, seed, 2 * rounds))
         .await?
         .context("the provider")?;
-    file::run(&site, &token, Rng::new(seed)).await.context("bell apply")?;
+    file::run(&site, &token, seed, rounds).await.context("bell apply")?;
     site.cluster.finish()
 }

@@ -11,7 +11,6 @@ use terraform_provider_bellwether::value::items;
 
 use super::{is_heads, one_of, pick};
 
-const ROUNDS: usize = 20;
 const NAME: &str = "managed";
 
 /// A kind of resource, and how others than the provider read and change it.
@@ -124,16 +123,17 @@ fn random_network(rng: &mut Rng) -> Value {
     json!({ "name": NAME, "kind": "bridge", "bridge": "br2", "firewall": firewall })
 }
 
-pub fn run(settings: &Value, mut rng: Rng) -> Result<()> {
+pub fn run(settings: &Value, seed: u64, rounds: u64) -> Result<()> {
     let api = Api::new(settings)?;
     for subject in &SUBJECTS {
+        let mut rng = Rng::new(seed);
         let kind = KINDS.iter().find(|it| it.0 == subject.kind).context("no such kind")?.1;
         let config = conform(kind.attributes(), &(subject.generate)(&mut rng));
         let mut resource =
             Resource { api: &api, subject, kind, config, ignored: Vec::new(), state: Value::Null };
         let creation = resource.plan()?;
         resource.apply(creation)?;
-        for round in 0..ROUNDS {
+        for round in 0..rounds {
             let done = resource.random_round(&mut rng);
             let Resource { config, ignored, state, .. } = &resource;
             done.with_context(|| {
