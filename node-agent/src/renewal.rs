@@ -46,7 +46,8 @@ use crate::wire;
 /// the next controller still has time to answer, and one dead controller never makes a healthy node look lost.
 ///
 /// The timeout must cover forwarding to the leader, and the leader's quorum check, so [`ReplyTimeout`] doubles it while
-/// those are slow. It need not cover an election, because the next controller may know the new leader.
+/// those are slow; a dead controller can then make the node look lost briefly. The timeout need not cover an election,
+/// because the next controller may know the new leader.
 const ANSWER_MIN: Duration = Duration::from_millis(500);
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 

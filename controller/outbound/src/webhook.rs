@@ -31,8 +31,8 @@ const RESERVED_HEADERS: [&str; 7] = [
     SIGNATURE_HEADER,
 ];
 const REASON_CHARS_MAX: usize = 300;
-/// Hiding shorter words of a secret would make a reply unreadable.
-const SECRET_WORD_BYTES_MIN: usize = 4;
+/// A shorter word of a secret is hidden only where it is a whole word of a reply, which would otherwise be unreadable.
+const LONG_WORD_BYTES_MIN: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most events that the field `text` lists, because chat services refuse or truncate long messages. The field
 /// `events` has all of them.
@@ -99,13 +99,33 @@ fn without_secrets(reply: &str, settings: &WebhookSettings) -> String {
         let words = secret.split(|it: char| !it.is_ascii_alphanumeric());
         secrets.extend(words.map(str::to_owned));
     }
-    secrets.retain(|secret| secret.len() >= SECRET_WORD_BYTES_MIN);
+    // Every URL has at least the path `/`.
+    secrets.retain(|secret| !secret.is_empty() && secret != "/");
     secrets.sort_by_key(|secret| Reverse(secret.len()));
     let mut text = reply.to_owned();
     for secret in secrets {
-        text = text.replace(&secret, "***");
+        let is_word = secret.bytes().all(|it| it.is_ascii_alphanumeric());
+        text = if is_word && secret.len() < LONG_WORD_BYTES_MIN {
+            without_word(&text, &secret)
+        } else {
+            text.replace(&secret, "***")
+        };
     }
     Vec::from_iter(text.split_whitespace()).join(" ")
+}
+
+fn without_word(text: &str, word: &str) -> String {
+    let is_separator = |it: char| !it.is_ascii_alphanumeric();
+    let mut shown = String::new();
+    for piece in text.split_inclusive(is_separator) {
+        if piece.trim_end_matches(is_separator) == word {
+            shown += "***";
+            shown += &piece[word.len()..];
+        } else {
+            shown += piece;
+        }
+    }
+    shown
 }
 
 fn request(settings: &WebhookSettings, notice: &Notice) -> Result<Request<Vec<u8>>> {
@@ -227,6 +247,13 @@ mod tests {
     fn settings(url: &str, headers: &[&str]) -> WebhookSettings {
         let headers = headers.iter().map(|it| (*it).to_owned()).collect();
         WebhookSettings { url: url.into(), headers, ..WebhookSettings::default() }
+    }
+
+    #[test]
+    fn short_secrets_are_hidden_and_the_rest_stays_readable() {
+        let settings = settings("https://ann:an@localhost/?pin=123", &["X-Key: ä!"]);
+        let reply = "cannot use /channel with an, 123 or ä!";
+        assert_eq!(without_secrets(reply, &settings), "cannot use /channel with ***, *** or ***");
     }
 
     #[test]

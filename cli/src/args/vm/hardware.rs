@@ -21,8 +21,8 @@ pub struct PcArgs {
     /// virt-1 has only virtio devices and a serial port. pc-1 adds a PC's chipset, a keyboard and CD drives. Every
     /// other option of this section, a SATA disk and an e1000 NIC need pc-1, and select it.
     ///
-    /// The VM gets the newest revision of the type that all nodes support. To choose one, append it: pc-1.1 also runs
-    /// on release 0.2.
+    /// The VM gets the newest revision of the type that all nodes support, but revision 3 only with --hyperv. To choose
+    /// one, append it: pc-1.1 also runs on release 0.2, and pc-1.2 on 0.3.
     #[arg(long, value_name = "TYPE")]
     pub machine: Option<MachineName>,
     /// Start only signed boot loaders, with Microsoft's keys; this selects UEFI
