@@ -1,11 +1,13 @@
 # A replication is named by its group, or by any of its VMs.
 
 function Get-ReplicationSetting($Given) {
-    @{
+    $settings = @{
         rpo_ms      = $Given.ContainsKey('ReplicationFrequencySec') ? 1000 * $Given.ReplicationFrequencySec : $null
         journal_s   = $Given.ContainsKey('RecoveryHistory') ? [long] $Given.RecoveryHistory.TotalSeconds : $null
         bytes_per_s = $Given.BytesPerSecond
     }
+    if ($Given.ContainsKey('RequireBackups')) { $settings.require_backups = $Given.RequireBackups }
+    $settings
 }
 
 function Edit-Replication($Cmdlet, [string] $Name, [string] $Action, [hashtable] $Body) {
@@ -40,6 +42,8 @@ function Enable-BwVMReplication {
     The recovery point objective.
     .PARAMETER RecoveryHistory
     How far back the recovery points reach.
+    .PARAMETER RequireBackups
+    Whether a VM that is in a backup policy at one site is not ready until it is in one at the other.
     .EXAMPLE
     Enable-BwVMReplication db-1 -Site west -ReplicationFrequencySec 30
     #>
@@ -51,7 +55,8 @@ function Enable-BwVMReplication {
         [string] $Group,
         [uint32] $ReplicationFrequencySec,
         [timespan] $RecoveryHistory,
-        [uint64] $BytesPerSecond
+        [uint64] $BytesPerSecond,
+        [bool] $RequireBackups
     )
     process {
         $wanted = @{ site = $Site; group = $Group; settings = Get-ReplicationSetting $PSBoundParameters }
@@ -70,6 +75,8 @@ function Set-BwVMReplication {
     The recovery point objective.
     .PARAMETER RecoveryHistory
     How far back the recovery points reach.
+    .PARAMETER RequireBackups
+    Whether a VM that is in a backup policy at one site is not ready until it is in one at the other.
     .EXAMPLE
     Set-BwVMReplication db-1 -RecoveryHistory '04:00:00'
     #>
@@ -78,7 +85,8 @@ function Set-BwVMReplication {
         [Parameter(Mandatory, Position = 0, ValueFromPipeline, ValueFromPipelineByPropertyName)] [Alias('VMName')] [string] $Name,
         [uint32] $ReplicationFrequencySec,
         [timespan] $RecoveryHistory,
-        [uint64] $BytesPerSecond
+        [uint64] $BytesPerSecond,
+        [bool] $RequireBackups
     )
     process { Edit-Replication $PSCmdlet $Name 'Change the replication' @{ settings = Get-ReplicationSetting $PSBoundParameters } }
 }

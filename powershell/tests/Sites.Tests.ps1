@@ -16,7 +16,8 @@ Test-Case 'a replication is changed, tested, failed over and removed' {
     Get-BwReplication | Suspend-BwVMReplication
     Assert-Equal (Get-BwReplication db).Paused True
     Get-BwVM db | Resume-BwVMReplication
-    Set-BwVMReplication db -RecoveryHistory '02:00:00'
+    Set-BwVMReplication db -RecoveryHistory '02:00:00' -RequireBackups $false
+    Assert-Equal (Get-BwReplication db).Settings.RequireBackups False
     Set-BwVMReplication db -ReplicationFrequencySec 9 -WhatIf
     Assert-Equal (Get-BwReplication db).Settings.ForEach({ $_.JournalS, $_.RpoMs }) '7200 5000'
     while ((Get-BwReplication db).State -ne 'replicating') { Start-Sleep 1 }

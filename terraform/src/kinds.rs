@@ -63,6 +63,7 @@ const REPLICATION: &[Attribute] = &[
     Attribute("journal_bytes", Number, Free),
     Attribute("freeze_interval_s", Number, Zero),
     Attribute("bytes_per_s", Number, Zero),
+    Attribute("require_backups", Flag, Free),
 ];
 
 fn path(collection: &str, object: &Value) -> String {

@@ -1,10 +1,14 @@
-//! Validates the VMs: duplicate MAC addresses, hardware that a node lacks, shared disks, and disk files that were
-//! deleted or replaced.
+//! Validates the VMs: duplicate MAC addresses, hardware that a node lacks, shared disks, disk files that were
+//! deleted or replaced, and the keys of stopped VMs.
+
+use std::time::Duration;
 
 use bellwether_core::state::Node;
 use bellwether_core::vm::hardware::sharing::{DiskUse, conflicts};
 use bellwether_types::VmmReason;
+use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::Spec;
+use tokio::time::Instant;
 
 use super::{Fault, Validation};
 use crate::base::agents;
@@ -16,6 +20,8 @@ use crate::vms::sharing::{describe, identify};
 /// The most warnings that are listed for violations of placement rules, and likewise for failing protections. Any
 /// further ones are only counted.
 const VIOLATIONS_MAX: usize = 100;
+/// After this time, the test of no further stopped VM begins.
+const KEYS_TIME_MAX: Duration = Duration::from_secs(30);
 
 impl Validation {
     /// Runs the checks on the VMs. `node` is the node that is asked to compare the disk files.
@@ -43,6 +49,7 @@ impl Validation {
             self.check_disks(node, &uses).await;
         }
         self.check_block_devices().await;
+        self.check_keys_of_stopped_vms().await;
         for (node, text) in self.vanished_disks() {
             self.report(&node, "disk-file", Err(Fault::Failed(text))).await;
         }
@@ -85,6 +92,36 @@ impl Validation {
                 agents::inspect(&self.controller, &owner, &spec).await.unwrap_or_default()
             {
                 self.report(&owner.name, "lun", Err(Fault::Warning(problem))).await;
+            }
+        }
+    }
+
+    /// Warns of encrypted disks that would keep a VM from starting. The readiness tests cover only running VMs.
+    async fn check_keys_of_stopped_vms(&self) {
+        let mut specs = Vec::new();
+        {
+            let state = self.controller.state();
+            for vm in state.vms.values() {
+                let is_idle = vm.place.runner().is_none() && vm.task.is_none();
+                if is_idle && state.is_owned(vm.id) && vm.has_encrypted_disk() {
+                    specs.push(vm.spec.clone());
+                }
+            }
+        }
+        let begun = Instant::now();
+        for (done, spec) in specs.iter().enumerate() {
+            if begun.elapsed() > KEYS_TIME_MAX {
+                let left = specs.len() - done;
+                let text = format!("no time was left to test the keys of {left} stopped VMs");
+                self.report("", "disk-file", Err(Fault::Warning(text))).await;
+                return;
+            }
+            let Some(node) = possible_node(&self.controller, spec) else { continue };
+            let problems = agents::inspect_in_detail(&self.controller, &node, spec).await;
+            for problem in problems.unwrap_or_default() {
+                if is_encrypted(&problem.path) {
+                    self.report(&node.name, "disk-file", Err(Fault::Warning(problem.text))).await;
+                }
             }
         }
     }

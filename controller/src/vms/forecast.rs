@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bellwether_core::TaskKind;
@@ -66,9 +66,10 @@ impl AdminApi {
         let fence_proof_ms = self.fence_proof_ms(&scenario);
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let now = self.controller.clock.now_ms();
+        let controller = Arc::clone(&self.controller);
         // Use a blocking thread, because a forecast for a large cluster makes many placement decisions.
         let work = move || {
-            let predicted = match scenario {
+            let mut predicted = match scenario {
                 Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
                     without_quorum(&state, &lost)
                 }
@@ -77,6 +78,8 @@ impl AdminApi {
                     forecast(&state, &timing, &pace, scenario, now)
                 }
             };
+            let survey = &controller.part::<readiness::Readiness>().survey;
+            lock(survey).note_full_storages(&state, &mut predicted);
             to_message(&state, predicted, quorum)
         };
         tokio::task::spawn_blocking(work)

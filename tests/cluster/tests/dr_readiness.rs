@@ -96,6 +96,8 @@ async fn a_damaged_key_refuses_a_takeover_and_a_missing_policy_is_not_ready() ->
     let task = force_failover(&pair, &[DAMAGED]).await?;
     ensure!(task.outcome != "done", "{task:?}");
     shows(west, "web", "backup", "not_ready", NO_POLICY).await?;
+    let task = pair.cluster(WEST).admin().task(task.id).await?;
+    ensure!(task.outcome != "done", "{task:?}");
     drop(web);
     pair.finish()
 }

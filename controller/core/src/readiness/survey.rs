@@ -10,8 +10,10 @@ use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
 use super::{BATCH_MAX, Finding, Host, ReadinessChange, Status};
 use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
+use crate::placement::forecast::{Forecast, Stuck};
 use crate::placement::planner::{PlacementRequest, Planner, urgency};
 use crate::state::{Desired, Place, Runner, State, Vm};
+use crate::tasks::task::TaskKind;
 use crate::version;
 
 const RETEST_MS_MIN: u64 = 20_000;
@@ -198,6 +200,22 @@ impl Survey {
         let findings = Vec::from_iter(updates.take(BATCH_MAX));
         let is_due = !findings.is_empty() && state.version >= version::READINESS;
         is_due.then_some(ReadinessChange::NoteFindings { findings })
+    }
+
+    /// Corrects a forecast, which knows only the findings: a VM that fails over to a full storage does not run.
+    pub fn note_full_storages(&self, state: &State, forecast: &mut Forecast) {
+        for moved in std::mem::take(&mut forecast.moves) {
+            let known = state.find_vm(&moved.vm).and_then(|vm| self.known.get(&vm.id));
+            match known {
+                Some((_, Some(ProbeResult::StorageFull(why))))
+                    if moved.kind == TaskKind::Failover =>
+                {
+                    let (vm, reason) = (moved.vm, why.clone());
+                    forecast.stuck.push(Stuck { vm, reason, before: false, keeps_running: false });
+                }
+                _ => forecast.moves.push(moved),
+            }
+        }
     }
 
     /// A counter that rises whenever a plan or a result changes.

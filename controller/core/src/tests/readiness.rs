@@ -109,6 +109,9 @@ fn a_full_storage_is_not_ready_and_rules_out_no_node() {
     let results = [(visit.probes[0], ProbeResult::StorageFull("it is full".into()))].into();
     assert_eq!(it.survey.record(state, visit, &results), None);
     it.assert_not_ready(it.vm, "it is full");
+    let mut result = it.what_if();
+    it.survey.note_full_storages(&it.model.state, &mut result);
+    assert!(result.moves.is_empty() && result.stuck[0].reason == "it is full", "{result:?}");
 }
 
 #[test]

@@ -247,7 +247,9 @@ fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
     }
     if vm.desired == Desired::Running && vm.halted.is_none() {
         let mut failed = None;
-        if vm.failures > 0 {
+        // The cluster's own start does not end when it fails, and each new attempt must not count as progress.
+        let task = vm.task.and_then(|id| state.tasks.get(&id));
+        if vm.failures > 0 || task.is_some_and(|it| it.kind == TaskKind::Start && it.failures > 0) {
             let mut tasks = state.tasks.values().rev().filter(|task| task.vm == vm.id);
             let error = tasks.find_map(|task| task.outcome.as_ref()?.as_ref().err());
             let why = error.map_or("see `bell task list`", String::as_str);

@@ -15,6 +15,9 @@ use crate::base::controller::Controller;
 
 /// Shorter than the owner's timeout for `CheckArrival`.
 const TEST_TIME_MAX: Duration = Duration::from_secs(6);
+/// Longer than a node's own limit, so that a hung storage gets a verdict. A failover proceeds without one, because the
+/// owner may be gone.
+const FAILOVER_TEST_TIME_MAX: Duration = Duration::from_secs(20);
 /// Each round tests the VMs on the next best nodes.
 const ROUNDS_MAX: usize = 64;
 
@@ -23,6 +26,28 @@ const ROUNDS_MAX: usize = 64;
 pub enum Takeover {
     Switchover,
     Failover { start: bool, force: bool },
+}
+
+impl Takeover {
+    /// Adapts a VM to what this takeover needs of it.
+    pub(super) fn adapt(self, arriving: &mut Arriving) {
+        arriving.runs &= !matches!(self, Self::Failover { start: false, .. });
+        // After a failover, a VM without room waits for it, and the other VMs of its group start.
+        arriving.needs_node = arriving.runs && matches!(self, Self::Switchover);
+        // A VM waits for its start dependencies, which a recovery plan may not have started yet.
+        arriving.vm.rules.start_after.clear();
+        if !arriving.runs {
+            // Its files must be usable, but its bridges can be created later.
+            arriving.vm.spec.nics.clear();
+        }
+    }
+
+    const fn test_time_max(self) -> Duration {
+        match self {
+            Self::Failover { force: false, .. } => FAILOVER_TEST_TIME_MAX,
+            Self::Failover { force: true, .. } | Self::Switchover => TEST_TIME_MAX,
+        }
+    }
 }
 
 /// Runs the readiness test on the VMs of a point, without cached results. Fails if they would not start, unless the
@@ -35,23 +60,28 @@ pub async fn preflight(
     takeover: Takeover,
 ) -> Result<Option<String>, Status> {
     let built = arriving(&controller.state(), replica, point, plan);
+    let name = &replica.name;
     let readiness = match built {
         Ok(mut vms) => {
             for it in &mut vms {
-                it.runs &= !matches!(takeover, Takeover::Failover { start: false, .. });
-                it.needs_node = it.runs;
-                // A VM waits for its start dependencies, which a recovery plan may not have started yet.
-                it.vm.rules.start_after.clear();
+                takeover.adapt(it);
             }
-            let tested = timeout(TEST_TIME_MAX, test(controller, &replica.id, vms)).await;
-            tested.unwrap_or_else(|_| Readiness::Unknown("a node or a storage is slow".into()))
+            match timeout(takeover.test_time_max(), test(controller, &replica.id, vms)).await {
+                Ok(readiness) => readiness,
+                Err(_) if matches!(takeover, Takeover::Switchover) => {
+                    return Err(Status::failed_precondition(format!(
+                        "the recovery site could not test {name} in time; check its nodes and storages with `bell \
+                         cluster validate`, and try again"
+                    )));
+                }
+                Err(_) => Readiness::Unknown("a node or a storage is slow".into()),
+            }
         }
         Err(status) => Readiness::NotReady(status.message().into()),
     };
     if matches!(readiness, Readiness::NotReady(_)) {
         controller.part::<Incoming>().retest(replica);
     }
-    let name = &replica.name;
     match (readiness, takeover) {
         (Readiness::Ready(_) | Readiness::Off(_), _) => Ok(None),
         (Readiness::Unknown(why), _) => Ok(Some(format!("{name} might not start here: {why}"))),

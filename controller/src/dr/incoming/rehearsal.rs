@@ -73,7 +73,7 @@ pub(super) struct Arriving {
     id: VmId,
     pub vm: Vm,
     pub runs: bool,
-    /// Whether it counts against the VM if no node is eligible for it.
+    /// Whether the VM is not ready if no node is eligible for it. Otherwise that is only a doubt, if it runs.
     pub needs_node: bool,
 }
 
@@ -238,7 +238,8 @@ impl Rehearsal {
                     vm.spec.name,
                     state.node_name(*node)
                 )),
-                (Err(_), None) if !*needs_node => continue,
+                (Err(_), None) if !*needs_node && !*runs => continue,
+                (Err(none), None) if !*needs_node => Readiness::Unknown(none.to_string()),
                 (Err(none), None) => Readiness::NotReady(none.to_string()),
             };
             round.note(replication, result);

@@ -499,6 +499,23 @@ fn the_replicas_of_one_site_must_fit_together() {
 }
 
 #[test]
+fn a_lack_of_room_refuses_a_switchover_but_no_failover() {
+    let (state, mut large) = (here("10.1.0.0/24"), web("/there"));
+    large.spec.memory_mib = 4096;
+    for (takeover, expected) in [
+        (super::Takeover::Switchover, Some("not_ready")),
+        (super::Takeover::Failover { start: true, force: false }, Some("unknown")),
+        (super::Takeover::Failover { start: false, force: false }, None),
+    ] {
+        let (mut vms, mut round) = (rehearsed(&state, &large).unwrap(), Round::default());
+        takeover.adapt(&mut vms[0]);
+        Rehearsal::default().place(&state, vms, 0, &mut round);
+        assert!(round.due.is_empty());
+        assert_eq!(round.results.get("web").map(Readiness::as_str), expected, "{takeover:?}");
+    }
+}
+
+#[test]
 fn a_replica_records_its_networks_from_cluster_version_3_on() {
     for (version, networks) in [(2, vec![]), (3, vec!["lan"])] {
         let state = State { version, ..here("10.1.0.0/24") };
