@@ -26,6 +26,15 @@ pub fn is_in_future(at_ms: u64) -> bool {
     at_ms.saturating_sub(wall_ms()) > CLOCK_LEAD_MS_MAX
 }
 
+/// The age of a recovery point or a backup. If it is dated in the future, its age is unknown, so it counts as one from
+/// 1970 and meets no objective.
+pub fn age_ms(at_ms: u64, now_ms: u64) -> u64 {
+    if at_ms.saturating_sub(now_ms) > CLOCK_LEAD_MS_MAX {
+        return now_ms;
+    }
+    now_ms.saturating_sub(at_ms)
+}
+
 /// Milliseconds since the host booted. Unlike [`Clock`], it also counts the time for which the host was suspended.
 pub fn boot_ms() -> u64 {
     let since = Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Writes a VM as an OVA on a storage, from where a client downloads it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tonic::Status;
 
 use super::movers::{self, stored_bytes};
 use crate::backup::mover;
+use crate::base::clock;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
@@ -98,10 +100,13 @@ impl AdminApi {
 
     /// Deletes the pool's oldest export if the pool has reached its limit of exports.
     async fn make_room(&self, pool: &str) -> Result<(), Status> {
+        // A date in the future is from an earlier leader, so that export is older than those of this one.
+        let now_ms = self.controller.clock.now_ms();
+        let age = |it: &Volume| Reverse(clock::age_ms(it.created_at, now_ms));
         let mut kept: Vec<_> = (self.controller.state().catalog.volumes.iter())
             .filter(|(_, it)| it.kind == VolumeKind::Export && it.pool == pool)
             .filter(|(_, it)| it.state != VolumeState::Deleting)
-            .map(|(path, it)| (it.state != VolumeState::Ready, it.created_at, path.clone()))
+            .map(|(path, it)| (it.state != VolumeState::Ready, age(it), path.clone()))
             .collect();
         kept.sort();
         match kept.first().filter(|_| kept.len() >= PER_POOL_MAX) {

@@ -2,7 +2,6 @@
 //!
 //! A task deletes its own VM. If it cannot, or a recovery of the cluster has ended the task, [`clean_up`] does so later.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,8 @@ use crate::base::pace::Changes;
 use crate::scope::handler::AdminApi;
 use crate::tasks::Task;
 
+/// With its task's suffix, the name of a restore test's VM and network.
+pub const RESTORE_TEST_PREFIX: &str = "restore-test-";
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const DELETION_MAX: Duration = Duration::from_secs(180);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -160,8 +161,6 @@ impl AdminApi {
 struct Abandoned {
     id: VmId,
     suffix: String,
-    /// The network that its task created for it.
-    network: Option<String>,
 }
 
 fn abandoned(state: &State) -> Vec<Abandoned> {
@@ -171,9 +170,27 @@ fn abandoned(state: &State) -> Vec<Abandoned> {
         if state.running_work().any(|work| work.key.ends_with(suffix)) {
             continue;
         }
-        let mut networks = vm.profile.attachments.iter().map(|it| &it.network);
-        let network = networks.find(|name| name.ends_with(suffix)).cloned();
-        found.push(Abandoned { id: vm.id, suffix: suffix.clone(), network });
+        found.push(Abandoned { id: vm.id, suffix: suffix.clone() });
+    }
+    found
+}
+
+/// The networks of restore tests that have ended, once no VM uses them.
+fn abandoned_networks(state: &State) -> Vec<String> {
+    let mut found = Vec::new();
+    if state.version < TEST_VMS || state.is_recovering() {
+        return found;
+    }
+    for (name, network) in &state.catalog.networks {
+        let Some(suffix) = name.strip_prefix(RESTORE_TEST_PREFIX) else { continue };
+        let is_suffix =
+            u32::from_str_radix(suffix, 16).is_ok_and(|it| format!("{it:08x}") == suffix);
+        let is_isolated = network.overlay.as_ref().is_some_and(|it| !it.nat);
+        let is_running = state.running_work().any(|work| work.key.ends_with(suffix));
+        let is_used = state.vms.values().any(|vm| vm.spec.nics.iter().any(|nic| network.has(nic)));
+        if is_suffix && is_isolated && !is_running && !is_used {
+            found.push(name.clone());
+        }
     }
     found
 }
@@ -182,13 +199,10 @@ fn abandoned(state: &State) -> Vec<Abandoned> {
 pub async fn clean_up(controller: Arc<Controller>) {
     let api = AdminApi::on_behalf_of(&controller, "test clean-up".into(), Permission::VmEdit);
     let mut changes = Changes::of(&controller);
-    // A deletion can end between two rounds, so the networks are remembered.
-    let mut networks = BTreeSet::new();
     loop {
         let vms = abandoned(&controller.state());
         let mut deletions = Vec::new();
         for vm in &vms {
-            networks.extend(vm.network.clone());
             deletions.push(api.delete_in_time(vm.id, &vm.suffix));
         }
         for (vm, deleted) in vms.iter().zip(join_all(deletions).await) {
@@ -196,11 +210,10 @@ pub async fn clean_up(controller: Arc<Controller>) {
                 tracing::warn!(vm_id = %vm.id, error = status.message(), "cannot delete a test VM");
             }
         }
-        if vms.is_empty() {
-            for name in std::mem::take(&mut networks) {
-                if let Err(status) = api.delete_network(v1::NetworkRequest { name }).await {
-                    tracing::warn!(error = status.message(), "cannot delete a test's network");
-                }
+        let networks = abandoned_networks(&controller.state());
+        for name in networks {
+            if let Err(status) = api.delete_network(v1::NetworkRequest { name }).await {
+                tracing::warn!(error = status.message(), "cannot delete a test's network");
             }
         }
         changes.rest(vms.is_empty(), CLEANUP_INTERVAL).await;

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::fetch::Fetcher;
 use crate::index::{self, Index, Source};
@@ -313,11 +313,20 @@ impl<'a> Collector<'a> {
         let store = &*self.repository.store;
         let (temporaries, heartbeats) = (store.list(TEMPORARY)?, HEARTBEATS.list(store)?);
         let writers = WRITERS.list(store)?;
+        // The storage dates the files, and this host's clock may differ, so a later backup must confirm their age. A
+        // locked repository lists no dates, and writes nothing through temporary files.
+        let stored_at = store.list(BACKUPS.name)?.iter().map(|it| it.modified).max();
+        let is_old = |modified: SystemTime| {
+            let by_storage = stored_at.and_then(|at| at.duration_since(modified).ok());
+            let is_confirmed = by_storage.is_some_and(|age| age > TEMPORARY_AGE_MAX);
+            modified.elapsed().is_ok_and(|age| age > TEMPORARY_AGE_MAX)
+                && (is_confirmed || store.locks().is_some())
+        };
         for file in temporaries {
             let pack = file.name.split_once(".packs.").and_then(|(_, id)| PACKS.parse(id));
             let is_abandoned = match pack {
                 Some(pack) => !writers.contains(&writer_of(pack)),
-                None => file.modified.elapsed().is_ok_and(|age| age > TEMPORARY_AGE_MAX),
+                None => is_old(file.modified),
             };
             if is_abandoned {
                 store.delete(&format!("{TEMPORARY}/{}", file.name))?;

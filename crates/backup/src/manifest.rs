@@ -2,7 +2,7 @@
 //!
 //! Repositories store these messages, so the meaning of a Protocol Buffers field number must never change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use prost::Message;
@@ -159,6 +159,15 @@ impl Repository {
         listing.backups.sort_by(|a, b| (a.order(), &a.id).cmp(&(b.order(), &b.id)));
         listing.unreadable.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(listing)
+    }
+
+    /// Sorts backups by when the storage received their manifests. A locked repository does not tell, and leaves their
+    /// order as it is.
+    pub fn sort_as_stored(&self, backups: &mut [Manifest]) -> Result<()> {
+        let objects = self.store.list(BACKUPS.name)?;
+        let stored_at = BTreeMap::from_iter(objects.into_iter().map(|it| (it.name, it.modified)));
+        backups.sort_by_key(|backup| stored_at.get(&backup.id).copied());
+        Ok(())
     }
 
     /// Reads one manifest.

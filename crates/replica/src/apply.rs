@@ -127,7 +127,9 @@ impl Receiver {
         let (directory, record) = (&self.store.directory, &self.store.record);
         let now_ms = record.newest.as_ref().map_or(0, |it| it.until_ms);
         let is_expired = |number| match frame::first::<Point>(&point_path(directory, number)) {
-            Ok(Some(point)) => now_ms.saturating_sub(point.until_ms) >= self.journal_ms,
+            Ok(Some(point)) => {
+                now_ms.saturating_sub(point.until_ms.max(record.resumed_ms)) >= self.journal_ms
+            }
             Ok(None) | Err(Error::Damaged(_)) => true,
             Err(_) => false,
         };

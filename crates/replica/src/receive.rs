@@ -16,6 +16,9 @@ use crate::staging::Staging;
 use crate::store::{Directory, LOCK_WAIT, STAGING, Store};
 use crate::wire::Changes;
 
+/// A longer gap between the newest point and a new job does not count towards the age of points.
+const GAP_MS_MAX: u64 = 60_000;
+
 /// Receives recovery points into a replica. For each point, call [`Self::begin`], [`Self::pages`], [`Self::commit`] and
 /// [`Self::apply`]. Drop the receiver after an error. Its locks are released once both the receiver and its [`Hasher`]
 /// are dropped.
@@ -53,6 +56,11 @@ impl Receiver {
         let is_changed = store.lock_disks()?;
         if store.record.is_stale(generation) {
             store.record.drop_points();
+        }
+        let newest_ms = store.record.newest.as_ref().map(|it| it.until_ms);
+        if newest_ms.is_none_or(|at_ms| at_ms.abs_diff(job.now_ms) > GAP_MS_MAX) {
+            // The next commit saves this together with its point. Without a point, an earlier value is obsolete.
+            store.record.resumed_ms = if newest_ms.is_some() { job.now_ms } else { 0 };
         }
         if is_changed || generation > recorded {
             store.record.is_final &= generation == recorded;

@@ -57,6 +57,10 @@ pub struct Record {
     /// Set until the files have been reverted to the point `promoted`.
     #[prost(bool, tag = "13")]
     pub is_reverting: bool,
+    /// When points last resumed after a gap in their dates. A leader with a wrong clock may have caused the gap, so no
+    /// point counts as older than this.
+    #[prost(uint64, tag = "14")]
+    pub resumed_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -9,7 +9,7 @@ use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{DiskBus, DiskSpec, Spec, VmSpec};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{Restore, is_instant};
 use crate::backup::mover::{self, Job, Mover, Output};
@@ -107,13 +107,18 @@ impl AdminApi {
 
     /// Decides which read-only files need not be restored, and finds other problems before anything is copied.
     async fn find_originals(&self, restore: &mut Restore) -> Result<(), Status> {
-        let node = possible_node(&self.controller, &restore.vm.spec).ok_or_else(no_worker)?;
+        // A node that does not answer says nothing about the backup, so it only interrupts a test.
+        let code = if restore.is_test { Code::Aborted } else { Code::FailedPrecondition };
+        let node = match possible_node(&self.controller, &restore.vm.spec) {
+            Some(node) => node,
+            None if restore.is_test => return Err(Status::aborted(no_worker().message())),
+            None => return Err(no_worker()),
+        };
         let spec = restore.vm.spec.clone();
         restore.forget_paths();
         let problems = agents::inspect_in_detail(&self.controller, &node, &restore.vm.spec).await;
-        let mut problems = problems.map_err(|status| {
-            Status::failed_precondition(format!("{}: {}", node.name, status.message()))
-        })?;
+        let mut problems = problems
+            .map_err(|status| Status::new(code, format!("{}: {}", node.name, status.message())))?;
         let (state, asked) = (self.controller.state(), paths(&mut restore.vm.spec));
         for (file, path) in restore.files.iter_mut().zip(asked) {
             let before = problems.len();

@@ -14,6 +14,7 @@ pub mod trial;
 
 use std::sync::Arc;
 
+use bellwether_core::access::pools::Amounts;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
@@ -41,6 +42,7 @@ struct Restore {
     /// The VM as it will be after the restore. Files that are not written yet have placeholder paths.
     vm: Vm,
     is_replacing: bool,
+    is_test: bool,
     /// The VM's files, in the order of [`record::paths`].
     files: Vec<File>,
     settings: Settings,
@@ -200,6 +202,7 @@ impl AdminApi {
             v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
         let mut restore = self.draft_restore((access, request, backup), &record, task)?;
         restore.notes.extend(opened.notes);
+        self.return_to_pool(&mut restore, task).await?;
         self.plan_files(&mut restore, &record, &opened.unchanged_files).await?;
         self.check_restore(&restore)?;
         if is_instant(&restore.request) {
@@ -250,15 +253,45 @@ impl AdminApi {
             })?;
             vm.profile.restoring = None;
             notes.clear();
-        } else if request.name.is_empty()
-            && let Some(pool) = backup.vm_id.parse().ok().and_then(|id| state.pool_of_deleted(id))
-        {
-            pool.clone_into(&mut vm.profile.pool);
         }
         let files = files(record, &vm.spec);
         let settings = Settings::new(&backup, record, quarantine, forwards);
         let is_replacing = existing.is_some();
-        Ok(Restore { access, request, backup, vm, is_replacing, files, settings, notes })
+        Ok(Restore {
+            access,
+            request,
+            backup,
+            vm,
+            is_replacing,
+            is_test: false,
+            files,
+            settings,
+            notes,
+        })
+    }
+
+    /// Puts a deleted VM back into its pool. A quota does not prevent a restore: the VM then stays outside, with a note.
+    async fn return_to_pool(&self, restore: &mut Restore, task: &Task) -> Result<(), Status> {
+        if restore.is_replacing || !restore.request.name.is_empty() {
+            return Ok(());
+        }
+        let (pool, has_room) = {
+            let (state, backup) = (self.controller.state(), &restore.backup);
+            let pool = backup.vm_id.parse().ok().and_then(|id| state.pool_of_deleted(id));
+            let Some(pool) = pool else { return Ok(()) };
+            let bytes = backup.files.iter().map(|it| it.bytes).fold(0, u64::saturating_add);
+            let growth = restore.vm.share().plus(Amounts::disk(bytes));
+            (pool.to_owned(), state.check_quota(pool, growth).is_ok())
+        };
+        // For a resumed restore, its own disks already count against the quota.
+        if task.once("fits its pool", has_room).await? {
+            restore.vm.profile.pool = pool;
+        } else {
+            restore.notes.push(format!(
+                "the VM is in no pool, because it exceeds the quota of pool {pool}; make room, and run `bell pool add`"
+            ));
+        }
+        Ok(())
     }
 
     /// Checks in advance that the final commit and the VM's start would be accepted.

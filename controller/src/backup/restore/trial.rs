@@ -60,7 +60,7 @@ impl AdminApi {
         request: v1::TestRestoreRequest,
         task: &Arc<Task>,
     ) -> Result<v1::BackupProgress, Status> {
-        let name = format!("restore-test-{}", task.suffix());
+        let name = format!("{}{}", temporary::RESTORE_TEST_PREFIX, task.suffix());
         let (backup, mut notes) = match task.recall(BACKUP_STEP) {
             Some(backup) => (backup, Vec::new()),
             None => self.begin_trial(&request, &name, task).await?,
@@ -188,6 +188,7 @@ impl Trial<'_> {
             format!("A temporary copy of VM {}, for a restore test", backup.vm_name);
         (definition.spec.restart, definition.heartbeat_restart_s) = (RestartPolicy::default(), 0);
         restore.vm = definition.into_vm(self.id).0;
+        restore.is_test = true;
         api.mark_test_vm(&mut restore.vm, task);
         // A quarantine limits the nodes that can run the VM.
         restore.settings.quarantine(api, &mut restore.vm, &task.by).await?;

@@ -15,6 +15,7 @@ use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
 use super::quarantine::{self, Quarantines};
 use super::{Takeover, preflight};
+use crate::base::clock;
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::{change, find, link};
@@ -222,7 +223,7 @@ fn preview(
         report.notes.extend(state.missing_backup_policy(&vm));
         recovered.started_as = vm.spec.base.name;
         recovered.point.clone_from(&point.summary);
-        recovered.rpo_ms = report.begun_ms.saturating_sub(until_ms);
+        recovered.rpo_ms = clock::age_ms(until_ms, report.begun_ms);
         report.notes.extend(notes);
     }
     Ok(())

@@ -111,6 +111,7 @@ impl<'a> Receiving<'a> {
 /// The state of a stream's inbound direction, which carries frames from the other site.
 pub struct Inbound<'a> {
     stream: &'a Receiving<'a>,
+    opened_ms: u64,
     /// When the last `begin` frame arrived.
     begun_ms: u64,
     /// The path of each replicated file at the owner site, as the last `begin` frame gave it. `None` before the first
@@ -121,7 +122,13 @@ pub struct Inbound<'a> {
 
 impl<'a> Inbound<'a> {
     pub fn new(stream: &'a Receiving<'a>) -> Self {
-        Self { stream, begun_ms: 0, origins: None, memory: Memory::default() }
+        Self {
+            stream,
+            opened_ms: stream.now_ms(),
+            begun_ms: 0,
+            origins: None,
+            memory: Memory::default(),
+        }
     }
 
     /// Checks a frame from the other site, and returns the frame to pass to the receiving data mover.
@@ -201,6 +208,10 @@ impl<'a> Inbound<'a> {
         let Receiving { controller, replication, .. } = *self.stream;
         let journal_ms = replication.settings.journal_s.saturating_mul(1_000);
         let oldest_ms = self.stream.committed_ms.load(Ordering::Relaxed).saturating_sub(journal_ms);
+        if oldest_ms <= self.opened_ms {
+            // The journal keeps its points after a gap, because another leader's clock may have dated them.
+            return;
+        }
         let mut spare = Vec::new();
         for vm in placed.values_mut() {
             let state = controller.state();

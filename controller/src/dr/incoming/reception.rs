@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 
 use super::points::point;
 use super::rehearsal::untested;
+use crate::base::clock;
 use crate::base::controller::Controller;
 use crate::dr::find;
 
@@ -202,7 +203,7 @@ impl Incoming {
                 connected: entry.stream.as_ref().is_some_and(|stream| !stream.is_closed()),
                 has_point: matches!(entry.newest, Newest::At(_)),
                 age_ms: match entry.newest {
-                    Newest::At(at_ms) => Some(now_ms.saturating_sub(at_ms)),
+                    Newest::At(at_ms) => Some(clock::age_ms(at_ms, now_ms)),
                     Newest::Unknown | Newest::Asked | Newest::Absent => None,
                 },
                 link_bytes: entry.link_bytes,
@@ -248,5 +249,7 @@ mod tests {
         let at = |now_ms| incoming.reception("r", now_ms);
         assert_eq!((at(9_500).link_bytes_per_s, at(9_500).age_ms), (100, Some(1_500)));
         assert_eq!((at(12_000).link_bytes_per_s, at(12_000).link_bytes), (30, 1_000));
+        incoming.note_newest("r", Newest::At(86_400_000));
+        assert_eq!(at(12_000).age_ms, Some(12_000), "a point from the future is not fresh");
     }
 }

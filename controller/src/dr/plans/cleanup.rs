@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_core::backup::CLOCK_LEAD_MS_MAX;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Test, prepare_deletion};
 use bellwether_core::storage::catalog::VolumeState;
@@ -30,6 +31,8 @@ pub const ORIGINAL_ARRIVES: &str =
 /// requests.
 const REQUESTS_MAX: usize = 60;
 const TASK_WAIT_MAX: Duration = Duration::from_secs(1);
+/// For how long a new leader keeps a test that is long overdue by its own clock.
+const EXPIRY_GRACE_MS: u64 = 3_600_000;
 
 pub fn volume_source(test: &str) -> String {
     format!("recovery test {test}")
@@ -40,6 +43,16 @@ pub fn originals_blocked(state: &State, test: &Test) -> Vec<VmId> {
     let copies = test.vms.iter().filter_map(|id| state.vms.get(id));
     let with_macs = copies.filter(|vm| vm.spec.nics.iter().any(|nic| nic.mac.is_some()));
     with_macs.filter_map(|vm| vm.profile.tags.get(ORIGINAL_TAG)?.parse().ok()).collect()
+}
+
+/// The test with the expiry that this leader applies. The last leader would have removed a test that expired long before
+/// this one began to lead, so one of their clocks is probably wrong.
+pub fn with_grace(test: &Test, led_since_ms: u64) -> Test {
+    let mut test = test.clone();
+    if test.expires_at != 0 && led_since_ms.saturating_sub(test.expires_at) > CLOCK_LEAD_MS_MAX {
+        test.expires_at = led_since_ms.saturating_add(EXPIRY_GRACE_MS);
+    }
+    test
 }
 
 /// The reason why a test failover should be removed now; `None` if it should stay.
@@ -155,6 +168,14 @@ mod tests {
             let test = Test { expires_at, ..Test::default() };
             assert_eq!(why_over(&state, &test, is_claimed, 10).is_some(), is_over, "{expires_at}");
         }
+    }
+
+    #[test]
+    fn a_leader_whose_clock_is_ahead_does_not_end_a_test_at_once() {
+        let day = 86_400_000;
+        let expiry =
+            |expires_at| with_grace(&Test { expires_at, ..Test::default() }, day).expires_at;
+        assert_eq!([0, 1, day - 1].map(expiry), [0, day + EXPIRY_GRACE_MS, day - 1]);
     }
 
     #[test]

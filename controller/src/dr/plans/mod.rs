@@ -117,10 +117,11 @@ fn is_running(controller: &Controller, plan: &str) -> bool {
 pub async fn supervise_runs(controller: Arc<Controller>) {
     let (mut tasks, mut under_way) = (JoinSet::new(), BTreeMap::<Target, AbortHandle>::new());
     let mut changes = Changes::of(&controller);
+    let led_since_ms = controller.clock.now_ms();
     loop {
         while tasks.try_join_next().is_some() {}
         under_way.retain(|_, task| !task.is_finished());
-        for (subject, why) in due(&controller) {
+        for (subject, why) in due(&controller, led_since_ms) {
             under_way
                 .entry(subject.clone())
                 .or_insert_with(|| tasks.spawn(attend(Arc::clone(&controller), subject, why)));
@@ -136,7 +137,7 @@ pub async fn supervise_runs(controller: Arc<Controller>) {
 }
 
 /// The test failovers that are due for removal and the recovery plans that are due for a drill, each with the reason.
-fn due(controller: &Controller) -> Vec<(Target, &'static str)> {
+fn due(controller: &Controller, led_since_ms: u64) -> Vec<(Target, &'static str)> {
     let claims = controller.part::<Runs>().claims();
     let (state, now) = (controller.state(), controller.clock.now_ms());
     let mut due = Vec::new();
@@ -144,7 +145,7 @@ fn due(controller: &Controller) -> Vec<(Target, &'static str)> {
         let subject = Target::Test(name.clone());
         let why = cleanup::why_over(
             &state,
-            test,
+            &cleanup::with_grace(test, led_since_ms),
             claims.contains_key(name) || Running::of(controller).uses(&state, &subject),
             now,
         );

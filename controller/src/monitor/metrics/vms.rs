@@ -10,7 +10,7 @@ use bellwether_types::{StandbyReport, VmState};
 
 use super::MIB;
 use super::page::Page;
-use crate::base::clock::wall_ms;
+use crate::base::clock::{age_ms, wall_ms};
 use crate::base::controller::Controller;
 use crate::base::lock;
 use crate::monitor::protection::Protections;
@@ -71,7 +71,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
             resident_bytes: fresh.map(|(_, last)| last.resident_bytes),
             cpu_s: usage.map(|(totals, _)| totals.cpu_us as f64 / 1e6),
             devices: usage.and_then(|(totals, _)| totals.devices),
-            backup_age_s: vm.last_backup().map(|(_, it)| now_ms.saturating_sub(it.at) / 1_000),
+            backup_age_s: vm.last_backup().map(|(_, it)| age_ms(it.at, now_ms) / 1_000),
             has_backup_failed: vm.profile.backup_error.is_some(),
         });
     });

@@ -113,6 +113,30 @@ fn a_copy_is_exact_while_points_arrive_and_postpones_their_trimming() {
 }
 
 #[test]
+fn a_leader_whose_clock_is_ahead_expires_no_point_early() {
+    let (mut site, receiver) = with_points(3);
+    drop(receiver);
+    site.now_ms += 30 * 86_400_000;
+    let send = |site: &mut Site, value| {
+        let job = v1::ReceiveJob {
+            replica: site.replica(),
+            journal_s: 10,
+            journal_bytes: site.journal_bytes,
+            now_ms: site.now_ms,
+            ..<_>::default()
+        };
+        site.write("disk-0", 0, PAGE, value);
+        site.send(&mut Receiver::open(&job).unwrap());
+    };
+    send(&mut site, 4);
+    send(&mut site, 5);
+    assert_eq!(site.numbers(), [1, 2, 3, 4, 5]);
+    site.now_ms += 20_000;
+    send(&mut site, 6);
+    assert_eq!(site.numbers(), [6]);
+}
+
+#[test]
 fn an_apply_interrupted_halfway_is_repeated() {
     let (mut site, mut receiver) = with_points(1);
     let first = site.files.clone();
