@@ -15,7 +15,7 @@ use crate::wire::{self, WireError};
 /// The version of the broker protocol. Versions can differ: after an upgrade, an agent that is still running starts the
 /// new VMM under the old jailer. Raise the version when a VMM may send something new. A jailer must keep serving
 /// children that use an earlier version.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 /// The oldest jailer under which this program runs. A request of a later version must check [`jailer_serves`] first.
 const VERSION_MIN: u32 = 1;
 

@@ -48,7 +48,7 @@ impl Destination for Temporary {
     fn restart(&mut self, version: &str) -> io::Result<()> {
         version.clone_into(&mut self.version);
         self.bytes.set(0);
-        bellwether_broker::fs::set_len(&self.file, 0)
+        bellwether_broker::fs::set_interim_len(&self.file, 0)
     }
 
     fn advance(&self, offset: u64) -> io::Result<()> {

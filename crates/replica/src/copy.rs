@@ -109,7 +109,10 @@ fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<D
         let reached = |now: Progress| {
             report(Progress { bytes: done_bytes + now.bytes.min(file.bytes), total_bytes })
         };
-        let draft = Draft::copy_of(&to, from.path(), &reached)?;
+        // The disk may have grown since the point, and a large file on Ceph cannot shrink to every length.
+        let bytes_max = (!is_original(file))
+            .then(|| file.bytes + bellwether_types::encryption::header_bytes(from.path()));
+        let draft = Draft::copy_of(&to, from.path(), bytes_max, &reached)?;
         let copy = Disk::new(draft.file().try_clone().context("open", to.path())?, to.path())?;
         if is_original(file) {
             require_original(file, &copy)?;

@@ -131,7 +131,8 @@ impl Disk {
                 self.path.display()
             )));
         }
-        Ok(())
+        Ok(fs::check_len(&self.file, self.header_bytes + bytes)
+            .context("set the size of", &self.path)?)
     }
 
     /// Sets the file's size. Does nothing for a block device. Also does nothing if the size is already right, so that

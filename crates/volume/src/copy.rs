@@ -139,9 +139,17 @@ impl Draft {
     }
 
     /// Creates the new file as a copy of `source`, which is a file or a block device. The source is read without a
-    /// lock.
-    pub fn copy_of(target: &Target, source: &Path, report: Report) -> Result<Self> {
-        let (source, ref target) = open_source(source, target)?;
+    /// lock. Data beyond `bytes_max` may be left out.
+    pub fn copy_of(
+        target: &Target,
+        source: &Path,
+        bytes_max: Option<u64>,
+        report: Report,
+    ) -> Result<Self> {
+        let (mut source, ref target) = open_source(source, target)?;
+        if let Some(bytes_max) = bytes_max {
+            source.bytes = source.bytes.min(bytes_max);
+        }
         let reached = |bytes| report(Progress { bytes, total_bytes: source.bytes });
         writing_to(target.storage(), || {
             let part = Part::create(target)?;

@@ -293,7 +293,8 @@ impl Part {
         if self.offset() == 0 && self.bytes()? > 0 {
             self.renew()?;
         }
-        self.writer().set_len(self.offset())?;
+        bellwether_broker::fs::set_interim_len(&self.file, self.codec.file_bytes(self.offset()))
+            .context("set the size of", &self.path)?;
         // A jailed process does not own the file, and so may not set its mode.
         if !bellwether_broker::is_jailed() {
             let mode = Permissions::from_mode(FILE_MODE);

@@ -62,6 +62,10 @@ impl RunningRevert {
             // half reverted.
             if disk.is_device() {
                 set_length(disk, &file)?;
+            } else {
+                let bytes = file.file.metadata()?.len().saturating_sub(file.codec.start());
+                fs::check_len(disk.file(), disk.codec().file_bytes(bytes))
+                    .map_err(about(disk.path()))?;
             }
             files.push(file);
         }

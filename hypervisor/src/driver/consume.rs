@@ -67,7 +67,7 @@ fn shrink(file: &File, mut may_continue: impl FnMut(u64) -> bool) -> io::Result<
     let allocated = || file.metadata().map(|metadata| metadata.blocks() * 512);
     for step in (0..file.metadata()?.len().div_ceil(STEP_BYTES)).rev() {
         let before = allocated()?;
-        bellwether_broker::fs::set_len(file, step * STEP_BYTES)?;
+        bellwether_broker::fs::set_interim_len(file, step * STEP_BYTES)?;
         if !may_continue(before.saturating_sub(allocated()?)) {
             break;
         }

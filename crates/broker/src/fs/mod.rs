@@ -177,6 +177,29 @@ pub fn fallocate(file: impl AsFd, mode: FallocateFlags, offset: u64, bytes: u64)
 
 /// Sets a file's length, which is durable after the next `fdatasync` at the latest, also on CephFS.
 pub fn set_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
+    check_len(file.as_fd(), bytes)?;
+    set_interim_len(file, bytes)
+}
+
+/// Refuses a length that the file could lose with its host. [`set_len`] checks this too.
+pub fn check_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
+    let file = file.as_fd();
+    data_map::check_stripe_remains(file, bytes, || {
+        if !may_be_cephfs(file) {
+            Ok(false)
+        } else if !is_jailed() {
+            data_map::is_striped(file)
+        } else if jailer_serves(6) {
+            Ok(in_jailer(OnFile::IsStriped, &[file])? == 1)
+        } else {
+            // An older jailer cannot tell.
+            Ok(true)
+        }
+    })
+}
+
+/// Like [`set_len`], for a file that will grow again or be deleted, so that it does no harm if Ceph extends it.
+pub fn set_interim_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
     let file = file.as_fd();
     // Only the jailer can give a file stripes, and the kernel's Ceph client would not refuse this process.
     if is_jailed() && data_map::becomes_large(file, bytes) && may_be_cephfs(file) {

@@ -63,6 +63,8 @@ pub enum OnFile {
     SetLen(u64),
     /// Waits until Ceph's metadata server has stored what it was sent. Since protocol version 2.
     AwaitMds,
+    /// Answers 1 if the file has stripes on Ceph, and otherwise 0. Since protocol version 6.
+    IsStriped,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -137,6 +139,7 @@ impl OnFile {
                 0
             }
             (Self::AwaitMds, [file]) => await_mds(*file).map(|()| 0)?,
+            (Self::IsStriped, [file]) => u64::from(super::data_map::is_striped(*file)?),
             (Self::Clone, [to, from]) => {
                 rustix::fs::ioctl_ficlone(to, from)?;
                 0

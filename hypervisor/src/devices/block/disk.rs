@@ -410,8 +410,13 @@ impl Disk {
         let path = || self.path.clone();
         let failed = |source| DiskError::Open { path: path(), access: "growing", source };
         if !self.is_device() {
-            bellwether_broker::fs::set_len(&self.file, self.codec.file_bytes(bytes))
-                .map_err(failed)?;
+            let file_bytes = self.codec.file_bytes(bytes);
+            // A disk is emptied only to be filled again.
+            if bytes == 0 {
+                bellwether_broker::fs::set_interim_len(&self.file, file_bytes).map_err(failed)?;
+            } else {
+                bellwether_broker::fs::set_len(&self.file, file_bytes).map_err(failed)?;
+            }
             if self.sectors() == 0 {
                 self.codec.write_header(&self.file).map_err(failed)?;
             }

@@ -15,8 +15,10 @@ use crate::capacity::host_memory_mib;
 
 /// Timers in seconds, which let the monitors elect a leader and spread its decisions quickly. The timeouts after which
 /// Ceph gives up on an OSD or MDS keep their defaults, so that load does not trigger them.
-const FAST_TIMERS: [(&str, f64); 10] = [
+const FAST_TIMERS: [(&str, f64); 11] = [
     ("mon_lease", 1.0),
+    // A monitor whose clock is a lease ahead serves nothing, so `MON_CLOCK_SKEW` must come soon.
+    ("mon_timecheck_interval", 30.0),
     ("mon_election_timeout", 1.0),
     ("mon_elector_ping_timeout", 1.0),
     ("mon_tick_interval", 1.0),
