@@ -56,13 +56,15 @@ impl Route {
                 selection: Some(v1::PruneJob { damaged, cluster_id, ..selection }),
                 bytes_per_s: self.bytes_per_s,
             };
+            let before = self.to.renewed(controller);
             let mut mover = Mover::anywhere(controller, &self.to, Job::Copy(Box::new(job))).await?;
             let note = |output| match output {
                 Output::Listed(copy) => vms.extend(newly_covered(&controller.state(), &copy)),
                 Output::Progress(it) => task.progress.report(it.step, it.bytes, it.total_bytes),
                 _ => {}
             };
-            mover.drain(note).await
+            let copied = mover.drain(note).await?;
+            damage::check_taken(task, &before, &copied).await.map(|()| copied)
         };
         let result = task.unless_cancelled(copy).await;
         change(controller, BackupChange::NoteCopied { repository: name.clone(), vms }).await?;

@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::mover::{self, Access, Input, Job, Mover, Output};
-use super::{change, record, repository};
+use super::{change, damage, record, repository};
 use crate::backup::Activity;
 use crate::base::agents;
 use crate::base::clock::wall_ms;
@@ -127,6 +127,7 @@ async fn with_retries(
             1 => String::new(),
             _ => format!("{:016x}", Uuid::new_v4().as_u64_pair().1),
         };
+        let before = plan.access.renewed(controller);
         let uploading = async {
             sleep(delay).await;
             upload(controller, plan, &group, task).await
@@ -143,7 +144,10 @@ async fn with_retries(
                     task.note(tasks::Step::new("write the manifests", &()).cannot_be_undone())
                         .await?;
                 }
-                commit(controller, &plan.access, parts, &group).await
+                match commit(controller, &plan.access, parts, &group).await {
+                    Ok(taken) => damage::check_taken(task, &before, &taken).await.map(|()| taken),
+                    Err(status) => Err(status),
+                }
             }
             Err(status) => Err(status),
         };

@@ -14,12 +14,13 @@ use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::version::READ_DAMAGE;
 use bellwether_proto::v1;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::change;
+use super::mover::{Access, Job, Mover};
 use super::service::repositories::VERIFY;
+use super::{Activity, change};
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
 use crate::scope::handler::AdminApi;
@@ -79,6 +80,24 @@ pub async fn record_findings(controller: Arc<Controller>) {
 pub async fn record(
     controller: &Controller,
     repository_id: &str,
+    backups: BTreeSet<String>,
+) -> Result<(), Status> {
+    if backups.is_empty() {
+        return Ok(());
+    }
+    let _turn = take_turn(controller, repository_id).await;
+    record_in_turn(controller, repository_id, backups).await
+}
+
+/// Keeps others from changing a repository's recorded damage, until the guard is dropped.
+async fn take_turn(controller: &Controller, repository_id: &str) -> OwnedMutexGuard<()> {
+    let turn = controller.part::<Activity>().turn(&format!("damage of {repository_id}"));
+    turn.lock_owned().await
+}
+
+async fn record_in_turn(
+    controller: &Controller,
+    repository_id: &str,
     mut backups: BTreeSet<String>,
 ) -> Result<(), Status> {
     let note = {
@@ -104,8 +123,98 @@ pub async fn record(
     change(controller, note).await.map(drop)
 }
 
+/// Verifies new backups or copies that may have inherited damage, which a verification of the repository may have missed.
+/// `before` is from when they began. Fails with ABORTED if they must be taken again.
+pub async fn check_taken(
+    task: &Task,
+    before: &Access,
+    taken: &v1::BackupProgress,
+) -> Result<(), Status> {
+    let controller = &task.controller;
+    let access = before.renewed(controller);
+    let has_new_damage = !access.repository.damaged.is_subset(&before.repository.damaged);
+    if !has_new_damage && !before.repository.needs_verification {
+        return Ok(());
+    }
+    let mut damaged = BTreeSet::new();
+    let vms: BTreeSet<String> = taken.backups.iter().map(|it| it.vm_id.clone()).collect();
+    for vm in vms {
+        let job = Job::Verify(v1::VerifyJob { vm });
+        let mut mover = Mover::anywhere(controller, &access, job).await?;
+        let result = mover.finish(&task.progress).await?;
+        damaged.extend(result.damaged.into_iter().map(|it| it.id));
+    }
+    damaged.retain(|id| taken.backups.iter().any(|it| it.id == *id));
+    let Some(first) = damaged.first().cloned() else { return Ok(()) };
+    record(controller, &access.repository.id, damaged).await?;
+    Err(Status::aborted(format!(
+        "backup {first} shares damaged data in repository {}; try again",
+        access.name
+    )))
+}
+
+/// What the cluster knows of a repository's backups at one moment.
+#[derive(Default)]
+pub struct Known {
+    damaged: BTreeSet<String>,
+    last_backups: BTreeSet<String>,
+}
+
+impl Known {
+    pub fn of(state: &State, name: &str) -> Self {
+        let repository = state.backups.repositories.get(name);
+        let last = state.vms.values().filter_map(|vm| vm.profile.last_backups.get(name));
+        Self {
+            damaged: repository.map(|it| it.damaged.clone()).unwrap_or_default(),
+            last_backups: last.map(|it| it.id.clone()).collect(),
+        }
+    }
+
+    /// Whether the record has damage that is newer than `before`, and is not among what a verification has `found`.
+    fn has_missed_damage(&self, before: &Self, found: &BTreeSet<String>) -> bool {
+        self.damaged.difference(&before.damaged).any(|id| !found.contains(id))
+    }
+}
+
+/// Records the result of a verification that began when the cluster knew `before`. It says nothing about the damage
+/// and the backups that have appeared since.
+pub async fn record_verification(
+    controller: &Controller,
+    access: &Access,
+    before: &Known,
+    result: &v1::BackupProgress,
+    mut is_complete: bool,
+) -> Result<(), Status> {
+    let (name, id) = (&access.name, &access.repository.id);
+    let _turn = take_turn(controller, id).await;
+    let damaged: BTreeSet<String> = result.damaged.iter().map(|it| it.id.clone()).collect();
+    let (now, is_written) = {
+        let state = controller.state();
+        let is_written = is_at_work(&state, &access.repository, Operation::Backup)
+            || is_at_work(&state, &access.repository, Operation::CopyBackups);
+        (Known::of(&state, name), is_written)
+    };
+    let has_unread_backups = is_written || !now.last_backups.is_subset(&before.last_backups);
+    if has_unread_backups && !damaged.is_subset(&before.damaged) {
+        // They may share the new damage. This leads to another verification.
+        record_in_turn(controller, id, damaged.clone()).await?;
+        is_complete = false;
+    }
+    if now.has_missed_damage(before, &damaged) {
+        is_complete = false;
+    } else {
+        let disproved = disproved(&controller.state(), name, result);
+        if let Some(disproved) = disproved {
+            change(controller, disproved).await?;
+        }
+    }
+    let (repository, count) = (name.clone(), result.backup_count);
+    let verified = BackupChange::NoteVerified { repository, count, damaged, is_complete };
+    change(controller, verified).await.map(drop)
+}
+
 /// The change that withdraws the recorded damage of the backups that a verification has found intact.
-pub fn disproved(state: &State, name: &str, result: &v1::BackupProgress) -> Option<BackupChange> {
+fn disproved(state: &State, name: &str, result: &v1::BackupProgress) -> Option<BackupChange> {
     // A full list of damage may have been cut short.
     if state.version < READ_DAMAGE || result.damaged.len() >= DAMAGED_MAX {
         return None;
@@ -140,7 +249,9 @@ pub async fn verify_after_damage(controller: Arc<Controller>) {
         doubted.retain(|_, it| it.needs_verification);
         begun.retain(|name, attempt| doubted.get(name).is_some_and(|it| attempt.covers(it)));
         for (name, repository) in &doubted {
-            if begun.contains_key(name) || is_being_verified(&controller.state(), repository) {
+            if begun.contains_key(name)
+                || is_at_work(&controller.state(), repository, Operation::Verify)
+            {
                 continue;
             }
             let by = "the cluster".to_owned();
@@ -168,15 +279,27 @@ impl Attempt {
     }
 }
 
-fn is_being_verified(state: &State, repository: &Repository) -> bool {
+fn is_at_work(state: &State, repository: &Repository, operation: Operation) -> bool {
     let target = Target::Repository(repository.id.clone());
-    state.running_work().any(|it| it.operation == Operation::Verify && it.targets.contains(&target))
+    state.running_work().any(|it| it.operation == operation && it.targets.contains(&target))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::choice::tests::{cluster, id};
     use super::*;
+
+    #[test]
+    fn a_verification_does_not_answer_for_damage_that_was_found_after_it_began() {
+        let known = |ids: &[&str]| Known {
+            damaged: ids.iter().copied().map(String::from).collect(),
+            ..Known::default()
+        };
+        let (before, now) = (known(&["old"]), known(&["old", "new"]));
+        assert!(now.has_missed_damage(&before, &known(&["old"]).damaged));
+        assert!(!now.has_missed_damage(&before, &known(&["new"]).damaged));
+        assert!(!before.has_missed_damage(&before, &BTreeSet::new()));
+    }
 
     #[test]
     fn a_verification_clears_only_the_backups_that_it_has_found_intact() {

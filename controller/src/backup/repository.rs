@@ -84,6 +84,7 @@ pub async fn verify(
     task: &Task,
 ) -> Result<v1::BackupProgress, Status> {
     let (is_complete, progress) = (vm.is_empty(), &task.progress);
+    let before = damage::Known::of(&controller.state(), &access.name);
     let verified = async {
         let (vm, note) = choice::resolve(controller, access, &vm, 0).await?;
         let mut mover =
@@ -96,17 +97,7 @@ pub async fn verify(
     let result: Result<_, Status> = task.unless_cancelled(async { Ok(verified.await) }).await?;
     health::note_verification(controller, access, result.as_ref().err()).await;
     let result = result?;
-    let disproved = damage::disproved(&controller.state(), &access.name, &result);
-    if let Some(disproved) = disproved {
-        change(controller, disproved).await?;
-    }
-    let verified = BackupChange::NoteVerified {
-        repository: access.name.clone(),
-        count: result.backup_count,
-        damaged: result.damaged.iter().map(|damage| damage.id.clone()).collect(),
-        is_complete,
-    };
-    change(controller, verified).await?;
+    damage::record_verification(controller, access, &before, &result, is_complete).await?;
     let _left_to_the_leader = correct_last(controller, &access.name).await;
     Ok(result)
 }
