@@ -162,6 +162,11 @@ pub fn checkpoint_dir(storage: &Path, vm: VmId, task: u64) -> PathBuf {
     state_dir(storage).join(format!("{vm}.checkpoint.{task}"))
 }
 
+/// The empty file which says that the disks' copies in a checkpoint's directory are complete.
+pub fn completion_mark(checkpoint_dir: &Path) -> PathBuf {
+    checkpoint_dir.join("complete")
+}
+
 /// Creates a directory durably. Its parent must exist.
 pub fn make_dir(path: &Path) -> Result<(), StorageError> {
     let failed = |source| StorageError::Io { operation: "create", path: path.into(), source };

@@ -13,7 +13,7 @@ use bellwether_types::VmId;
 use bellwether_types::encryption::{disk_bytes, is_encrypted};
 
 use super::names_in;
-use crate::storage::{StorageError, state_dir};
+use crate::storage::{StorageError, completion_mark, state_dir};
 
 const DIRECTORIES: [&str; 8] =
     ["disks", "images", "seeds", "snapshots", "kernels", "nvram", "uploads", "exports"];
@@ -77,13 +77,19 @@ fn thin_copies(
     Ok(copies)
 }
 
+/// Leaves out a checkpoint that may be unfinished. Its copies have their final names and sizes from the start, and a
+/// revert to them would fill the disks with zeros.
 fn full_copies(
     directory: &Path,
     vm: VmId,
     task: &str,
 ) -> Result<Vec<v1::SurveyedCopy>, StorageError> {
     let mut copies = Vec::new();
-    for name in names_if_present(directory)? {
+    let names = names_if_present(directory)?;
+    if !names.iter().any(|name| directory.join(name) == completion_mark(directory)) {
+        return Ok(copies);
+    }
+    for name in names {
         let Some((slot, rest)) = name.strip_prefix("disk-").and_then(|it| it.split_once('.'))
         else {
             continue;
@@ -168,6 +174,8 @@ mod tests {
         let thin = bellwether_types::thin::directory(storage, vm).join("disk-s1a-0.raw");
         ThinCopy::create(&thin, &whole, &File::open(&whole).unwrap()).unwrap();
         let disks = Vec::from_iter(listed.into_iter().map(|it| it.path));
+        assert_eq!(copies(storage, &disks).unwrap().len(), 1, "the full copy is unfinished");
+        fs::write(completion_mark(&full), "").unwrap();
         let mut found = copies(storage, &disks).unwrap();
         found.sort_by(|a, b| a.path.cmp(&b.path));
         let found = Vec::from_iter(found.into_iter().map(|it| (it.checkpoint, it.disk, it.slot)));

@@ -1,7 +1,7 @@
 //! Takes checkpoints, and reverts a VM's disks to one. The agent's async task for the VM (`crate::owner`) admits the
 //! command. The VMM does the work, and is polled for progress outside that task (ADR 0023).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_core::AgentCommand;
@@ -21,6 +21,8 @@ use crate::wire;
 const TAKE_MAX: Duration = Duration::from_secs(1800);
 /// The timeout for starting a revert. The revert itself continues after the reply.
 const REVERT_MAX: Duration = Duration::from_secs(10);
+/// How long the reply for a complete checkpoint waits for its mark.
+const MARK_MAX: Duration = Duration::from_secs(2);
 
 impl AgentService {
     pub(super) async fn take_checkpoint(
@@ -32,9 +34,15 @@ impl AgentService {
         let details = Details::PreCopy { storage: storage.into(), checkpoint: true, peer: None };
         let vmm = self.connection(order, AgentCommand::Checkpoint, details).await?;
         require(&vmm, thin.then(|| THIN_CHECKPOINTS.to_owned()).as_slice()).await?;
+        let mark = storage::completion_mark(Path::new(&directory));
         let asked = v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s, thin };
         let mut client = vmm.client();
-        bounded("checkpoint", TAKE_MAX, None, client.take_checkpoint(asked)).await.map_err(status)
+        let taken = bounded("checkpoint", TAKE_MAX, None, client.take_checkpoint(asked)).await;
+        let taken: v1::CheckpointReply = taken.map_err(status)?;
+        if !thin && taken.bytes > 0 {
+            mark_complete(mark).await;
+        }
+        Ok(taken)
     }
 
     pub(super) async fn revert_disks(
@@ -63,6 +71,15 @@ impl AgentService {
         let mut client = vmm.client();
         let call = client.bring_back(v1::BringBackRequest { from, to, hash: hash.into() });
         bounded("revert", REVERT_MAX, None, call).await.map_err(status)
+    }
+}
+
+/// A failure does not fail the checkpoint: without the mark, a recovery lists it instead of adopting it.
+async fn mark_complete(mark: PathBuf) {
+    let write = tokio::task::spawn_blocking(move || std::fs::write(mark, ""));
+    let written = tokio::time::timeout(MARK_MAX, write).await;
+    if !matches!(written, Ok(Ok(Ok(())))) {
+        tracing::warn!(?written, "cannot mark a checkpoint as complete");
     }
 }
 

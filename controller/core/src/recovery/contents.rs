@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bellwether_types::encryption::KeyId;
-use bellwether_types::{VmId, thin};
+use bellwether_types::{TaskId, VmId, thin};
 
 use super::adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
 use super::survey::{Moved, Survey};
@@ -115,6 +115,10 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
     }
     adoption
         .note("these files belong to checkpoints of unknown VMs, and are left alone", &ownerless);
+    adoption.note(
+        "these checkpoints may be unfinished, and are left alone",
+        &unfinished_checkpoints(state, survey),
+    );
     compare_volumes(state, contents, &mut adoption);
     adoption.note(
         "these encrypted files need a newer recovery key, which `bell cluster recovery-key --replace --from-file \
@@ -125,6 +129,22 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
         adoption.notes.push(format!("the files on storage {storage} were not compared: {why}"));
     }
     adoption
+}
+
+/// The directories of the unknown checkpoints in which the survey found no usable copy.
+fn unfinished_checkpoints(state: &State, survey: &Survey) -> BTreeSet<String> {
+    let mut unfinished = survey.storage.checkpoints.clone();
+    for copy in &survey.storage.contents.copies {
+        if let Some(task) = task_of_copy(&copy.path) {
+            unfinished.remove(&(copy.vm, TaskId(task)));
+        }
+    }
+    for vm in state.vms.values() {
+        for checkpoint in vm.checkpoints.iter().filter(|it| it.taken.is_some()) {
+            unfinished.remove(&(vm.id, checkpoint.task));
+        }
+    }
+    unfinished.iter().map(|(vm, task)| format!("state/{vm}.checkpoint.{}", task.0)).collect()
 }
 
 fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) {

@@ -172,6 +172,17 @@ fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
 }
 
 #[test]
+fn a_checkpoint_without_complete_copies_is_listed_but_not_adopted() {
+    let mut case = case_after(|_, _| {});
+    let vm = case.vm;
+    finds(&mut case, DISK, &[DISK]);
+    case.survey.storage.checkpoints.insert((vm, TaskId(77)));
+    case.settle();
+    assert_eq!(case.model.state.vms[&vm].checkpoint_names().count(), 0);
+    assert!(has_event(&case, &format!("left alone: state/{vm}.checkpoint.77")));
+}
+
+#[test]
 fn a_test_vm_that_only_the_storage_knows_is_marked_for_deletion() {
     let mut case = case_after(|_, _| {});
     finds(&mut case, DISK, &[DISK]);
