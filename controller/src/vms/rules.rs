@@ -9,7 +9,7 @@ use bellwether_core::vm::hardware::changed;
 use bellwether_core::vm::hardware::drives::{cd_in, disk_on, has_drive_for, lacks_nvram};
 use bellwether_core::{HardwareChange, Outcome, TaskKind, Vm, ruled};
 use bellwether_proto::{restart_policy, rules, v1};
-use bellwether_types::vm::DiskBus;
+use bellwether_types::vm::{DiskBus, Revision, Spec};
 use bellwether_types::{NodeId, VmId, VmPatch, VmRules};
 use tonic::Status;
 
@@ -17,6 +17,19 @@ use crate::base::commit::{commit, refusal};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
 use crate::tasks::Running;
+
+/// The warning for a running VM that has gained vCPUs which its guest is unlikely to use.
+fn unused_vcpus_warning(before: &Spec, now: &Spec) -> Option<String> {
+    let is_ignored = now.options.hardware.hyperv && now.ext.revision < Revision::Third;
+    if now.vcpus <= before.vcpus || !is_ignored {
+        return None;
+    }
+    let name = &now.name;
+    Some(format!(
+        "Windows ignores the vCPUs added to VM {name}, because its machine revision is below 3; run \
+         `bell vm set {name} --machine pc-1.3`, then shut the VM down and start it"
+    ))
+}
 
 impl AdminApi {
     /// Changes a VM's settings. For a running VM, a task hotplugs disks and NICs immediately.
@@ -90,7 +103,11 @@ impl AdminApi {
         if runs && self.controller.state().vms.get(&id).map(size) != Some(size(&vm)) {
             super::guests::sync_now(&self.controller, id).await;
         }
-        self.settings_reply(&vm, task)
+        let mut reply = self.settings_reply(&vm, task)?;
+        if runs && let Some(now) = self.controller.state().vms.get(&id) {
+            reply.notes.extend(unused_vcpus_warning(&vm.spec, &now.spec));
+        }
+        Ok(reply)
     }
 
     fn hardware_changes(
@@ -198,5 +215,27 @@ impl AdminApi {
     /// only that check is authoritative.
     pub fn admit(&self, vm: &Vm) -> Result<(), Status> {
         planner::admit(&self.controller.state(), vm).map_err(Status::failed_precondition)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vcpus_that_windows_would_ignore_have_a_warning() {
+        let disks = vec![v1::Disk { path: "/a".into(), format: "raw".into(), ..<_>::default() }];
+        let message =
+            v1::VmSpec { name: "win".into(), vcpus: 1, memory_mib: 4096, disks, ..<_>::default() };
+        let before = crate::vms::os::completed(message, "windows", Revision::Second).unwrap();
+        let mut now = before.clone();
+        assert_eq!(unused_vcpus_warning(&before, &now), None);
+        now.vcpus = 2;
+        assert!(unused_vcpus_warning(&before, &now).unwrap().contains("win --machine pc-1.3"));
+        now.ext.revision = Revision::Third;
+        assert_eq!(unused_vcpus_warning(&before, &now), None);
+        now.ext.revision = Revision::Second;
+        now.options.hardware.hyperv = false;
+        assert_eq!(unused_vcpus_warning(&before, &now), None);
     }
 }

@@ -148,6 +148,12 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     );
     assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
 
+    // A disk that the cluster refuses as another VM's has not grown.
+    std::fs::write(&file, again.replace("new", "rival").replace("size = 8", "size = 12"))?;
+    assert_ne!(bell.run(&apply).await?.code, 0);
+    std::fs::write(&file, again.replace("new", "heir").replace("size = 8", "size = 9"))?;
+    assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
+
     let set = ["vm", "disk", "set", "heir"];
     bell.text(&[&set[..], &["name=web-data,serial=DATA"]].concat()).await?;
     bell.text(&[&set[..], &["name=web-data,iops=500", "--keep"]].concat()).await?;

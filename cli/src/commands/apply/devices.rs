@@ -78,7 +78,10 @@ pub struct Devices {
     pub descriptions: Vec<String>,
     pub add_disks: Vec<DiskArg>,
     set_disks: Vec<v1::Disk>,
-    pub grow_disks: Vec<v1::ResizeVolumeRequest>,
+    grow_disks: Vec<v1::ResizeVolumeRequest>,
+    /// For the existing disks that the VM gets. These grow only once it has them: the cluster may refuse a disk as
+    /// another VM's, and a growth cannot be undone.
+    pub grow_attached: Vec<v1::ResizeVolumeRequest>,
     add_nics: Vec<NicArg>,
     /// The changed NICs, each with the existing NIC that it replaces.
     set_nics: Vec<(NicArg, v1::Nic)>,
@@ -187,7 +190,8 @@ impl Devices {
             }
             self.descriptions.extend(differences.0);
             if let Some(volume) = volume(disk) {
-                self.compare_volume(arg, volume)?;
+                let growth = self.compare_volume(arg, volume)?;
+                self.grow_disks.extend(growth);
             }
         }
         for disk in left {
@@ -196,9 +200,13 @@ impl Devices {
         Ok(())
     }
 
-    /// Compares a managed disk that exists with the entry that would have created it.
-    fn compare_volume(&mut self, arg: &DiskArg, volume: &v1::Volume) -> Result<(), Failure> {
-        let DiskSource::New(new) = &arg.source else { return Ok(()) };
+    /// Compares a managed disk that exists with the entry that would have created it, and returns its growth.
+    fn compare_volume(
+        &mut self,
+        arg: &DiskArg,
+        volume: &v1::Volume,
+    ) -> Result<Option<v1::ResizeVolumeRequest>, Failure> {
+        let DiskSource::New(new) = &arg.source else { return Ok(None) };
         // The cluster records a disk's image only for display, so it is named whether it has changed or not.
         if !new.image.is_empty() {
             self.ignored.insert("image");
@@ -207,7 +215,7 @@ impl Devices {
             self.ignored.insert("storage");
         }
         if new.bytes == 0 || new.bytes == volume.bytes {
-            return Ok(());
+            return Ok(None);
         }
         let name = volume.name.clone();
         if new.bytes < volume.bytes {
@@ -216,15 +224,15 @@ impl Devices {
             ));
         }
         self.descriptions.push(format!("disk {name}: bytes: {} -> {}", volume.bytes, new.bytes));
-        self.grow_disks.push(v1::ResizeVolumeRequest { name, bytes: new.bytes });
-        Ok(())
+        Ok(Some(v1::ResizeVolumeRequest { name, bytes: new.bytes }))
     }
 
     fn add_disk(&mut self, arg: &DiskArg, known: &Known<'_>) -> Result<(), Failure> {
         let mut arg = arg.clone();
         // The disk may come from another VM, or an earlier run may have created it and failed to attach it.
         if let Some(volume) = arg.name().and_then(|name| known.volume("disk", name).ok()) {
-            self.compare_volume(&arg, volume)?;
+            let growth = self.compare_volume(&arg, volume)?;
+            self.grow_attached.extend(growth);
             self.takes.push(Device::Disk(volume.path.clone()));
             arg.source = DiskSource::Existing(volume.name.clone());
         } else if arg.source == DiskSource::Path {

@@ -140,6 +140,7 @@ impl Step {
         let on = (cluster, what.as_str(), &subject);
         let forward = |it| v1::PortForwardRequest { network: name.clone(), forward: Some(it) };
         let (vm, mut task) = (self.vm_id.unwrap_or_else(|| name.clone()), 0);
+        let mut growths = Vec::new();
         match self.work {
             Work::CreateNetwork(request) => {
                 let network = call!(on, Networks, create_network, request);
@@ -159,11 +160,12 @@ impl Step {
                 call!(on, Backups, delete_backup_policy, v1::BackupPolicyRequest { name });
             }
             Work::CreateVm(new) => {
-                let NewVm { draft, growths } = *new;
-                grow(cluster, growths).await?;
+                let NewVm { draft, growths: of_its_disks } = *new;
+                growths = of_its_disks;
                 drop(vm::provision(session, cluster, draft, (false, false)).await?)
             }
-            Work::ChangeVm(change) => {
+            Work::ChangeVm(mut change) => {
+                growths = std::mem::take(&mut change.devices.grow_attached);
                 task = change.carry_out(session, cluster, &what, name, vm).await?
             }
             Work::StartVm => {
@@ -181,7 +183,8 @@ impl Step {
             }
         }
         let tasks = Vec::from_iter((task != 0).then_some(task));
-        check_tasks(&session.wait(cluster, &tasks).await?.unwrap_or_default())
+        check_tasks(&session.wait(cluster, &tasks).await?.unwrap_or_default())?;
+        grow(cluster, growths).await
     }
 }
 

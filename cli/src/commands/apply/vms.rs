@@ -129,7 +129,7 @@ fn plan_one(
     let own = if is_new {
         let details = summary(draft).into_iter().chain(change.devices.descriptions);
         let draft = Draft { disks: change.devices.add_disks, ..draft.clone() };
-        let new = NewVm { draft, growths: change.devices.grow_disks };
+        let new = NewVm { draft, growths: change.devices.grow_attached };
         Some(step("create", Work::CreateVm(new.into())).with(details).tied(ties))
     } else {
         let Differences(mut details) = differences;

@@ -4,7 +4,7 @@
 //! itself, in the order of their slots, and counts its cloud-init seed too. Debian 12's libguestfs also skips a line
 //! with `PARTUUID=`, `PARTLABEL=` or a link in `/dev/disk`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_proto::v1;
 
@@ -19,6 +19,9 @@ const PROPERTIES: [(&str, &str); 6] = [
     ("/dev/disk/by-uuid/", "UUID"),
     ("/dev/disk/by-label/", "LABEL"),
 ];
+
+/// libguestfs resolves these itself, but does not know which of two lines for one mount point counts.
+const PLAIN_PROPERTIES: [(&str, &str); 2] = [("UUID=", "UUID"), ("LABEL=", "LABEL")];
 
 /// The appliance's name of a disk, by each of the guest's names for it.
 #[derive(Clone, Default, Debug)]
@@ -64,7 +67,38 @@ impl DiskNames {
 
 /// Whether [`correct`] needs the properties of the file systems for this fstab.
 pub fn needs_properties(fstab: &str) -> bool {
-    PROPERTIES.iter().any(|(prefix, _)| fstab.contains(prefix))
+    fstab.contains("noauto") || PROPERTIES.iter().any(|(prefix, _)| fstab.contains(prefix))
+}
+
+struct Line<'a> {
+    source: &'a str,
+    at: String,
+    /// The fields from the type on.
+    rest: Vec<&'a str>,
+}
+
+impl Line<'_> {
+    /// Whether the guest mounts this only on request.
+    fn is_manual(&self) -> bool {
+        let has = |option: &str| {
+            self.rest.get(1).is_some_and(|all| all.split(',').any(|it| it == option))
+        };
+        has("noauto") && !has("x-systemd.automount")
+    }
+}
+
+fn parse(fstab: &str) -> Vec<Line<'_>> {
+    let mut lines = Vec::new();
+    for line in fstab.lines() {
+        let fields = Vec::from_iter(line.split_whitespace());
+        let [source, at, ref rest @ ..] = fields[..] else { continue };
+        if source.starts_with('#') || !at.starts_with('/') {
+            continue;
+        }
+        let parts = Vec::from_iter(at.split('/').filter(|part| !part.is_empty()));
+        lines.push(Line { source, at: format!("/{}", parts.join("/")), rest: rest.to_vec() });
+    }
+    lines
 }
 
 /// Corrects the file system at each mount point that libguestfs has found. `properties` has the output of `blkid` for
@@ -75,29 +109,39 @@ pub fn correct(
     disks: &DiskNames,
     properties: &BTreeMap<String, Table>,
 ) {
-    for line in fstab.lines() {
-        let fields = Vec::from_iter(line.split_whitespace());
-        let [source, at, rest @ ..] = &fields[..] else { continue };
-        if !at.starts_with('/') {
+    let lines = parse(fstab);
+    let (manual, automatic): (Vec<&Line<'_>>, Vec<&Line<'_>>) =
+        lines.iter().partition(|line| line.is_manual());
+    let manual_points = BTreeSet::from_iter(manual.iter().map(|line| line.at.as_str()));
+    let automatic_points = BTreeSet::from_iter(automatic.iter().map(|line| line.at.as_str()));
+    for line in &lines {
+        let (source, at) = (line.source, line.at.as_str());
+        if line.is_manual() && automatic_points.contains(at) {
             continue;
         }
-        let parts = Vec::from_iter(at.split('/').filter(|part| !part.is_empty()));
-        let at = format!("/{}", parts.join("/"));
-        let device = disks.find(source).or_else(|| find_by_property(source, properties));
+        let mut device =
+            disks.find(source).or_else(|| find_by_property(source, &PROPERTIES, properties));
+        if device.is_none() && manual_points.contains(at) {
+            device = find_by_property(source, &PLAIN_PROPERTIES, properties);
+        }
         if let Some(device) = device {
-            mounts.insert(at, mountable(device, rest));
+            mounts.insert(at.to_owned(), mountable(device, &line.rest));
         } else if source.starts_with("/dev/vd") || source.starts_with("/dev/sd") {
             // The guest has no such disk, so libguestfs can only have found another one. A volume group may have a
             // name that begins in this way too.
             if source.matches('/').count() == 2 {
-                mounts.remove(&at);
+                mounts.remove(at);
             }
         }
     }
 }
 
-fn find_by_property(source: &str, properties: &BTreeMap<String, Table>) -> Option<String> {
-    for (prefix, property) in PROPERTIES {
+fn find_by_property(
+    source: &str,
+    ways: &[(&str, &str)],
+    properties: &BTreeMap<String, Table>,
+) -> Option<String> {
+    for &(prefix, property) in ways {
         let Some(wanted) = source.strip_prefix(prefix) else { continue };
         let wanted = wanted.trim_matches(['"', '\'']);
         for (device, table) in properties {
@@ -173,6 +217,22 @@ mod tests {
             ("/named", "/dev/sdc2"),
         ]);
         assert_eq!(mounts, expected);
+    }
+
+    #[test]
+    fn a_line_with_noauto_yields_to_the_real_mount() {
+        let fstab = "/dev/vda2 /srv ext4 defaults
+            /dev/vda3 /srv ext4 ro,noauto
+            /dev/vdz1 /srv ext4 noauto
+            UUID=0a /home ext4
+            /dev/vda3 /home ext4 noauto
+            /dev/vda5 /boot ext4 noauto";
+        assert!(needs_properties(fstab));
+        let properties = BTreeMap::from([("/dev/sda4".to_owned(), table(&[("UUID", "0a")]))]);
+        let mut mounts = table(&[("/srv", "/dev/sda3"), ("/home", "/dev/sda3")]);
+        correct(&mut mounts, fstab, &DiskNames::new(&[v1::Disk::default()], &[0]), &properties);
+        let expected = [("/srv", "/dev/sda2"), ("/home", "/dev/sda4"), ("/boot", "/dev/sda5")];
+        assert_eq!(mounts, table(&expected));
     }
 
     #[test]
