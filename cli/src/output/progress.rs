@@ -30,7 +30,8 @@ impl Progress {
         Self { bars, tasks: BTreeMap::new() }
     }
 
-    /// Shows a task's latest state if its step, or the reason that it waits, has changed. A spinner also shows the progress within a step.
+    /// Shows a task's latest state if its step, or the reason that it waits, has changed. A spinner also shows the
+    /// progress within a step.
     pub fn show(&mut self, task: &v1::Task) {
         let step = match (task_outcome(task), &self.bars) {
             ("running", _) if !task.wait_reason.is_empty() => {

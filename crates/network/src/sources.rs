@@ -1,4 +1,5 @@
-//! The chain that drops IPv4 and ARP from a source address that is not the NIC's own.
+//! The chain that drops IPv4 and ARP from a source address that is not the NIC's own, and the messages with which a guest
+//! could become its neighbours' router.
 //!
 //! All NICs share the chain, and are told apart by their MAC address, which their VMM enforces. A frame with a VLAN tag
 //! may match no allowed address, and is then dropped.
@@ -13,7 +14,11 @@ pub fn chain_of(filters: &[NicFilter]) -> Option<String> {
     if filters.iter().all(|filter| filter.sources.is_none()) {
         return None;
     }
-    let mut rules = Vec::new();
+    // These come first, because a guest could send them from its own address.
+    let mut rules = vec![
+        "udp dport { 68, 546 } drop".to_owned(),
+        "icmpv6 type { nd-router-advert, nd-redirect } drop".to_owned(),
+    ];
     for field in ["ip saddr", "arp saddr ip"] {
         rules.extend(allowed(filters, field));
     }

@@ -38,6 +38,7 @@ const SLOW_TESTS: &str = "\
     | test(/^dr_readiness::/) \
     | test(dr::a_group_is_seeded_from_backups_and_its_points_boot) \
     | test(metrics::metrics_charts_and_the_overview_follow_a_guest_across_a_migration) \
+    | test(placement::affinity_group_is_enforced_migrates_together_and_returns_after_a_drain) \
     | test(removal::removed_leader_gives_up_leadership_and_exits) \
     | test(boot_loaders::grub_reads_its_disk_and_chainloads_after_a_restore) \
     | test(golden_scenarios_parse_and_a_sample_reproduces_its_recorded_logs) \

@@ -174,6 +174,9 @@ fn a_guest_sends_only_from_its_lease_and_its_exceptions() {
         assert!(sends_from("10.88.1.2") && answers_for("10.88.1.2"));
         assert_eq!([neighbour, floating, routed].map(sends_from), [false; 3]);
         assert_eq!([neighbour, floating].map(answers_for), [false; 2]);
+        let client = other.udp(68);
+        guest.udp(67).send_to(b"x", "10.88.1.3:68").unwrap();
+        assert!(client.recv(&mut [0]).is_err(), "it cannot serve DHCP");
 
         limit_sources(&mut world, &[floating, "0.0.0.0/0"]);
         world.nodes[1]

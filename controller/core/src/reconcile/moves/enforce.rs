@@ -13,7 +13,7 @@ use super::{Round, Target, obstacle};
 use crate::command::Change;
 use crate::placement::planner::NoNode;
 use crate::placement::violations::{Rule, Violation};
-use crate::state::{Desired, State, Vm};
+use crate::state::{Desired, ENDED_TASKS_MAX, State, Vm};
 use crate::tasks::task::TaskKind;
 
 /// How often a hard affinity group migrates because one member keeps failing to start. The member may be unable to
@@ -121,9 +121,15 @@ impl<'a> Round<'a> {
         if start.tried.is_empty() || start.wanted.is_some() {
             return BTreeSet::new();
         }
+        // A busy cluster forgets the group's earlier migrations. They can then no longer be counted.
+        let later = self.state.tasks.values().filter(|it| it.id > start.id && it.outcome.is_some());
+        let has_moved = leader.placed.as_ref().is_some_and(|it| it.task > start.id);
+        if has_moved && later.clone().count() >= ENDED_TASKS_MAX {
+            return BTreeSet::new();
+        }
         // The task forgets its failures whenever it finds no node, so add the nodes that the group has left.
         let (mut nodes, mut relocations) = (start.tried.clone(), 0);
-        for task in self.state.tasks.values().filter(|it| it.id > start.id && it.vm == leader.id) {
+        for task in later.filter(|it| it.vm == leader.id) {
             if task.kind == TaskKind::Migrate && task.outcome == Some(Ok(())) {
                 nodes.extend(task.source);
                 relocations += 1;
