@@ -39,6 +39,7 @@ impl Route {
         task: &Task,
     ) -> Result<v1::BackupProgress, Status> {
         let (controller, name, mut vms) = (&task.controller, &self.to.name, BTreeSet::new());
+        let write = damage::begin_write(controller, &self.to);
         let copy = async {
             // Two copies at once would each add the same backups.
             let turn = controller.part::<Activity>().turn(&format!("copy to {name}"));
@@ -56,7 +57,6 @@ impl Route {
                 selection: Some(v1::PruneJob { damaged, cluster_id, ..selection }),
                 bytes_per_s: self.bytes_per_s,
             };
-            let before = self.to.renewed(controller);
             let mut mover = Mover::anywhere(controller, &self.to, Job::Copy(Box::new(job))).await?;
             let note = |output| match output {
                 Output::Listed(copy) => vms.extend(newly_covered(&controller.state(), &copy)),
@@ -64,9 +64,13 @@ impl Route {
                 _ => {}
             };
             let copied = mover.drain(note).await?;
-            damage::check_taken(task, &before, &copied).await.map(|()| copied)
+            damage::check_taken(task, &self.to, &write, &copied).await.map(|()| copied)
         };
         let result = task.unless_cancelled(copy).await;
+        if result.is_err() {
+            damage::note_failed_write(controller, &self.to, &write);
+        }
+        drop(write);
         change(controller, BackupChange::NoteCopied { repository: name.clone(), vms }).await?;
         if let Ok(result) = &result {
             let damaged = result.damaged.iter().map(|it| it.id.clone()).collect();

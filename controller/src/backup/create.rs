@@ -127,7 +127,7 @@ async fn with_retries(
             1 => String::new(),
             _ => format!("{:016x}", Uuid::new_v4().as_u64_pair().1),
         };
-        let before = plan.access.renewed(controller);
+        let write = damage::begin_write(controller, &plan.access);
         let uploading = async {
             sleep(delay).await;
             upload(controller, plan, &group, task).await
@@ -144,10 +144,16 @@ async fn with_retries(
                     task.note(tasks::Step::new("write the manifests", &()).cannot_be_undone())
                         .await?;
                 }
-                match commit(controller, &plan.access, parts, &group).await {
-                    Ok(taken) => damage::check_taken(task, &before, &taken).await.map(|()| taken),
+                let checked = match commit(controller, &plan.access, parts, &group).await {
+                    Ok(taken) => damage::check_taken(task, &plan.access, &write, &taken)
+                        .await
+                        .map(|()| taken),
                     Err(status) => Err(status),
+                };
+                if checked.is_err() {
+                    damage::note_failed_write(controller, &plan.access, &write);
                 }
+                checked
             }
             Err(status) => Err(status),
         };
@@ -323,6 +329,8 @@ impl Part {
         settings: v1::BackupJob,
     ) -> Result<Self, Status> {
         let name = vm.spec.name.clone();
+        let verify_earlier =
+            damage::needs_verification(controller, &access.renewed(controller).repository);
         let (job, host) = {
             let state = controller.state();
             let job = v1::BackupJob {
@@ -332,7 +340,7 @@ impl Part {
                 vm: Some(record::of(&state, vm)),
                 sources: record::sources(&state, vm),
                 storage: agents::storage(&state),
-                verify_earlier: access.renewed(controller).repository.needs_verification,
+                verify_earlier,
                 after_order: vm.highest_backup_order(),
                 ..settings
             };

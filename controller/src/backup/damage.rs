@@ -18,6 +18,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
+use super::doubts::{Doubts, Write};
 use super::mover::{Access, Job, Mover};
 use super::service::repositories::VERIFY;
 use super::{Activity, change};
@@ -104,6 +105,7 @@ async fn record_in_turn(
         let state = controller.state();
         let mut all = state.backups.repositories.iter();
         let Some((name, known)) = all.find(|(_, it)| it.id == repository_id) else { return Ok(()) };
+        with_doubts(controller, known, |it| it.note_found_again(known, &backups));
         backups.retain(|id| !known.damaged.contains(id));
         if backups.is_empty() || known.damaged.len() >= DAMAGED_MAX {
             return Ok(());
@@ -112,6 +114,7 @@ async fn record_in_turn(
         if state.version >= READ_DAMAGE {
             BackupChange::NoteDamage { repository, backups }
         } else {
+            with_doubts(controller, known, Doubts::request_verification);
             BackupChange::NoteVerified {
                 repository,
                 count: 0,
@@ -123,17 +126,47 @@ async fn record_in_turn(
     change(controller, note).await.map(drop)
 }
 
+fn with_doubts<T>(
+    controller: &Controller,
+    repository: &Repository,
+    edit: impl FnOnce(&mut Doubts) -> T,
+) -> T {
+    controller.part::<Activity>().probes.with_doubts(repository, edit)
+}
+
+pub fn needs_verification(controller: &Controller, repository: &Repository) -> bool {
+    with_doubts(controller, repository, |it| it.needs_verification(repository))
+}
+
+/// Registers a backup or a copy. Keep the handle until [`check_taken`] or [`note_failed_write`] has returned.
+pub fn begin_write(controller: &Controller, access: &Access) -> Arc<Write> {
+    let repository = access.renewed(controller).repository;
+    with_doubts(controller, &repository, |it| it.begin_write(&repository))
+}
+
+pub fn has_unchecked_write(controller: &Controller, repository: &Repository) -> bool {
+    with_doubts(controller, repository, |it| it.has_unchecked_write(repository))
+}
+
+/// Has the repository verified if a failed write may have left backups that have inherited damage.
+pub fn note_failed_write(controller: &Controller, access: &Access, write: &Write) {
+    let repository = access.renewed(controller).repository;
+    if write.may_inherit_damage(&repository) {
+        with_doubts(controller, &repository, Doubts::request_verification);
+    }
+}
+
 /// Verifies new backups or copies that may have inherited damage, which a verification of the repository may have missed.
-/// `before` is from when they began. Fails with ABORTED if they must be taken again.
+/// Fails with ABORTED if they must be taken again.
 pub async fn check_taken(
     task: &Task,
-    before: &Access,
+    access: &Access,
+    write: &Write,
     taken: &v1::BackupProgress,
 ) -> Result<(), Status> {
     let controller = &task.controller;
-    let access = before.renewed(controller);
-    let has_new_damage = !access.repository.damaged.is_subset(&before.repository.damaged);
-    if !has_new_damage && !before.repository.needs_verification {
+    let access = access.renewed(controller);
+    if !write.may_inherit_damage(&access.repository) {
         return Ok(());
     }
     let mut damaged = BTreeSet::new();
@@ -158,21 +191,27 @@ pub async fn check_taken(
 pub struct Known {
     damaged: BTreeSet<String>,
     last_backups: BTreeSet<String>,
+    doubts: Doubts,
 }
 
 impl Known {
-    pub fn of(state: &State, name: &str) -> Self {
+    pub fn of(controller: &Controller, access: &Access) -> Self {
+        let doubts = with_doubts(controller, &access.repository, |it| it.clone());
+        let (state, name) = (controller.state(), access.name.as_str());
         let repository = state.backups.repositories.get(name);
         let last = state.vms.values().filter_map(|vm| vm.profile.last_backups.get(name));
         Self {
             damaged: repository.map(|it| it.damaged.clone()).unwrap_or_default(),
             last_backups: last.map(|it| it.id.clone()).collect(),
+            doubts,
         }
     }
 
-    /// Whether the record has damage that is newer than `before`, and is not among what a verification has `found`.
+    /// Whether the record has damage that a read has found since `before`, and is not among what a verification has `found`.
     fn has_missed_damage(&self, before: &Self, found: &BTreeSet<String>) -> bool {
-        self.damaged.difference(&before.damaged).any(|id| !found.contains(id))
+        self.damaged.difference(found).any(|id| {
+            !before.damaged.contains(id) || self.doubts.is_found_again_since(&before.doubts, id)
+        })
     }
 }
 
@@ -188,11 +227,11 @@ pub async fn record_verification(
     let (name, id) = (&access.name, &access.repository.id);
     let _turn = take_turn(controller, id).await;
     let damaged: BTreeSet<String> = result.damaged.iter().map(|it| it.id.clone()).collect();
-    let (now, is_written) = {
+    let now = Known::of(controller, access);
+    let is_written = {
         let state = controller.state();
-        let is_written = is_at_work(&state, &access.repository, Operation::Backup)
-            || is_at_work(&state, &access.repository, Operation::CopyBackups);
-        (Known::of(&state, name), is_written)
+        is_at_work(&state, &access.repository, Operation::Backup)
+            || is_at_work(&state, &access.repository, Operation::CopyBackups)
     };
     let has_unread_backups = is_written || !now.last_backups.is_subset(&before.last_backups);
     if has_unread_backups && !damaged.is_subset(&before.damaged) {
@@ -201,6 +240,7 @@ pub async fn record_verification(
         is_complete = false;
     }
     if now.has_missed_damage(before, &damaged) {
+        with_doubts(controller, &access.repository, Doubts::request_verification);
         is_complete = false;
     } else {
         let disproved = disproved(&controller.state(), name, result);
@@ -210,7 +250,12 @@ pub async fn record_verification(
     }
     let (repository, count) = (name.clone(), result.backup_count);
     let verified = BackupChange::NoteVerified { repository, count, damaged, is_complete };
-    change(controller, verified).await.map(drop)
+    change(controller, verified).await?;
+    if is_complete {
+        with_doubts(controller, &access.repository, |it| it.note_verified(&before.doubts));
+        controller.note_volatile_change();
+    }
+    Ok(())
 }
 
 /// The change that withdraws the recorded damage of the backups that a verification has found intact.
@@ -246,21 +291,25 @@ pub async fn verify_after_damage(controller: Arc<Controller>) {
     let mut begun = BTreeMap::<String, Attempt>::new();
     loop {
         let mut doubted = controller.state().backups.repositories.clone();
-        doubted.retain(|_, it| it.needs_verification);
-        begun.retain(|name, attempt| doubted.get(name).is_some_and(|it| attempt.covers(it)));
+        doubted.retain(|_, it| needs_verification(&controller, it));
+        begun.retain(|name, attempt| {
+            doubted.get(name).is_some_and(|it| attempt.covers(&controller, it))
+        });
         for (name, repository) in &doubted {
             if begun.contains_key(name)
                 || is_at_work(&controller.state(), repository, Operation::Verify)
             {
                 continue;
             }
+            let doubts = with_doubts(&controller, repository, |it| it.clone());
             let by = "the cluster".to_owned();
             let api = AdminApi::on_behalf_of(&controller, by, Permission::BackupRun);
             let request =
                 v1::VerifyBackupsRequest { repository: name.clone(), ..Default::default() };
             let task = Task::new(&api, Operation::Verify, true);
             api.spawn_job(&VERIFY, request.encode_to_vec(), &task);
-            let attempt = Attempt { at: Instant::now(), damaged: repository.damaged.clone() };
+            let attempt =
+                Attempt { at: Instant::now(), damaged: repository.damaged.clone(), doubts };
             begun.insert(name.clone(), attempt);
         }
         changes.rest(doubted.is_empty(), INTERVAL).await;
@@ -271,11 +320,14 @@ pub async fn verify_after_damage(controller: Arc<Controller>) {
 struct Attempt {
     at: Instant,
     damaged: BTreeSet<String>,
+    doubts: Doubts,
 }
 
 impl Attempt {
-    fn covers(&self, repository: &Repository) -> bool {
-        self.at.elapsed() < VERIFY_RETRY_DELAY && repository.damaged.is_subset(&self.damaged)
+    fn covers(&self, controller: &Controller, repository: &Repository) -> bool {
+        self.at.elapsed() < VERIFY_RETRY_DELAY
+            && repository.damaged.is_subset(&self.damaged)
+            && !with_doubts(controller, repository, |it| it.has_request_since(&self.doubts))
     }
 }
 
@@ -299,6 +351,13 @@ mod tests {
         assert!(now.has_missed_damage(&before, &known(&["old"]).damaged));
         assert!(!now.has_missed_damage(&before, &known(&["new"]).damaged));
         assert!(!before.has_missed_damage(&before, &BTreeSet::new()));
+
+        let mut again = known(&["old"]);
+        let nas = Repository { damaged: again.damaged.clone(), ..Default::default() };
+        again.doubts.note_found_again(&nas, &nas.damaged);
+        assert!(again.has_missed_damage(&before, &BTreeSet::new()));
+        assert!(!again.has_missed_damage(&before, &nas.damaged));
+        assert!(!again.has_missed_damage(&again, &BTreeSet::new()));
     }
 
     #[test]

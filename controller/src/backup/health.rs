@@ -16,6 +16,7 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
+use super::doubts::Doubts;
 use super::mover::{self, Access, Job, Mover, Output};
 use super::schedule::due_at;
 use crate::backup::Activity;
@@ -50,6 +51,7 @@ struct Findings {
     errors_on: BTreeMap<NodeId, String>,
     /// Serialises the probes of this repository, so that concurrent requests do not use up the nodes' data movers.
     turn: Arc<tokio::sync::Mutex<()>>,
+    doubts: Doubts,
 }
 
 /// The results of probing each backup repository, by the repository's ID.
@@ -173,6 +175,14 @@ impl Probes {
         edit(self.lock().entry(repository.id.clone()).or_default())
     }
 
+    pub fn with_doubts<T>(
+        &self,
+        repository: &Repository,
+        edit: impl FnOnce(&mut Doubts) -> T,
+    ) -> T {
+        self.edit(repository, |it| edit(&mut it.doubts))
+    }
+
     /// Marks the repository as reachable without a probe, because another job has just opened it.
     pub fn note_reachable(&self, repository: &Repository) {
         self.edit(repository, |it| (it.probed_at, it.error) = (Some(Instant::now()), None));
@@ -255,6 +265,7 @@ impl Probes {
         let is_among = |ids: &BTreeSet<String>| last.is_some_and(|it| ids.contains(&it.id));
         let is_damaged = known.newest_damaged.contains(&vm.id) || is_among(&known.damaged);
         let is_missing = self.lock().get(&known.id).is_some_and(|it| is_among(&it.missing));
+        let needs_verification = self.with_doubts(known, |it| it.needs_verification(known));
         let repository = name.to_owned();
         let error_on = |node: &Node| self.lock().get(&known.id)?.errors_on.get(&node.id).cloned();
         if let Some(error) = restorer.and_then(error_on) {
@@ -271,7 +282,7 @@ impl Probes {
             _ if last.is_some_and(|it| is_in_future(it.at)) => {
                 Unrestorable::InFuture { repository }
             }
-            _ if known.needs_verification => Unrestorable::NotVerified { repository },
+            _ if needs_verification => Unrestorable::NotVerified { repository },
             Health::Ok | Health::Damaged(_) => return Ok(()),
         })
     }
@@ -592,6 +603,11 @@ mod tests {
         assert!(matches!(found(&state), Err(Unrestorable::VerificationFailed { .. })));
         let doubted = Repository { needs_verification: true, ..nas.clone() };
         state.backups.repositories.insert(repository(), doubted);
+        assert_eq!(found(&state), Err(Unrestorable::NotVerified { repository: repository() }));
+        // Before cluster version 4, only the leader knows that a verification is needed.
+        state.backups.repositories.insert(repository(), nas.clone());
+        assert!(!matches!(found(&state), Err(Unrestorable::NotVerified { .. })));
+        probes.with_doubts(&nas, Doubts::request_verification);
         assert_eq!(found(&state), Err(Unrestorable::NotVerified { repository: repository() }));
         nas.newest_damaged.insert(id(1));
         state.backups.repositories.insert(repository(), nas);

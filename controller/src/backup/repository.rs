@@ -84,7 +84,7 @@ pub async fn verify(
     task: &Task,
 ) -> Result<v1::BackupProgress, Status> {
     let (is_complete, progress) = (vm.is_empty(), &task.progress);
-    let before = damage::Known::of(&controller.state(), &access.name);
+    let before = damage::Known::of(controller, access);
     let verified = async {
         let (vm, note) = choice::resolve(controller, access, &vm, 0).await?;
         let mut mover =
@@ -203,7 +203,8 @@ pub fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
     pinned
 }
 
-/// Recomputes each VM's last good backup in this repository, if a deletion may have changed it.
+/// Recomputes each VM's last good backup in this repository, if a deletion may have changed it. It is put off
+/// while a new backup may have inherited damage.
 pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Status> {
     let access = Access::to(controller, name)?;
     let revision = access.repository.revision;
@@ -211,6 +212,9 @@ pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Sta
     // lock is free after the revision was read, the deletion that raised the revision has finished.
     let is_deleting = controller.part::<Activity>().turn(name).try_lock().is_err();
     if is_deleting || revision == access.repository.checked_revision {
+        return Ok(());
+    }
+    if damage::has_unchecked_write(controller, &access.repository) {
         return Ok(());
     }
     let mut corrections = Corrections::new(&controller.state(), name);
@@ -222,6 +226,10 @@ pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Sta
         }
     };
     list(controller, &access, note).await?;
+    // A write may have begun during the listing.
+    if damage::has_unchecked_write(controller, &access.repository) {
+        return Ok(());
+    }
     let (repository, corrections) = (access.name, corrections.into_changes());
     let listed = BackupChange::CorrectLast { repository, revision, corrections, deleted };
     change(controller, listed).await.map(drop)
