@@ -54,7 +54,8 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
         }
         6 => {
             let at = rng.next();
-            let is_raised = state.version >= bellwether_core::version::BACKUP_ORDER && at % 2 == 0;
+            let is_raised =
+                state.version >= bellwether_core::version::BACKUP_ORDER && at.is_multiple_of(2);
             let raised_order = is_raised.then_some(at | 1);
             let backup =
                 LastBackup { id: BACKUP.into(), at, consistency: "crash".into(), raised_order };

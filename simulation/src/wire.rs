@@ -58,7 +58,6 @@ impl Request {
 }
 
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "few are under way at a time")]
 pub enum Response {
     Api(ApiReply),
     Order(CommandReply),

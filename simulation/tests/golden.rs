@@ -39,7 +39,7 @@ fn golden_scenarios_parse_and_a_sample_reproduces_its_recorded_logs() {
 }
 
 fn assert_holds(text: &str) {
-    let played = Script::parse(text).unwrap().play();
+    let played = Script::parse(text).expect("the scenario parses").play();
     assert!(played.held(), "{:?} {:?}\n{}", played.broken, played.unmet, played.log.join("\n"));
 }
 

@@ -83,7 +83,7 @@ fn random_file(rng: &mut Rng, disk_mib: u64) -> Value {
     }
     for (key, device) in devices {
         if let Some(vm) = present.get_mut(rng.below(3) as usize) {
-            vm[key].as_array_mut().unwrap().push(device);
+            vm[key].as_array_mut().expect("devices are a list").push(device);
         }
     }
     present.extend(absent);

@@ -26,7 +26,7 @@ fn pick<'a, T>(rng: &mut Rng, all: &'a [T]) -> &'a T {
 
 /// One of the values of a JSON list.
 fn one_of(rng: &mut Rng, all: Value) -> Value {
-    pick(rng, all.as_array().unwrap()).clone()
+    pick(rng, all.as_array().expect("the values are a list")).clone()
 }
 
 #[test]
