@@ -43,6 +43,10 @@ fn openraft(arguments: &[&str]) -> Result<()> {
     run(command.env("BELLWETHER_CHAOS_SEED", seed.to_string()))
 }
 
+/// The scenarios of releases that expect a wrong result, which has been corrected since. The file of the same name in
+/// `simulation/golden` has the same faults, and expects the right result.
+const CORRECTED_SCENARIOS: [&str; 1] = ["hand-over-agent-restarted.scenario"];
+
 /// Runs the simulator on the current scenario files and on those of each release, then with a crash at each step, and
 /// with `seeds` random seeds.
 pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
@@ -51,7 +55,10 @@ pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
     for release in Release::value_variants() {
         let directory = root().join("tests/golden").join(release.commit()).join("scenarios");
         for entry in std::fs::read_dir(directory)? {
-            released.push(entry?.path().display().to_string());
+            let path = entry?.path();
+            if !CORRECTED_SCENARIOS.iter().any(|name| path.ends_with(name)) {
+                released.push(path.display().to_string());
+            }
         }
     }
     sim(&["--golden"].into_iter().chain(released.iter().map(String::as_str)).collect::<Vec<_>>())?;
