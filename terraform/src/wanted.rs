@@ -1,4 +1,4 @@
-//! What a plan asks of one object.
+//! The planned values of one object.
 //!
 //! An apply must not write the configuration: Terraform passes it on as it is written, including the attributes that
 //! `ignore_changes` has kept out of the plan.

@@ -186,7 +186,7 @@ pub async fn check_taken(
     )))
 }
 
-/// What the cluster knows of a repository's backups at one moment.
+/// A snapshot of the cluster's records of a repository's backups.
 #[derive(Default)]
 pub struct Known {
     damaged: BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! What the leader knows about a repository's damage beyond the replicated record. See [`super::damage`].
+//! The leader's in-memory additions to the replicated record of a repository's damage. See [`super::damage`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

@@ -36,7 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the leader is told of the web port.
+/// The status of the web port, as reported to the leader.
 #[derive(Clone, Default)]
 struct PortStatus {
     /// Empty while nothing is served.

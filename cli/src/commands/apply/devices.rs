@@ -57,7 +57,7 @@ fn missing(kind: &str, name: &str) -> Failure {
         .remedy(format!("`bell {kind} list` shows the {kind}s"))
 }
 
-/// What only one VM can have at a time.
+/// A device that only one VM can have at a time.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Device {
     /// By its path.

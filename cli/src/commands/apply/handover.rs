@@ -4,7 +4,7 @@ use super::devices::{Device, Devices, Removal};
 use super::step::{Step, VmChange, Work};
 use crate::exit::{Exit, Failure};
 
-/// What ties a step that creates, changes or deletes a VM to the steps of other VMs.
+/// The dependencies between a step that creates, changes or deletes a VM and the steps of other VMs.
 #[derive(Default)]
 pub struct Ties {
     pub takes: Vec<Device>,

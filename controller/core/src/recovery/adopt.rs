@@ -52,7 +52,7 @@ pub struct Fill {
 #[derive(Clone, PartialEq, Debug)]
 pub struct FoundCopy {
     pub vm: VmId,
-    /// What the file names of one checkpoint have in common.
+    /// The part of the file name that all files of one checkpoint share.
     pub checkpoint: String,
     pub path: String,
     /// The paths that its disk has had, the oldest first. Empty if they are unknown.

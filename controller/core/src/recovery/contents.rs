@@ -23,7 +23,7 @@ const DIRECTORIES: [(&str, VolumeKind); 6] = [
 /// The most paths that one event names.
 const PATHS_SHOWN_MAX: usize = 20;
 
-/// What the storages hold besides claims and state files.
+/// The contents of the storages, apart from claims and state files.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct Contents {
     /// The files of each storage that could be listed, by the storage's name and then by path.
@@ -85,10 +85,10 @@ pub(super) fn ended_fills(state: &State, contents: &Contents) -> BTreeSet<String
     ended
 }
 
-/// What the state lacks. `settled` are the VMs that the survey adds to the state, or corrects.
+/// Returns the files to adopt. `settled` are the VMs that the survey adds to the state, or corrects.
 ///
-/// After the recovery has ended, files come and go again. A late survey therefore adopts only what belongs to the VMs
-/// that it adds.
+/// After the recovery has ended, tasks create and delete files again. A late survey therefore adopts only the files of
+/// the VMs that it adds.
 pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>) -> Adoption {
     let contents = &survey.storage.contents;
     let (mut adoption, mut ownerless) = (Adoption::default(), BTreeSet::new());

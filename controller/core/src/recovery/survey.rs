@@ -56,7 +56,7 @@ pub struct Incarnation {
     pub moving: Option<(Relocation, MoveVerb)>,
 }
 
-/// What the shared storages hold.
+/// The claims and files that a survey found on the shared storages.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct StorageSurvey {
     pub claims: BTreeMap<VmId, ClaimSeen>,

@@ -141,7 +141,7 @@ impl Trial<'_> {
         self.task.unless_cancelled(self.own.unless_interrupted(interruption, run)).await
     }
 
-    /// What keeps the test from running, whatever the backup holds.
+    /// Returns why the test cannot run, if the cause is the cluster and not the backup.
     fn interruption(&self, state: &State) -> Option<String> {
         if let Some(why) = temporary::shut_down(state) {
             return Some(why);

@@ -155,7 +155,7 @@ fn find_by_property(
     None
 }
 
-/// What libguestfs mounts for a device. `fields` are those of its line from the type on.
+/// Returns the name by which libguestfs mounts a device. `fields` are those of its line from the type on.
 fn mountable(device: String, fields: &[&str]) -> String {
     if let ["btrfs", options, ..] = fields
         && let Some(subvolume) = options.split(',').find_map(|it| it.strip_prefix("subvol="))

@@ -32,7 +32,7 @@ struct Host<'a> {
     movable: Vec<Unit<'a>>,
 }
 
-/// What migrates as one: a VM, followed by the running members of its hard affinity group.
+/// The VMs that migrate together: one VM, followed by the running members of its hard affinity group.
 #[derive(Default)]
 struct Unit<'a> {
     vms: Vec<&'a Vm>,

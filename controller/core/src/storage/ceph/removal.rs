@@ -41,7 +41,7 @@ impl Removal {
         seen.osds.iter().filter(|it| self.osds.contains(&it.uuid))
     }
 
-    /// What the task has to itself, if the disk gets a replacement. Ceph gives up a dead disk only when all data has its
+    /// The exclusive target of a task that replaces the disk. Ceph gives up a dead disk only when all data has its
     /// copies, so the replacements of dead disks must not wait for each other. They leave each host with a disk.
     pub fn target_of_replacement(&self, seen: &Snapshot) -> String {
         match self.osds_in(seen).find(|it| !it.is_up) {
@@ -50,7 +50,7 @@ impl Removal {
         }
     }
 
-    /// What the removal waits for while Ceph still needs the disks.
+    /// Describes why the removal waits while Ceph still needs the disks.
     pub fn describe_wait(&self, seen: &Snapshot) -> String {
         let mut text = match seen.rebuilt_percent() {
             Some(percent) => format!("moving data: {percent}% is in place"),

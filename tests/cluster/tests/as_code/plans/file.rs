@@ -1,4 +1,4 @@
-//! Random files for `bell apply`, which pass disks and MAC addresses between VMs that come and go.
+//! Random files for `bell apply`, which pass disks and MAC addresses between VMs that are created and deleted.
 
 use std::collections::BTreeMap;
 
