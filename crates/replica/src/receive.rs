@@ -16,9 +16,6 @@ use crate::staging::Staging;
 use crate::store::{Directory, LOCK_WAIT, STAGING, Store};
 use crate::wire::Changes;
 
-/// A longer gap between the newest point and a new job does not count towards the age of points.
-const GAP_MS_MAX: u64 = 60_000;
-
 /// Receives recovery points into a replica. For each point, call [`Self::begin`], [`Self::pages`], [`Self::commit`] and
 /// [`Self::apply`]. Drop the receiver after an error. Its locks are released once both the receiver and its [`Hasher`]
 /// are dropped.
@@ -42,6 +39,9 @@ struct Incoming {
 }
 
 impl Receiver {
+    /// A longer gap between the newest point and a new job does not count towards the age of points.
+    pub const GAP_MS_MAX: u64 = 60_000;
+
     /// Takes the locks, and finishes any work that the last job left incomplete.
     pub fn open(job: &v1::ReceiveJob) -> Result<Self> {
         let (directory, generation) = Directory::of(job.replica.as_ref())?;
@@ -58,7 +58,7 @@ impl Receiver {
             store.record.drop_points();
         }
         let newest_ms = store.record.newest.as_ref().map(|it| it.until_ms);
-        if newest_ms.is_none_or(|at_ms| at_ms.abs_diff(job.now_ms) > GAP_MS_MAX) {
+        if newest_ms.is_none_or(|at_ms| at_ms.abs_diff(job.now_ms) > Self::GAP_MS_MAX) {
             // The next commit saves this together with its point. Without a point, an earlier value is obsolete.
             store.record.resumed_ms = if newest_ms.is_some() { job.now_ms } else { 0 };
         }

@@ -70,6 +70,7 @@ impl<'a> Receiving<'a> {
         let (controller, id) = (&self.controller, &self.replication.id);
         match kind {
             Kind::Base(base) => {
+                controller.part::<Incoming>().note_opened(id, base.age_ms, self.now_ms());
                 let at = Newest::At(self.now_ms().saturating_sub(base.age_ms));
                 controller
                     .part::<Incoming>()
@@ -111,7 +112,6 @@ impl<'a> Receiving<'a> {
 /// The state of a stream's inbound direction, which carries frames from the other site.
 pub struct Inbound<'a> {
     stream: &'a Receiving<'a>,
-    opened_ms: u64,
     /// When the last `begin` frame arrived.
     begun_ms: u64,
     /// The path of each replicated file at the owner site, as the last `begin` frame gave it. `None` before the first
@@ -122,13 +122,7 @@ pub struct Inbound<'a> {
 
 impl<'a> Inbound<'a> {
     pub fn new(stream: &'a Receiving<'a>) -> Self {
-        Self {
-            stream,
-            opened_ms: stream.now_ms(),
-            begun_ms: 0,
-            origins: None,
-            memory: Memory::default(),
-        }
+        Self { stream, begun_ms: 0, origins: None, memory: Memory::default() }
     }
 
     /// Checks a frame from the other site, and returns the frame to pass to the receiving data mover.
@@ -208,7 +202,7 @@ impl<'a> Inbound<'a> {
         let Receiving { controller, replication, .. } = *self.stream;
         let journal_ms = replication.settings.journal_s.saturating_mul(1_000);
         let oldest_ms = self.stream.committed_ms.load(Ordering::Relaxed).saturating_sub(journal_ms);
-        if oldest_ms <= self.opened_ms {
+        if !controller.part::<Incoming>().has_no_gap_since(&replication.id, oldest_ms) {
             // The journal keeps its points after a gap, because another leader's clock may have dated them.
             return;
         }

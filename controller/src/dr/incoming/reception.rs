@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bellwether_core::dr::{Replication, ReplicationId};
 use bellwether_core::readiness::Status as Readiness;
 use bellwether_proto::v1;
+use bellwether_replica::Receiver;
 use bellwether_types::VmId;
 use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
@@ -43,6 +44,8 @@ struct Entry {
     term: u64,
     jobs: usize,
     newest: Newest,
+    /// When this leader began to receive points without a gap.
+    resumed_ms: Option<u64>,
     fingerprint: Option<u64>,
     link_bytes: u64,
     /// The bytes received in each recent second.
@@ -173,6 +176,20 @@ impl Incoming {
         self.with(id, |entry| entry.newest = newest);
     }
 
+    /// Notes that a stream has opened, and how old the newest point is. A short interruption is not a gap.
+    pub(super) fn note_opened(&self, id: &str, age_ms: u64, now_ms: u64) {
+        self.with(id, |entry| {
+            if entry.resumed_ms.is_none() || age_ms > Receiver::GAP_MS_MAX {
+                entry.resumed_ms = Some(now_ms);
+            }
+        });
+    }
+
+    /// Whether this leader has received points without a gap since before `at_ms`.
+    pub(super) fn has_no_gap_since(&self, id: &str, at_ms: u64) -> bool {
+        self.with(id, |entry| entry.resumed_ms.is_some_and(|resumed_ms| resumed_ms < at_ms))
+    }
+
     /// Sets the replica's newest point to `new` if it currently equals `old`. Returns whether it was replaced.
     fn replace_newest(&self, id: &str, old: Newest, new: Newest) -> bool {
         self.with(id, |entry| {
@@ -238,6 +255,17 @@ mod tests {
         assert!(incoming.reception("r", 0).connected);
         drop(second);
         assert!(!incoming.reception("r", 0).connected);
+    }
+
+    #[test]
+    fn a_stream_that_reconnects_soon_leaves_no_gap() {
+        let incoming = Incoming::default();
+        assert!(!incoming.has_no_gap_since("r", 2_000));
+        incoming.note_opened("r", 0, 1_000);
+        incoming.note_opened("r", 5_000, 100_000);
+        assert!(incoming.has_no_gap_since("r", 2_000));
+        incoming.note_opened("r", Receiver::GAP_MS_MAX + 1, 200_000);
+        assert!(!incoming.has_no_gap_since("r", 199_000));
     }
 
     #[test]
