@@ -3,6 +3,7 @@
 use bellwether_member::MemberRole;
 use bellwether_proto::v1;
 use bellwether_proto::v1::networks_client::NetworksClient;
+use bellwether_proto::v1::shutdowns_client::ShutdownsClient;
 use bellwether_proto::v1::storages_client::StoragesClient;
 use tonic::{Code, Status};
 
@@ -59,4 +60,16 @@ async fn fields_that_an_older_leader_would_drop_are_refused() {
     for format in ["", "raw", "auto"] {
         assert_eq!(upload(format, "", 0).await.code(), Code::InvalidArgument, "{format}");
     }
+}
+
+#[tokio::test]
+async fn a_cluster_that_cannot_start_by_itself_still_shuts_down() {
+    let cluster = Cluster::start_with("max_cluster_version = 3\n").await;
+    wait_for("cluster version 3", async || {
+        (cluster.status().await?.cluster_version == 3).then_some(())
+    })
+    .await;
+    let request = v1::ShutDownClusterRequest { auto_start: true, ..Default::default() };
+    ShutdownsClient::new(cluster.admin_channel()).shut_down_cluster(request).await.unwrap();
+    assert!(!cluster.status().await.unwrap().shutdown.unwrap().auto_start);
 }

@@ -6,6 +6,7 @@ use bellwether_proto::v1;
 use serde_json::json;
 
 use super::Session;
+use super::cluster::cluster_status;
 use crate::args::{ClusterShutdownArgs, ClusterStartArgs, ShutdownMode};
 use crate::client::{Cluster, Shutdowns};
 use crate::exit::{Exit, Failure, Subject};
@@ -27,7 +28,7 @@ pub async fn shut_down(session: &Session<'_>, args: ClusterShutdownArgs) -> Resu
     };
     let call = async |mut client: Shutdowns| client.shut_down_cluster(request.clone()).await;
     let reply = cluster.change("shut the cluster down", &Subject::Cluster, call).await?;
-    let next = if args.auto_start {
+    let next = if args.auto_start && confirm_auto_start(session, &cluster).await {
         "It starts by itself when they have rebooted."
     } else {
         "To bring the VMs back, run `bell cluster start`."
@@ -35,6 +36,19 @@ pub async fn shut_down(session: &Session<'_>, args: ClusterShutdownArgs) -> Resu
     let done = format!("The cluster is shut down, and its hosts can be powered off.\n{next}");
     let remedy = "the cluster stays shut down; repeat this command to try again, or run `bell cluster start`";
     follow(session, &cluster, reply.task, &done, remedy).await
+}
+
+/// Whether the cluster has recorded the automatic start. Warns if it has not, or does not say.
+async fn confirm_auto_start(session: &Session<'_>, cluster: &Cluster) -> bool {
+    let warning = match cluster_status(cluster).await {
+        Ok(status) if status.shutdown.as_ref().is_some_and(|it| it.auto_start) => return true,
+        Ok(_) => {
+            "the cluster will not start by itself, because --auto-start needs cluster version 4"
+        }
+        Err(_) => "cannot check that the cluster will start by itself; see `bell cluster status`",
+    };
+    session.output.warning(warning);
+    false
 }
 
 pub async fn start(session: &Session<'_>, args: ClusterStartArgs) -> Result<(), Failure> {

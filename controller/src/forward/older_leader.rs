@@ -2,7 +2,8 @@
 //!
 //! Such a leader refuses an unknown RPC, but silently drops an unknown field. A new field of a released request must be
 //! checked here if dropping it does harm. Fields such as `start` and `detach` are not checked: the reply shows that
-//! they had no effect, and clients rely on that to work with both releases.
+//! they had no effect, and clients rely on that to work with both releases. Nor is `auto_start`, because a
+//! refused shutdown does more harm than a start by hand.
 
 use bellwether_core::version;
 use bellwether_pki::ConnectInfo;
@@ -82,11 +83,6 @@ const MAPPED_NETWORKS: Feature = Feature {
     version: version::SITE_SAFEGUARDS,
     instead: "set the limit after pairing",
 };
-const AUTO_START: Feature = Feature {
-    what: "an automatic start after a shutdown",
-    version: version::AUTO_START,
-    instead: "leave it out",
-};
 const WEBHOOK_HEADERS: Feature = Feature {
     what: "a webhook with headers",
     version: version::WEBHOOK_HEADERS,
@@ -144,9 +140,6 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Sites/PairSite" => |it| {
             v1::PairSiteRequest::decode(it).ok()?.only_mapped_networks.then_some(MAPPED_NETWORKS)
         },
-        "/bellwether.v1.Shutdowns/ShutDownCluster" => {
-            |it| v1::ShutDownClusterRequest::decode(it).ok()?.auto_start.then_some(AUTO_START)
-        }
         "/bellwether.v1.Notifications/SetNotification" => |it| {
             let headers = v1::Notification::decode(it).ok()?.webhook?.headers;
             (!headers.is_empty()).then_some(WEBHOOK_HEADERS)

@@ -4,7 +4,7 @@ use bellwether_core::command::Change;
 use bellwether_core::maintenance::shutdown::{
     GUEST_TIMEOUT_MS, NODE_TIMEOUT_MS, ShutdownChange, ShutdownMode,
 };
-use bellwether_core::{Outcome, State};
+use bellwether_core::{Outcome, State, version};
 use bellwether_proto::v1;
 use bellwether_proto::v1::shutdowns_server::Shutdowns;
 use bellwether_types::text::excerpt;
@@ -36,7 +36,15 @@ impl AdminApi {
             }
         };
         let guest_timeout_ms = or_default(request.guest_timeout_ms, GUEST_TIMEOUT_MS);
-        let auto_start = request.auto_start;
+        // The power may be about to fail, so the shutdown happens even if the automatic start cannot.
+        let cluster_version = self.controller.state().version;
+        let auto_start = request.auto_start && cluster_version >= version::AUTO_START;
+        if request.auto_start && !auto_start {
+            tracing::warn!(
+                cluster_version,
+                "the cluster version is too low for an automatic start"
+            );
+        }
         self.begin_shutdown_task(ShutdownChange::Stop { mode, guest_timeout_ms, by, auto_start })
             .await
     }
