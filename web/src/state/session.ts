@@ -13,6 +13,11 @@ export async function loadSession(): Promise<void> {
   if (JSON.stringify(next) !== JSON.stringify(session.get())) session.set(next);
 }
 
+/** Whether the cluster version is at least `version`. */
+export function hasVersion(version: number): boolean {
+  return (session.get()?.cluster_version ?? 0) >= version;
+}
+
 /** Whether the user has a permission on the cluster, or on the given pool. */
 export function can(permission: Permission, pool?: string): boolean {
   const current = session.get();

@@ -5,6 +5,7 @@ import { duration, plural, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { Route } from '../../parts/states';
 import { useQuery, useSettled } from '../../state/query';
+import { hasVersion } from '../../state/session';
 import { toast } from '../../state/toasts';
 import {
   Checkbox,
@@ -179,7 +180,9 @@ export function ShutDown() {
         value={mode}
         onChange={setMode}
       />
-      <Checkbox label="Start the cluster when the hosts have rebooted" value={autoStart} onChange={setAutoStart} />
+      {hasVersion(4) && (
+        <Checkbox label="Start the cluster when the hosts have rebooted" value={autoStart} onChange={setAutoStart} />
+      )}
     </Confirm>
   );
 }

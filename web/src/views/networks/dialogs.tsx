@@ -2,6 +2,7 @@ import { useState } from 'preact/hooks';
 import { api } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { lines, plural } from '../../format';
+import { hasVersion } from '../../state/session';
 import { Checkbox, FormDialog, Notice, NumberField, SelectField, TextArea, TextField, useForm } from '../../ui';
 import { NameField } from '../shared/fields';
 
@@ -26,7 +27,7 @@ export function CreateNetwork() {
     subnet: '',
     range: '',
     mtu: 0,
-    filter_addresses: true,
+    filter_addresses: hasVersion(4),
   });
   const { name, kind, bridge, vlan, subnet, range, mtu, filter_addresses } = values;
   const body = kind === 'bridge' ? { name, kind, bridge, vlan } : { name, kind, subnet, range, mtu, filter_addresses };

@@ -2,7 +2,7 @@ import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { bytes, dateTime, duration, GIB, MIB, sentence, words } from '../../format';
-import { can } from '../../state/session';
+import { can, hasVersion } from '../../state/session';
 import { Badge, Checkbox, FormDialog, Meter, NumberField, Table, TextArea, TextField, Time, useForm } from '../../ui';
 import { confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { formatPairs, parsePairs } from '../shared/fields';
@@ -68,7 +68,7 @@ function Reachability({ site }: { site: Site }) {
 
 /** What both sides of a pairing choose. */
 function usePairing() {
-  const { values, bind } = useForm({ name: '', addresses: '', gib: 0, onlyMapped: true });
+  const { values, bind } = useForm({ name: '', addresses: '', gib: 0, onlyMapped: hasVersion(4) });
   const fields = (
     <>
       <div class="fields">
