@@ -3,6 +3,7 @@
 use bellwether_member::MemberRole;
 use bellwether_proto::v1;
 use bellwether_proto::v1::networks_client::NetworksClient;
+use bellwether_proto::v1::replications_client::ReplicationsClient;
 use bellwether_proto::v1::shutdowns_client::ShutdownsClient;
 use bellwether_proto::v1::storages_client::StoragesClient;
 use tonic::{Code, Status};
@@ -46,6 +47,16 @@ async fn fields_that_an_older_leader_would_drop_are_refused() {
     }
     let created = NetworksClient::new(follower.clone()).create_network(open).await;
     assert_eq!(created.unwrap().into_inner().bridge, "br0");
+
+    let settings = v1::ReplicationSettings { require_backups: Some(false), ..Default::default() };
+    let edit = v1::EditReplicationRequest {
+        name: "web".into(),
+        settings: Some(settings),
+        ..Default::default()
+    };
+    let refusal =
+        ReplicationsClient::new(follower.clone()).edit_replication(edit).await.unwrap_err();
+    assert!(refusal.message().contains("require backups needs cluster version 4"), "{refusal}");
 
     let upload = async |format: &str, checksum: &str, offset: u64| {
         let (format, checksum) = (format.into(), checksum.into());

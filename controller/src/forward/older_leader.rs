@@ -83,6 +83,11 @@ const MAPPED_NETWORKS: Feature = Feature {
     version: version::SITE_SAFEGUARDS,
     instead: "set the limit after pairing",
 };
+const OPTIONAL_BACKUPS: Feature = Feature {
+    what: "a replication that does not require backups",
+    version: version::SITE_SAFEGUARDS,
+    instead: "leave that setting out",
+};
 const WEBHOOK_HEADERS: Feature = Feature {
     what: "a webhook with headers",
     version: version::WEBHOOK_HEADERS,
@@ -140,6 +145,12 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Sites/PairSite" => |it| {
             v1::PairSiteRequest::decode(it).ok()?.only_mapped_networks.then_some(MAPPED_NETWORKS)
         },
+        "/bellwether.v1.Replications/EnableReplication" => {
+            |it| of_replication(v1::EnableReplicationRequest::decode(it).ok()?.settings?)
+        }
+        "/bellwether.v1.Replications/EditReplication" => {
+            |it| of_replication(v1::EditReplicationRequest::decode(it).ok()?.settings?)
+        }
         "/bellwether.v1.Notifications/SetNotification" => |it| {
             let headers = v1::Notification::decode(it).ok()?.webhook?.headers;
             (!headers.is_empty()).then_some(WEBHOOK_HEADERS)
@@ -160,6 +171,10 @@ fn of_edit(edit: &v1::EditVmRequest) -> Option<Feature> {
 
 fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Feature> {
     request.needs_revisions().then_some(REVISIONS)
+}
+
+fn of_replication(settings: v1::ReplicationSettings) -> Option<Feature> {
+    (settings.require_backups == Some(false)).then_some(OPTIONAL_BACKUPS)
 }
 
 fn of_new_network(message: &[u8]) -> Option<Feature> {
