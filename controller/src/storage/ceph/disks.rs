@@ -289,7 +289,7 @@ impl AdminApi {
                 if request.all { "everything" } else { &request.disk },
                 node.name
             ),
-            targets: vec![Target::Storage(target)],
+            targets: targets(&removal, target),
             request: v1::RemoveCephDiskRequest { node: node.id.to_string(), ..request.clone() }
                 .encode_to_vec(),
             ..Begin::default()
@@ -441,6 +441,16 @@ impl AdminApi {
     }
 }
 
+/// The targets of a removal: `storage`, and each of its disks. The replacement of a dead disk does not have all of Ceph
+/// to itself, but must exclude any other removal of that disk.
+fn targets(removal: &Removal, storage: String) -> Vec<Target> {
+    let mut targets = vec![Target::Storage(storage)];
+    for uuid in &removal.osds {
+        targets.push(Target::Storage(format!("{STORAGE} (disk {uuid})")));
+    }
+    targets
+}
+
 async fn check_safe(monitors: &Monitors, removal: &Removal, seen: &Snapshot) -> Result<(), Status> {
     let ids = Vec::from_iter(
         removal.osds_in(seen).filter(|it| it.up_from > 0).map(|it| it.id.to_string()),
@@ -452,4 +462,25 @@ async fn check_safe(monitors: &Monitors, removal: &Removal, seen: &Snapshot) -> 
         return Ok(());
     }
     waiting(removal.describe_wait(seen))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replacing_a_dead_disk_excludes_the_removal_of_its_host() {
+        let of = |osds: &[&str], storage: &str| {
+            let removal = Removal {
+                node: NodeId(1),
+                osds: osds.iter().map(|it| (*it).to_owned()).collect(),
+                is_whole_host: osds.len() > 1,
+                may_reduce: false,
+            };
+            targets(&removal, storage.to_owned())
+        };
+        let replacement = of(&["a"], "ceph (osd.0)");
+        assert!(of(&["a", "b"], STORAGE).iter().any(|it| replacement.contains(it)));
+        assert!(!of(&["b"], "ceph (osd.1)").iter().any(|it| replacement.contains(it)));
+    }
 }
