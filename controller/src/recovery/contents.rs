@@ -1,6 +1,7 @@
 //! Has the nodes list the files on all storages, for a recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use bellwether_core::recovery::{Contents, Fill, FoundCopy, FoundFile, FoundTestVm, NodeSurvey};
@@ -9,12 +10,13 @@ use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::survey::parse;
 use crate::base::agents::{on_any_node, within};
 use crate::base::controller::Controller;
 use crate::base::files::storage_ref;
+use crate::base::lock;
 use crate::storage::keys;
 
 /// How long one storage may hold the recovery up.
@@ -25,7 +27,8 @@ struct Listing {
     locked: Vec<String>,
 }
 
-/// Lists the files. With `may_skip`, a storage that cannot be listed is only noted.
+/// Lists the files. With `may_skip`, a storage that cannot be listed is only noted. So is one that all agents are too
+/// old to list, because waiting would not help.
 pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Contents, Status> {
     let storages = controller.state().storages();
     let calls: Vec<_> = storages.values().map(|storage| list(controller, storage)).collect();
@@ -37,7 +40,7 @@ pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Conte
                 contents.files.insert(name.clone(), files);
                 contents.locked.extend(locked);
             }
-            Err(status) if may_skip => {
+            Err(status) if may_skip || status.code() == Code::Unimplemented => {
                 contents.unlisted.insert(name.clone(), status.message().to_owned());
             }
             Err(status) => {
@@ -49,12 +52,20 @@ pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Conte
 }
 
 async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Status> {
+    let failures = &Mutex::new(Vec::<Code>::new());
     let listed = on_any_node(controller, |mut agent| {
         let request = within(LIST_TIMEOUT, storage_ref(storage));
-        async move { agent.survey_files(request).await }
+        async move {
+            let reply = agent.survey_files(request).await;
+            if let Err(status) = &reply {
+                lock(failures).push(status.code());
+            }
+            reply
+        }
     });
     let listed = timeout(LIST_TIMEOUT, listed).await;
-    let listed = listed.map_err(|_| Status::unavailable("it does not answer"))??;
+    let listed = listed.map_err(|_| Status::unavailable("it does not answer"))?;
+    let listed = listed.map_err(|status| explain(status, &lock(failures)))?;
     let mut files = BTreeMap::new();
     for v1::SurveyedFile { path, bytes, is_incomplete } in listed.files {
         files.insert(path, FoundFile { bytes, is_incomplete });
@@ -64,6 +75,14 @@ async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Sta
         locked = keys::under_unknown_key(controller, storage).await?;
     }
     Ok(Listing { files, locked })
+}
+
+/// Turns the error into UNIMPLEMENTED if that was the answer of every agent.
+fn explain(status: Status, failures: &[Code]) -> Status {
+    if !failures.is_empty() && failures.iter().all(|code| *code == Code::Unimplemented) {
+        return Status::unimplemented(status.message());
+    }
+    status
 }
 
 /// Every path that a checkpoint may have been taken of.
@@ -103,4 +122,17 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
             .push(FoundTestVm { vm: parse(&test.vm_id)?, task_suffix: test.task_suffix.clone() });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_is_given_up_only_if_all_agents_are_too_old() {
+        let code = |failures: &[Code]| explain(Status::failed_precondition("no"), failures).code();
+        assert_eq!(code(&[Code::Unimplemented, Code::Unimplemented]), Code::Unimplemented);
+        assert_eq!(code(&[Code::Unavailable, Code::Unimplemented]), Code::FailedPrecondition);
+        assert_eq!(code(&[]), Code::FailedPrecondition);
+    }
 }
