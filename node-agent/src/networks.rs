@@ -170,8 +170,8 @@ fn filter(wire: &v1::NicFilter) -> Result<NicFilter, String> {
     };
     let mut sources = None;
     if !wire.filtered_subnet.is_empty() {
-        let (subnet, allowed): (Cidr, Vec<Cidr>) =
-            (parse(&wire.filtered_subnet)?, parse_all(&wire.sources)?);
+        let subnet: Cidr = parse(&wire.filtered_subnet)?;
+        let allowed: Vec<Cidr> = parse_all(&wire.sources)?;
         if !allowed.iter().chain([&subnet]).all(|it| it.address().is_ipv4()) {
             return Err(format!(
                 "the sources of NIC {} must be IPv4 addresses",

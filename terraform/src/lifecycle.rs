@@ -68,7 +68,8 @@ impl Change<'_> {
         if next == prior {
             return Ok((next, replace));
         }
-        for pointer in kind.fixed(&prior, &next).iter().filter(|_| !prior.is_null()) {
+        let fixed: &[&'static str] = if prior.is_null() { &[] } else { kind.fixed(&prior, &next) };
+        for pointer in fixed {
             let [old, new] = [&prior, &next].map(|it| it.pointer(pointer).unwrap_or(&Value::Null));
             let has_grown = old.is_array() && items(old).iter().all(|it| items(new).contains(it));
             if old == new || new.is_null() || has_grown {
@@ -87,7 +88,10 @@ impl Change<'_> {
         }
         let reviewed = if replace.is_empty() { &config } else { &Value::Null };
         api.patiently(|| kind.review(api, &prior, reviewed, notes))?;
-        for &Attribute(name, _, mode) in kind.attributes().iter().filter(|_| !config.is_null()) {
+        if config.is_null() {
+            return Ok((next, replace));
+        }
+        for &Attribute(name, _, mode) in kind.attributes() {
             let is_open = if prior.is_null() {
                 matches!(mode, Mode::Chosen | Mode::Output)
             } else {

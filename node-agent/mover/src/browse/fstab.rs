@@ -110,10 +110,15 @@ pub fn correct(
     properties: &BTreeMap<String, Table>,
 ) {
     let lines = parse(fstab);
-    let (manual, automatic): (Vec<&Line<'_>>, Vec<&Line<'_>>) =
-        lines.iter().partition(|line| line.is_manual());
-    let manual_points = BTreeSet::from_iter(manual.iter().map(|line| line.at.as_str()));
-    let automatic_points = BTreeSet::from_iter(automatic.iter().map(|line| line.at.as_str()));
+    let mut manual_points = BTreeSet::new();
+    let mut automatic_points = BTreeSet::new();
+    for line in &lines {
+        if line.is_manual() {
+            manual_points.insert(line.at.as_str());
+        } else {
+            automatic_points.insert(line.at.as_str());
+        }
+    }
     for line in &lines {
         let (source, at) = (line.source, line.at.as_str());
         if line.is_manual() && automatic_points.contains(at) {
