@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_core::recovery::Recovery;
 use bellwether_core::state::{Index, Token};
 use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::{Member, Node, State, Task, Vm};
@@ -40,12 +41,7 @@ impl Convert<pb::State> for State {
             ceph_clients: self.ceph_clients.to_wire(),
             authorities: unless_empty(self.authorities.to_wire()),
             maintenance: self.maintenance.to_wire(),
-            // Its message is never empty, because it has a nested one.
-            recovery: if self.recovery == bellwether_core::recovery::Recovery::default() {
-                None
-            } else {
-                self.recovery.to_wire()
-            },
+            recovery: unless_empty(Some(recovery_to_wire(&self.recovery))),
             ha: unless_empty(self.ha.to_wire()),
             readiness: unless_empty(self.readiness.to_wire()),
             shutdown: unless_empty(self.shutdown.to_wire()),
@@ -98,6 +94,12 @@ impl Convert<pb::State> for State {
 fn vm_to_wire(vm: &Vm) -> pb::Vm {
     let wire: pb::Vm = vm.to_wire();
     pb::Vm { profile: unless_empty(wire.profile), ..wire }
+}
+
+/// Leaves out `suspended` while it is empty, so that a state of an earlier cluster version has no new field.
+fn recovery_to_wire(recovery: &Recovery) -> pb::RecoveryState {
+    let wire: pb::RecoveryState = recovery.to_wire();
+    pb::RecoveryState { suspended: unless_empty(wire.suspended), ..wire }
 }
 
 /// Turns a message that has only default values into `None`. Postcard has no field for such a message, so keeping it
