@@ -80,8 +80,13 @@ impl Disk {
     /// no longer boots afterwards.
     pub fn inspect(lab: &Lab, name: &str) -> Result<Self> {
         let partition = format!("/export/{name}.raw");
-        let cut = ["fallocate", "--collapse-range", "--length", PARTITION_OFFSET, &partition];
-        lab.exec_ok(STORAGE, &cut, COMMAND_TIMEOUT)?;
+        // CephFS cannot collapse a range, so there the partition is copied.
+        let cut = format!(
+            "fallocate --collapse-range --length {PARTITION_OFFSET} {partition} || {{ \
+             dd if={partition} of={partition}.cut bs={PARTITION_OFFSET} skip=1 conv=sparse && \
+             mv {partition}.cut {partition}; }}"
+        );
+        lab.exec_ok(STORAGE, &["sh", "-c", &cut], IMPORT_TIMEOUT)?;
         // The guest was switched off with its file system mounted, so the journal is replayed first.
         let fsck =
             |options| lab.exec(STORAGE, &["e2fsck", options, &partition], "", COMMAND_TIMEOUT);
