@@ -244,6 +244,30 @@ fn leased_config(directory: &Path, page: &LeasePage) -> Config {
     config
 }
 
+#[tokio::test]
+async fn the_claim_records_a_shutdown_of_the_guest_but_no_crash() {
+    use bellwether_claim::Claim;
+    use bellwether_types::Epoch;
+    for (arbiter, command, recorded) in [
+        ("storage", "poweroff", Some(Epoch(4))),
+        ("lease", "poweroff", Some(Epoch(4))),
+        ("lease", "crash", None),
+    ] {
+        let directory = tempdir().unwrap();
+        let page = LeasePage::create(&directory.path().join("lease")).unwrap();
+        page.grant(4, boottime_ns() + 600_000 * MS).unwrap();
+        let mut config = leased_config(directory.path(), &page);
+        config.request.arbiter = arbiter.into();
+        let mut vmm = Vmm::running(directory.path(), &config, 4).await;
+        let mut console = vmm.console().await;
+        console.wait_for("tick 1 ").await;
+        console.send(command).await;
+        vmm.wait_exit().await;
+        let (slot, _) = Claim::inspect(Path::new(&config.request.claim_path)).unwrap();
+        assert_eq!(slot.shut_down, recorded, "{command} under the {arbiter} arbiter");
+    }
+}
+
 /// Waits until the VMM's status reports `locked`.
 async fn wait_locked(vmm: &mut Vmm, locked: bool) {
     let what = format!("the locks are not {locked}");

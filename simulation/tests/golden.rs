@@ -56,6 +56,21 @@ fn a_guest_that_shuts_down_while_its_agent_is_down_is_not_booted_elsewhere() {
     );
 }
 
+/// The guest shuts down before its lease expires. Afterwards it would be paused.
+#[test]
+fn a_guest_under_the_lease_arbiter_that_shuts_down_unseen_is_not_booted_elsewhere() {
+    assert_holds(
+        "storage nfs ownership
+         vm web memory 2G lease on n1
+         at 10s kill agent n1 for 60s
+         at 11s halt guest web
+         at 20s power off n1 for 10s
+         until 120s
+         expect web is stopped
+         expect web boots 0 times",
+    );
+}
+
 #[test]
 fn a_guest_that_shuts_down_unseen_is_not_booted_after_its_host_has_rebooted() {
     assert_holds(

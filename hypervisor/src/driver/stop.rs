@@ -57,11 +57,13 @@ impl Driver {
         reason.to_owned()
     }
 
-    /// Records the guest's shutdown in the claim. If the agent is down, nothing else tells it from a crash. Only under the
-    /// `storage` arbiter does the lock exclude other writers of the claim.
+    /// Records the guest's shutdown in the claim. If the agent is down, nothing else tells it from a crash.
+    ///
+    /// This is safe under the `lease` arbiter too, where the lock proves nothing: the write has the same checks as the
+    /// claim's periodic renewal, and a failover ignores the shutdown of any epoch but the one that it replaces.
     pub(super) fn note_shutdown(&self) {
-        let is_locked = self.lease.as_ref().is_some_and(|it| it.arbiter() == Arbiter::Storage);
-        if is_locked
+        let has_arbiter = self.lease.as_ref().is_some_and(|it| it.arbiter() != Arbiter::None);
+        if has_arbiter
             && let Some(locks) = &self.locks
             && let Err(error) = locks.note_shutdown()
         {

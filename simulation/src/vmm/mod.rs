@@ -728,7 +728,7 @@ impl Vmm {
 
 /// Makes a guest end by itself, as in a crash or a shutdown. Injected faults call this.
 pub fn end_guest(world: &Shared, process: ProcId, fact: &Fact, reason: &str) {
-    if VmmReason::of(reason) == VmmReason::GuestShutdown && !fact.leased {
+    if VmmReason::of(reason) == VmmReason::GuestShutdown {
         locks::note_shutdown(world, process, fact.vm);
     }
     world.end_vmm(process, Some((fact.node, fact.vm, fact.home, reason.to_owned())));
