@@ -111,7 +111,8 @@ impl Timers {
     ///
     /// A voter that hears a leader neither votes nor stands for election, so a leader that reaches only a minority could
     /// block the majority forever. The pause covers such a voter's lease on the leader and its election timeout, each
-    /// at most `election_timeout_max`, and the election itself.
+    /// at most `election_timeout_max`, and the election itself. openraft allows no pause below the first two, and
+    /// lets nothing but answered replication end one early, so a returning quorum can wait for a whole pause.
     fn heartbeat_pause(&self) -> Duration {
         self.election_timeout_max.saturating_mul(2).saturating_add(self.election_timeout_min)
     }

@@ -123,6 +123,18 @@ fn a_leader_that_receives_no_packets_is_replaced() {
     });
 }
 
+/// This is the worst case: the quorum returns just after the leader has paused its heartbeats.
+#[test]
+fn writes_resume_about_five_seconds_at_most_after_the_quorum_returns() {
+    with_voters(3, |group| async move {
+        group.crash(2, &mut Rng::of(1, 1)).await;
+        group.cut_both_ways(1, 3);
+        sleep(Duration::from_millis(2_500)).await;
+        group.net.heal();
+        timeout(Duration::from_secs(6), group.write_among(&[1, 3])).await.unwrap();
+    });
+}
+
 #[test]
 fn a_leader_that_reaches_a_quorum_stays() {
     with_voters(3, |group| async move {
