@@ -4,6 +4,7 @@ use bellwether_types::{ClusterPatch, MemberRole, NodeId, Ports, VmId, VmPatch};
 
 use super::model::Model;
 use crate::command::{Change, Outcome};
+use crate::members::JoinAttempt;
 use crate::placement::planner::reserve_warnings;
 use crate::{Member, TaskKind, version};
 
@@ -58,6 +59,28 @@ fn a_node_is_removed_only_when_no_vm_can_run_there() {
     remove_node(&mut model, 3).unwrap();
     assert_eq!(model.state.vms[&vm].rules.preferred_owners, [NodeId(1)]);
     assert!(remove_node(&mut model, 3).unwrap_err().contains("there is no node"));
+}
+
+#[test]
+fn a_removed_node_cannot_repeat_its_join() {
+    let mut model = Model::new(1);
+    let (hash, key_hash, role, ports) = ([7; 32], [8; 32], MemberRole::Agent, Ports::default());
+    let (name, address) = ("new", "10.0.0.9");
+    model.apply(Change::CreateToken { hash, role, expires_at: u64::MAX });
+    let joined = model.apply(Change::RedeemTokenWithKey {
+        hash,
+        role,
+        name: name.into(),
+        address: address.into(),
+        ports,
+        host_secret_hash: None,
+        key_hash,
+    });
+    let Outcome::Member(id) = joined else { panic!("{joined:?}") };
+    let again = JoinAttempt { token_hash: hash, key_hash, role, name, address, ports };
+    assert_eq!(model.state.repeated_join(0, &again), Some(id));
+    remove_node(&mut model, id).unwrap();
+    assert_eq!(model.state.repeated_join(0, &again), None);
 }
 
 #[test]
