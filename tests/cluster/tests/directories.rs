@@ -20,7 +20,7 @@ async fn with_servers_users_log_in_through_directories() -> Result<()> {
     let mut cluster = Cluster::start(Options { agents: false, ..Options::patient(3) }).await?;
     cluster.wait_for_web().await?;
     let mut cases = Cases::new();
-    cases.run("LDAP", ldap::check(&cluster)).await;
+    cases.run("LDAP", ldap::check(&mut cluster)).await;
     cases.run("OpenID Connect", oidc::check(&mut cluster)).await;
     cases.finish()?;
     cluster.finish()

@@ -3,23 +3,25 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::rest::Rest;
-use bellwether_cluster_tests::{Cluster, Server, tool};
+use bellwether_cluster_tests::rest::{Reply, Rest};
+use bellwether_cluster_tests::{Cluster, Server, tool, wait_for};
 use serde_json::json;
 
 use super::{
-    administrator, bell, bell_fails, grant, is_session, listens, log_in, write, write_certificate,
+    SOON, administrator, bell, bell_fails, grant, is_session, listens, log_in, write,
+    write_certificate,
 };
 
+const ENTRIES: &str = include_str!("example.ldif");
 const PASSWORD: &str = "ldap-password";
 const STARTTLS_PORT: u16 = 1389;
 const TLS_PORT: u16 = 1636;
 /// A port on which nothing listens.
 const CLOSED_PORT: u16 = 1637;
 
-pub async fn check(cluster: &Cluster) -> Result<()> {
+pub async fn check(cluster: &mut Cluster) -> Result<()> {
     let ca = write_certificate(cluster)?;
-    let slapd = start_slapd(cluster).await?;
+    let slapd = start_slapd(cluster, ENTRIES).await?;
     add_directories(cluster, &ca).await?;
     let (rest, admin) = (Rest::new(cluster, 2)?, administrator(cluster, "ldap").await?);
     for (group, role) in [
@@ -64,21 +66,78 @@ pub async fn check(cluster: &Cluster) -> Result<()> {
     let kept = admin.send("PUT", "/api/v1/directories/corp", Some(shown)).await?;
     ensure!(kept.status == 200, "the password was not kept: {kept:?}");
 
+    let slapd = disabling_an_account_ends_its_access(cluster, slapd).await?;
     slapd.kill();
     let down = log_in(&rest, "dave@corp", PASSWORD).await?;
     ensure!(down.status != 200 && down.text.contains("cannot be reached"), "{down:?}");
     let password = cluster.user("local", "viewer").await?;
     is_session(&log_in(&rest, "local", &password).await?, "local", "viewer")?;
-    let alice = rest.with_token(alice.json["token"].as_str().context("no token")?);
+    let alice = with_secret(&rest, &alice)?;
     ensure!(alice.get("/api/v1/vms").await?.status == 200, "a session ended with the server");
     bell(cluster, "directory remove corp --yes").await?;
     ensure!(alice.get("/api/v1/vms").await?.status == 401, "a session outlived its directory");
     Ok(())
 }
 
-async fn start_slapd(cluster: &Cluster) -> Result<Server> {
+/// Returns the server that replaces `slapd`, in which dave is disabled.
+async fn disabling_an_account_ends_its_access(
+    cluster: &mut Cluster,
+    slapd: Server,
+) -> Result<Server> {
+    let rest = Rest::new(cluster, 1)?;
+    let alice = with_secret(&rest, &log_in(&rest, "alice@corp", PASSWORD).await?)?;
+    let session = with_secret(&rest, &log_in(&rest, "dave@corp", PASSWORD).await?)?;
+    let request = json!({ "name": "script", "role": "viewer" });
+    let token = with_secret(&rest, &session.post("/api/v1/tokens", request).await?)?;
+    wait_for_reply(&token, 200, "").await?;
+
+    slapd.kill();
+    let disabled = "uid: dave\nobjectClass: extensibleObject\nnsAccountLock: TRUE\n";
+    let slapd = start_slapd(cluster, &ENTRIES.replace("uid: dave\n", disabled)).await?;
+    // A new leader checks the accounts at once, which saves waiting for the next check.
+    let leader = cluster.leader().await?;
+    cluster.node(leader).kill_controller();
+    cluster.node(leader).start_controller()?;
+    wait_for_reply(&token, 401, "disabled in the directory").await?;
+    wait_for_reply(&session, 401, "was ended").await?;
+    wait_for_reply(&alice, 200, "").await?;
+    // The rest of the test needs every controller.
+    for node in 1..=cluster.nodes().len() {
+        let through_node = Rest::new(cluster, node)?;
+        let logs_in = async || {
+            let reply = log_in(&through_node, "alice@corp", PASSWORD).await?;
+            is_session(&reply, "alice@corp", "operator").map(Some)
+        };
+        wait_for("a login through each controller", SOON, logs_in).await?;
+    }
+    Ok(slapd)
+}
+
+/// A client with the session or the API token that `reply` has given.
+fn with_secret(rest: &Rest, reply: &Reply) -> Result<Rest> {
+    let secret = reply.json["token"].as_str().with_context(|| format!("no token: {reply:?}"))?;
+    Ok(rest.with_token(secret))
+}
+
+async fn wait_for_reply(client: &Rest, status: u16, text: &str) -> Result<()> {
+    wait_for(&format!("the status {status}"), SOON, async || {
+        let reply = client.get("/api/v1/vms").await?;
+        ensure!(reply.status == status && reply.text.contains(text), "{reply:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+/// Starts a server whose database has only these entries.
+async fn start_slapd(cluster: &Cluster, entries: &str) -> Result<Server> {
+    for name in ["data.mdb", "lock.mdb"] {
+        let path = cluster.root().join(name);
+        if path.exists() {
+            std::fs::remove_file(path)?;
+        }
+    }
     let config = write(cluster, "slapd.conf", include_str!("slapd.conf"))?;
-    let entries = write(cluster, "example.ldif", include_str!("example.ldif"))?;
+    let entries = write(cluster, "example.ldif", entries)?;
     let mut load = Command::new(tool("slapadd")?);
     let loaded = load.current_dir(cluster.root()).args(["-f", &config, "-l", &entries]).output()?;
     ensure!(loaded.status.success(), "slapadd: {}", String::from_utf8_lossy(&loaded.stderr));
