@@ -11,6 +11,7 @@ use bellwether_cluster_tests::binaries::Binaries;
 pub struct Release(u32, u32);
 
 pub const V0_3: Release = Release(0, 3);
+pub const V0_4: Release = Release(0, 4);
 
 impl Release {
     pub async fn under_test() -> Result<Self> {

@@ -5,12 +5,12 @@ use bellwether_cluster_tests::dr::EAST;
 use bellwether_cluster_tests::wait_for;
 use serde_json::Value;
 
-use super::{Need, Operation};
-use crate::choice::Choose;
+use super::{Need, Operation, crashes};
+use crate::choice::{Choose, require};
 use crate::compare::{items, read, same, text};
 use crate::driver::{Scope, Soak};
 use crate::model::{Model, Power, Vm};
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 
 const SCOPE: Scope = Scope::Site;
 
@@ -24,6 +24,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("cluster backup", 1, back_up),
     operation!("cluster rotate-ca", 1, rotate_ca),
     operation!("cluster shutdown and start", 1, shut_down_and_start),
+    operation!("cluster shutdown --auto-start", 1, start_after_power_outage, Need::Release(V0_4)),
 ];
 
 /// Checks `bell protection`. No fault is active between operations, so every configured protection must be ready.
@@ -158,8 +159,9 @@ async fn rotate_ca(soak: &mut Soak) -> Result<()> {
     soak.verify(site, Scope::BothSites).await
 }
 
-async fn shut_down_and_start(soak: &mut Soak) -> Result<()> {
-    let (site, mode) = (soak.site(), soak.rng.one_of(["save", "shutdown"])?);
+/// Shuts a site down, and returns the model for when it has started again.
+async fn shut_down(soak: &mut Soak, site: usize, option: &str) -> Result<Model> {
+    let mode = soak.rng.one_of(["save", "shutdown"])?;
     let (mut down, mut up) = (soak.model.clone(), soak.model.clone());
     for (down, up) in down.vms.iter_mut().zip(&mut up.vms).filter(|(vm, _)| vm.site == site) {
         if down.is_running() && mode == "shutdown" {
@@ -169,8 +171,29 @@ async fn shut_down_and_start(soak: &mut Soak) -> Result<()> {
             down.power = Power::Saved;
         }
     }
-    let line = format!("cluster shutdown --mode {mode} --yes");
+    let line = format!("cluster shutdown --mode {mode} --yes {option}");
     soak.step(site, line).uninterrupted().changes(|model| *model = down).await?;
+    Ok(up)
+}
+
+async fn shut_down_and_start(soak: &mut Soak) -> Result<()> {
+    let site = soak.site();
+    let up = shut_down(soak, site, "").await?;
     soak.step(site, "cluster start").uninterrupted().changes(|model| *model = up).await?;
     soak.check_guests(|vm| vm.site == site).await
+}
+
+/// The site must stay down until its hosts have rebooted, and then start without a command.
+async fn start_after_power_outage(soak: &mut Soak) -> Result<()> {
+    require(soak.may_kill)?;
+    let site = soak.site();
+    let up = shut_down(soak, site, "--auto-start").await?;
+    let status = soak.query(site, "cluster status").await?;
+    same("the shutdown's phase", "down", text(&status["shutdown"]["phase"]))?;
+    same("auto_start", Some(true), status["shutdown"]["auto_start"].as_bool())?;
+    crashes::power_cycle(soak, site)?;
+    let has_started = |status: Value| same("the shutdown", &Value::Null, &status["shutdown"]);
+    soak.until(site, "cluster status", has_started).await?;
+    soak.model = up;
+    crashes::recover(soak, site).await
 }

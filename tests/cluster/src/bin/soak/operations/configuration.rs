@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::faults::FEEDING;
 use bellwether_cluster_tests::dr::WEST;
 use bellwether_cluster_tests::encryption::RECOVERY_KEY;
+use bellwether_cluster_tests::rest::Rest;
+use bellwether_cluster_tests::wait_for;
 use serde_json::{Value, json};
 
 use super::crashes::recover;
@@ -15,7 +17,7 @@ use super::{Need, Operation};
 use crate::choice::{Choose, require};
 use crate::compare::{items, same, text};
 use crate::driver::{Scope, Soak};
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 
 const SCOPE: Scope = Scope::Site;
 
@@ -29,6 +31,7 @@ pub const OPERATIONS: &[Operation] = &[
         Need::Release(V0_3)
     ),
     operation!("cluster restore around an instant restore", 2, forget_copy, Need::Release(V0_3)),
+    operation!("cluster confirm-access", 1, confirm_access, Need::Release(V0_4)),
 ];
 
 async fn save(soak: &mut Soak) -> Result<PathBuf> {
@@ -61,6 +64,41 @@ async fn restore_current(soak: &mut Soak) -> Result<()> {
     let configuration = save(soak).await?;
     restore(soak, &configuration).await?;
     recover(soak, WEST).await
+}
+
+/// A token that was revoked after the backup must not work again. Another works once it is confirmed.
+async fn confirm_access(soak: &mut Soak) -> Result<()> {
+    require(soak.may_kill)?;
+    let kept = soak.command(WEST, "token create kept --role viewer").await?;
+    let revoked = soak.command(WEST, "token create revoked --role viewer").await?;
+    let (kept, revoked) = (text(&kept["token"]), text(&revoked["token"]));
+    let configuration = save(soak).await?;
+    soak.command(WEST, "token revoke revoked").await?;
+    restore(soak, &configuration).await?;
+    let suspended = soak.command(WEST, "cluster confirm-access").await?;
+    same("the suspended tokens", &json!(["kept", "revoked"]), &suspended["tokens"])?;
+    same("the status with an unconfirmed token", 401, status_with(soak, kept).await?)?;
+    let suspended = soak.command(WEST, "cluster confirm-access --token kept").await?;
+    same("the suspended tokens", &json!(["revoked"]), &suspended["tokens"])?;
+    same("the status with a confirmed token", 200, status_with(soak, kept).await?)?;
+    same("the status with a revoked token", 401, status_with(soak, revoked).await?)?;
+    for name in ["kept", "revoked"] {
+        soak.command(WEST, &format!("token revoke {name}")).await?;
+    }
+    let suspended = soak.command(WEST, "cluster confirm-access").await?;
+    same("the suspended tokens", &json!([]), &suspended["tokens"])?;
+    recover(soak, WEST).await
+}
+
+/// The HTTP status of a query to west with this API token.
+async fn status_with(soak: &Soak, token: &str) -> Result<u16> {
+    wait_for("west's web port to answer", soak.timeout, async || {
+        let rest = Rest::new(soak.pair.cluster(WEST), 1)?.with_token(token);
+        let reply = rest.get("/api/v1/vms").await?;
+        ensure!(reply.status < 500, "{}", reply.text);
+        Ok(Some(reply.status))
+    })
+    .await
 }
 
 async fn forget_backup(soak: &mut Soak) -> Result<()> {

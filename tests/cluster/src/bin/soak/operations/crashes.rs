@@ -124,7 +124,7 @@ pub async fn lose_host_of(soak: &mut Soak, vm: &Vm, is_suspended: bool) -> Resul
     recover(soak, EAST).await
 }
 
-fn power_cycle(soak: &mut Soak, site: usize) -> Result<()> {
+pub fn power_cycle(soak: &mut Soak, site: usize) -> Result<()> {
     soak.log(site, "# all hosts lose power, and boot");
     let cluster = soak.cluster(site);
     cluster.power_off();

@@ -11,7 +11,7 @@ use crate::compare::{items, text};
 use crate::driver::{Scope, Soak};
 use crate::faults::Fault;
 use crate::model::{Contents, Disk, Limits, MIB, Model, Power, Vm};
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 use crate::settings::{QUARANTINE_ALLOW, QUARANTINED};
 use crate::setup::STORAGES;
 
@@ -30,6 +30,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm disk add name=", 5, attach),
     operation!("vm disk remove", 4, remove),
     operation!("vm disk set", 2, set),
+    operation!("vm disk set --keep", 2, set_one_limit, Need::Release(V0_4)),
     operation!("vm disk move", 4, move_to_other_storage),
     operation!("vm disk move --all", 2, move_all),
     operation!("vm disk move --encrypt", 4, encrypt, Need::Release(V0_3)),
@@ -165,6 +166,14 @@ async fn set(soak: &mut Soak) -> Result<()> {
     let line = format!("vm disk set {} name={},iops={iops},{bandwidth}", vm.name, disk.name());
     let limits = Limits { iops, mib_s };
     soak.step(vm.site, line).changes(|model| model.disk(disk.key).limits = limits).await
+}
+
+/// Changes the limit on operations. The limit on bandwidth must stay.
+async fn set_one_limit(soak: &mut Soak) -> Result<()> {
+    let (vm, disk) = attached(soak, Vm::is_stopped)?;
+    let iops = if disk.limits.iops == 6000 { 8000 } else { 6000 };
+    let line = format!("vm disk set {} name={},iops={iops} --keep", vm.name, disk.name());
+    soak.step(vm.site, line).changes(|model| model.disk(disk.key).limits.iops = iops).await
 }
 
 async fn move_to_other_storage(soak: &mut Soak) -> Result<()> {

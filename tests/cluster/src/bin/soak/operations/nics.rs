@@ -10,7 +10,7 @@ use crate::choice::Choose;
 use crate::compare::same;
 use crate::driver::{Scope, Soak};
 use crate::model::{Nic, Vm};
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 
 const SCOPE: Scope = Scope::Vms;
 const NICS_MAX: usize = 2;
@@ -20,9 +20,11 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm nic remove", 3, remove, Need::Bridge),
     operation!("vm nic link", 2, link, Need::Bridge),
     operation!("vm nic set", 2, set, Need::Bridge),
+    operation!("vm nic set --keep", 2, set_and_keep, Need::Release(V0_4), Need::Bridge),
     operation!("vm firewall --rule", 2, set_rules, Need::Bridge),
     operation!("vm firewall --clear", 6, clear_rules, Need::Bridge),
     operation!("network create with rules", 1, create_network_with_rules, Need::Release(V0_3)),
+    operation!("an address filter", 1, refuse_address_filter, Need::Release(V0_4), Need::Bridge),
 ];
 
 /// A VM, and the index of one of its NICs.
@@ -66,6 +68,18 @@ async fn set(soak: &mut Soak) -> Result<()> {
     soak.step(vm.site, line).changes_vm(&vm, |vm| vm.nics[index].set("mbit_s", json!(mbit_s))).await
 }
 
+/// Gives either the network or the bandwidth. The other must stay.
+async fn set_and_keep(soak: &mut Soak) -> Result<()> {
+    let (vm, index) = nic(soak, Vm::is_stopped)?;
+    let command = format!("vm nic set {} --keep mac={}", vm.name, vm.nics[index].mac());
+    if soak.rng.one_in(2) {
+        return soak.step(vm.site, format!("{command},network=lan")).changes_nothing().await;
+    }
+    let mbit_s = soak.rng.one_of([300, 400])?;
+    let line = format!("{command},bandwidth={mbit_s}Mbit");
+    soak.step(vm.site, line).changes_vm(&vm, |vm| vm.nics[index].set("mbit_s", json!(mbit_s))).await
+}
+
 async fn set_rules(soak: &mut Soak) -> Result<()> {
     let (vm, index) = nic(soak, Vm::is_stopped)?;
     let rule = format!("in,drop,tcp,port={}", soak.rng.one_of([22, 80])?);
@@ -106,4 +120,14 @@ async fn create_network_with_rules(soak: &mut Soak) -> Result<()> {
     same("the network's rules", &json!([rule]), &shown["firewall"])?;
     soak.command(site, "network delete guarded --yes").await?;
     soak.verify(site, SCOPE).await
+}
+
+/// These agents manage no networks, so nothing could enforce an address filter. No network may claim to have one.
+async fn refuse_address_filter(soak: &mut Soak) -> Result<()> {
+    let site = soak.site();
+    soak.refused(site, "network create filtered --kind isolated --filter-addresses").await?;
+    soak.refused(site, "network filter-addresses lan on").await?;
+    soak.refused(site, "network show filtered").await?;
+    let shown = soak.query(site, "network show lan").await?;
+    same("the address filter", &json!(false), &shown["filter_addresses"])
 }

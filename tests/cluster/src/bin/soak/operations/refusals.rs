@@ -2,11 +2,13 @@
 
 use anyhow::Result;
 
-use super::Operation;
+use super::{Need, Operation};
 use crate::choice::Choose;
+use crate::compare::same;
 use crate::driver::{SITE_NAMES, Scope, Soak};
 use crate::model::{Model, Vm};
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
+use crate::settings::{SETTINGS, Setting};
 use crate::setup::BASE_IMAGE;
 
 const SCOPE: Scope = Scope::BothSites;
@@ -14,6 +16,7 @@ const SCOPE: Scope = Scope::BothSites;
 pub const OPERATIONS: &[Operation] = &[
     operation!("refusal at the VM's site", 8, at_own_site),
     operation!("refusal at the other site", 3, at_other_site),
+    operation!("refusal of a setting at the other site", 3, set_at_other_site, Need::Release(V0_4)),
 ];
 
 async fn at_own_site(soak: &mut Soak) -> Result<()> {
@@ -83,4 +86,27 @@ async fn at_other_site(soak: &mut Soak) -> Result<()> {
         format!("replication disable {} --yes", vm.replication_name()),
     ])?;
     soak.refused(vm.other_site(), &line).await
+}
+
+/// Tries to change a setting that the next failback would replace. No other operation sets these values, because a
+/// command that changes nothing is accepted.
+async fn set_at_other_site(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(|vm| vm.standby().is_some())?;
+    let id = vm.id.as_deref().unwrap_or_default();
+    let option = soak.rng.one_of([
+        "--priority 7",
+        "--downtime-ms 700",
+        "--tag tier=7",
+        "--description elsewhere",
+        "--cpu-weight 700",
+    ])?;
+    let (site, show) = (vm.other_site(), format!("vm show {id}"));
+    let before = soak.query(site, &show).await?;
+    soak.refused(site, &format!("vm set {id} {option}")).await?;
+    // The model does not have the settings of the stopped copy.
+    let after = soak.query(site, &show).await?;
+    for Setting { pointer, .. } in SETTINGS {
+        same(pointer, before.pointer(pointer), after.pointer(pointer))?;
+    }
+    Ok(())
 }
