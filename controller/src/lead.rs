@@ -120,7 +120,9 @@ pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
                 controller.note(|observed| observed.begin_leading(leader_timing, leaderless_ms));
                 let leadership = Leadership { controller: Arc::clone(&controller), term };
                 tracing::info!(term, "became the leader");
+                backup::damage::inherit_doubts(&controller);
                 Leader::new(&controller, leadership).lead().await;
+                controller.part::<backup::Activity>().probes.expire();
                 tracing::info!(term, "lost the leadership");
             }
             Err(error) => {
@@ -172,8 +174,14 @@ impl Leader {
         let mut deposed = std::pin::pin!(raft.await_leadership(|now| now != Some(term)));
         let mut tick = tokio::time::interval(TICK);
         let _first_loops = self.start_loops(FIRST_LOOPS);
+        let controller = Arc::clone(&self.controller);
+        let taken_over = async {
+            recovery::finish(&controller).await;
+            // The loops end the interrupted tasks, from which a later leader would infer the same doubts.
+            backup::damage::record_doubts(&controller).await;
+        };
         tokio::select! {
-            () = recovery::finish(&self.controller) => {}
+            () = taken_over => {}
             _ = &mut deposed => return,
         }
         let mut loops = self.start_loops(LOOPS);

@@ -129,8 +129,11 @@ fn recovery(vm: &Vm, name: String, rng: &mut Rng) -> (&'static str, BackupChange
 /// Generates damage that a read has found, or the verification that disproves it.
 fn damage(state: &State, vm: &Vm, repository: String) -> Option<(&'static str, BackupChange)> {
     let backups = [BACKUP.to_owned()].into();
-    let change = if state.repository(&repository).ok()?.1.damaged.is_empty() {
+    let known = state.backups.repositories.get(&repository)?;
+    let change = if known.damaged.is_empty() {
         BackupChange::NoteDamage { repository, backups }
+    } else if !known.needs_verification {
+        BackupChange::RequestVerification { repository }
     } else {
         BackupChange::ClearDamage { repository, backups, vms: [vm.id].into() }
     };

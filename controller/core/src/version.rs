@@ -206,9 +206,11 @@ impl Change {
             }
             Self::Catalog(CatalogChange::RenameDisk { .. }) => BY_ID,
             Self::Catalog(CatalogChange::SetEncryption { .. }) => ENCRYPTION,
-            Self::Backup(BackupChange::NoteDamage { .. } | BackupChange::ClearDamage { .. }) => {
-                READ_DAMAGE
-            }
+            Self::Backup(
+                BackupChange::NoteDamage { .. }
+                | BackupChange::RequestVerification { .. }
+                | BackupChange::ClearDamage { .. },
+            ) => READ_DAMAGE,
             Self::Backup(change) if change.is_for_recovery() => BACKUP_RECOVERY,
             Self::Backup(change) if change.is_by_id() => BY_ID,
             Self::Notification(NotificationChange::Set { settings, .. })

@@ -156,6 +156,7 @@ oneof!(BackupChange => BackupChange in backup_change {
     NoteVerificationFailure { repository, error },
     NoteDamage { repository, backups },
     ClearDamage { repository, backups, vms },
+    RequestVerification { repository },
     SetPolicy { name, settings, now },
     DeletePolicy { name },
     AdvanceRun { policy, job, step, now },

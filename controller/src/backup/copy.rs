@@ -68,7 +68,7 @@ impl Route {
         };
         let result = task.unless_cancelled(copy).await;
         if result.is_err() {
-            damage::note_failed_write(controller, &self.to, &write);
+            damage::note_failed_write(controller, &self.to, &write).await;
         }
         drop(write);
         change(controller, BackupChange::NoteCopied { repository: name.clone(), vms }).await?;

@@ -30,7 +30,6 @@ use uuid::Uuid;
 
 use super::mover::{self, Access, Input, Job, Mover, Output};
 use super::{change, damage, record, repository};
-use crate::backup::Activity;
 use crate::base::agents;
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
@@ -90,11 +89,11 @@ pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Status>
         Some(taken) => Ok(taken),
         None => with_retries(controller, plan, task).await,
     };
-    if let Ok(taken) = &result {
-        controller.part::<Activity>().probes.note_reachable(&plan.access.repository);
-        if task.recall::<v1::BackupProgress>(TAKEN_STEP).is_none() {
-            let _else_taken_again = task.note(tasks::Step::new(TAKEN_STEP, taken)).await;
-        }
+    if let Ok(taken) = &result
+        && task.recall::<v1::BackupProgress>(TAKEN_STEP).is_none()
+    {
+        let _else_taken_again = task.note(tasks::Step::new(TAKEN_STEP, taken)).await;
+        Box::pin(super::health::note_written(controller, &plan.access)).await;
     }
     task.mark_reported();
     for (index, &vm) in plan.vms.iter().enumerate() {
@@ -151,7 +150,7 @@ async fn with_retries(
                     Err(status) => Err(status),
                 };
                 if checked.is_err() {
-                    damage::note_failed_write(controller, &plan.access, &write);
+                    damage::note_failed_write(controller, &plan.access, &write).await;
                 }
                 checked
             }

@@ -2,6 +2,9 @@
 //!
 //! Backups share data, so one damaged backup casts doubt on all others in its repository. Only a verification shows
 //! which are affected, and keeps new backups from building on the damage.
+//!
+//! The need for a verification is replicated. What a leader cannot replicate, its successor assumes: see
+//! [`inherit_doubts`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -149,11 +152,61 @@ pub fn has_unchecked_write(controller: &Controller, repository: &Repository) -> 
 }
 
 /// Has the repository verified if a failed write may have left backups that have inherited damage.
-pub fn note_failed_write(controller: &Controller, access: &Access, write: &Write) {
+pub async fn note_failed_write(controller: &Controller, access: &Access, write: &Write) {
     let repository = access.renewed(controller).repository;
     if write.may_inherit_damage(&repository) {
         with_doubts(controller, &repository, Doubts::request_verification);
+        record_doubts(controller).await;
     }
+}
+
+/// Makes a new leader doubt each repository that its predecessor may have doubted without a record.
+pub fn inherit_doubts(controller: &Controller) {
+    let state = controller.state();
+    for repository in state.backups.repositories.values() {
+        if may_have_unrecorded_doubt(state.version, repository, is_written(&state, repository)) {
+            with_doubts(controller, repository, Doubts::request_verification);
+        }
+    }
+}
+
+/// An interrupted write may have left backups that share the damage. An earlier cluster version does not record
+/// whether damage was followed by a verification.
+fn may_have_unrecorded_doubt(version: u32, repository: &Repository, is_written: bool) -> bool {
+    !repository.damaged.is_empty() && (is_written || version < READ_DAMAGE)
+}
+
+/// Commits this leader's requests for verifications. After a failure, [`verify_after_damage`] tries again.
+pub async fn record_doubts(controller: &Controller) {
+    let names = Vec::from_iter(controller.state().backups.repositories.keys().cloned());
+    for name in names {
+        let Some(id) = unrecorded_doubt(controller, &name) else { continue };
+        let _turn = take_turn(controller, &id).await;
+        if let Err(status) = record_doubt_in_turn(controller, &name).await {
+            tracing::warn!(
+                repository = name,
+                error = status.message(),
+                "cannot request a verification"
+            );
+        }
+    }
+}
+
+async fn record_doubt_in_turn(controller: &Controller, name: &str) -> Result<(), Status> {
+    if unrecorded_doubt(controller, name).is_some() {
+        change(controller, BackupChange::RequestVerification { repository: name.into() }).await?;
+    }
+    Ok(())
+}
+
+/// The repository's ID, if only this leader knows that it needs a verification, and the cluster can record that.
+fn unrecorded_doubt(controller: &Controller, name: &str) -> Option<String> {
+    let state = controller.state();
+    let known = state.backups.repositories.get(name)?;
+    if state.version < READ_DAMAGE || known.needs_verification {
+        return None;
+    }
+    needs_verification(controller, known).then(|| known.id.clone())
 }
 
 /// Verifies new backups or copies that may have inherited damage, which a verification of the repository may have missed.
@@ -228,11 +281,11 @@ pub async fn record_verification(
     let _turn = take_turn(controller, id).await;
     let damaged: BTreeSet<String> = result.damaged.iter().map(|it| it.id.clone()).collect();
     let now = Known::of(controller, access);
-    let is_written = {
-        let state = controller.state();
-        is_at_work(&state, &access.repository, Operation::Backup)
-            || is_at_work(&state, &access.repository, Operation::CopyBackups)
-    };
+    if now.doubts.has_request_since(&before.doubts) {
+        // The replicated request must outlast this verification.
+        is_complete = false;
+    }
+    let is_written = is_written(&controller.state(), &access.repository);
     let has_unread_backups = is_written || !now.last_backups.is_subset(&before.last_backups);
     if has_unread_backups && !damaged.is_subset(&before.damaged) {
         // They may share the new damage. This leads to another verification.
@@ -241,6 +294,7 @@ pub async fn record_verification(
     }
     if now.has_missed_damage(before, &damaged) {
         with_doubts(controller, &access.repository, Doubts::request_verification);
+        record_doubt_in_turn(controller, name).await?;
         is_complete = false;
     } else {
         let disproved = disproved(&controller.state(), name, result);
@@ -290,6 +344,7 @@ pub async fn verify_after_damage(controller: Arc<Controller>) {
     let mut changes = Changes::of(&controller);
     let mut begun = BTreeMap::<String, Attempt>::new();
     loop {
+        record_doubts(&controller).await;
         let mut doubted = controller.state().backups.repositories.clone();
         doubted.retain(|_, it| needs_verification(&controller, it));
         begun.retain(|name, attempt| {
@@ -329,6 +384,11 @@ impl Attempt {
             && repository.damaged.is_subset(&self.damaged)
             && !with_doubts(controller, repository, |it| it.has_request_since(&self.doubts))
     }
+}
+
+fn is_written(state: &State, repository: &Repository) -> bool {
+    is_at_work(state, repository, Operation::Backup)
+        || is_at_work(state, repository, Operation::CopyBackups)
 }
 
 fn is_at_work(state: &State, repository: &Repository, operation: Operation) -> bool {
@@ -384,5 +444,15 @@ mod tests {
         let (backups, vms) = (["a".to_owned()].into(), BTreeSet::new());
         let one = BackupChange::ClearDamage { repository: "nas".into(), backups, vms };
         assert_eq!(disproved(&state, "nas", &result), Some(one));
+    }
+
+    #[test]
+    fn a_new_leader_doubts_a_damaged_repository_unless_the_record_is_enough() {
+        let mut nas = Repository::default();
+        assert!(!may_have_unrecorded_doubt(READ_DAMAGE - 1, &nas, true));
+        nas.damaged.insert("a".into());
+        assert!(!may_have_unrecorded_doubt(READ_DAMAGE, &nas, false));
+        assert!(may_have_unrecorded_doubt(READ_DAMAGE, &nas, true));
+        assert!(may_have_unrecorded_doubt(READ_DAMAGE - 1, &nas, false));
     }
 }

@@ -1,4 +1,5 @@
-//! The leader's in-memory additions to the replicated record of a repository's damage. See [`super::damage`].
+//! The leader's in-memory additions to the replicated record of a repository's damage. See [`super::damage`] for how
+//! they outlast a change of leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

@@ -188,6 +188,13 @@ impl Probes {
         self.edit(repository, |it| (it.probed_at, it.error) = (Some(Instant::now()), None));
     }
 
+    /// Discards the results, because another leader may find worse before this controller leads again.
+    pub fn expire(&self) {
+        for findings in self.lock().values_mut() {
+            findings.probed_at = None;
+        }
+    }
+
     fn note_probe(&self, repository: &Repository, missing: Result<BTreeSet<String>, String>) {
         self.edit(repository, |it| {
             (it.probed_at, it.error) = (Some(Instant::now()), None);
@@ -461,6 +468,16 @@ async fn missing_for(mut mover: Mover) -> Result<BTreeSet<String>, Status> {
     Ok(missing)
 }
 
+/// Notes that a backup has just reached the repository. That does not replace this leader's first probe, which also
+/// looks for missing backups.
+pub async fn note_written(controller: &Controller, access: &Access) {
+    if of_repository(controller, &access.repository) == Health::Unknown {
+        probe(controller, access).await;
+    } else {
+        controller.part::<Activity>().probes.note_reachable(&access.repository);
+    }
+}
+
 pub fn damaged_backups(repository: &Repository) -> usize {
     repository.damaged.iter().filter(|id| *id != ANY_BACKUP).count()
 }
@@ -612,5 +629,14 @@ mod tests {
         nas.newest_damaged.insert(id(1));
         state.backups.repositories.insert(repository(), nas);
         assert_eq!(found(&state), Err(Unrestorable::Damaged { repository: repository() }));
+    }
+
+    #[test]
+    fn a_probe_of_an_earlier_leadership_does_not_count() {
+        let (probes, nas) = (Probes::default(), Repository::default());
+        probes.note_probe(&nas, Ok(BTreeSet::new()));
+        assert_eq!(probes.health(&nas), Health::Ok);
+        probes.expire();
+        assert_eq!(probes.health(&nas), Health::Unknown);
     }
 }

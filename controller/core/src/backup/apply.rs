@@ -48,6 +48,10 @@ impl State {
                 self.note_verification_failure(at, &repository, &error)
             }
             To::NoteDamage { repository, backups } => self.note_damage(at, &repository, &backups),
+            To::RequestVerification { repository } => {
+                self.repository_mut(&repository)?.needs_verification = true;
+                Ok(Outcome::Done)
+            }
             To::ClearDamage { repository, backups, vms } => {
                 self.clear_damage(&repository, &backups, &vms)
             }

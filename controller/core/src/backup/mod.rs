@@ -238,6 +238,10 @@ pub enum BackupChange {
         repository: String,
         backups: BTreeSet<String>,
     },
+    /// Backups that no verification has read may share the repository's damage.
+    RequestVerification {
+        repository: String,
+    },
     /// A verification has found these backups intact after all, and no damage in any backup of `vms`.
     ClearDamage {
         repository: String,

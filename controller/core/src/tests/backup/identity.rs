@@ -194,6 +194,13 @@ fn damage_that_a_read_finds_needs_a_complete_verification() {
 }
 
 #[test]
+fn a_requested_verification_is_remembered() {
+    let mut model = at_version(READ_DAMAGE);
+    change(&mut model, BackupChange::RequestVerification { repository: NAS.into() });
+    assert!(model.state.backups.repositories[NAS].needs_verification);
+}
+
+#[test]
 fn a_failed_verification_is_remembered_until_a_complete_one_succeeds() {
     let mut model = at_version(BY_ID);
     let (repository, error) = (NAS.into(), "bad index".into());
