@@ -81,7 +81,7 @@ pub fn created(backup: &v1::Backup) -> String {
 
 pub fn damage(damaged: &[v1::BackupDamage]) -> Table {
     let mut table = Table::new(&["DAMAGED BACKUP", "VM", "TAKEN", "PROBLEM"]);
-    for v1::BackupDamage { id, vm, at_ms, problem } in damaged {
+    for v1::BackupDamage { id, vm, at_ms, problem, .. } in damaged {
         table.row(vec![
             id.clone(),
             or_dash(vm),

@@ -73,7 +73,7 @@ impl Route {
         drop(write);
         change(controller, BackupChange::NoteCopied { repository: name.clone(), vms }).await?;
         if let Ok(result) = &result {
-            let damaged = result.damaged.iter().map(|it| it.id.clone()).collect();
+            let damaged = damage::proven(&result.damaged);
             damage::record(controller, &self.from.repository.id, damaged).await?;
             let _left_to_the_leader = repository::correct_last(controller, name).await;
         }

@@ -93,6 +93,11 @@ pub async fn record(
     record_in_turn(controller, repository_id, backups).await
 }
 
+/// The IDs of those unusable backups that are damaged, and not merely refused by the storage.
+pub fn proven(unusable: &[v1::BackupDamage]) -> BTreeSet<String> {
+    unusable.iter().filter(|it| !it.is_refused).map(|it| it.id.clone()).collect()
+}
+
 /// Keeps others from changing a repository's recorded damage, until the guard is dropped.
 async fn take_turn(controller: &Controller, repository_id: &str) -> OwnedMutexGuard<()> {
     let turn = controller.part::<Activity>().turn(&format!("damage of {repository_id}"));
@@ -222,20 +227,21 @@ pub async fn check_taken(
     if !write.may_inherit_damage(&access.repository) {
         return Ok(());
     }
-    let mut damaged = BTreeSet::new();
+    let mut unusable = Vec::new();
     let vms: BTreeSet<String> = taken.backups.iter().map(|it| it.vm_id.clone()).collect();
     for vm in vms {
         let job = Job::Verify(v1::VerifyJob { vm });
         let mut mover = Mover::anywhere(controller, &access, job).await?;
         let result = mover.finish(&task.progress).await?;
-        damaged.extend(result.damaged.into_iter().map(|it| it.id));
+        unusable.extend(result.damaged);
     }
-    damaged.retain(|id| taken.backups.iter().any(|it| it.id == *id));
-    let Some(first) = damaged.first().cloned() else { return Ok(()) };
-    record(controller, &access.repository.id, damaged).await?;
+    unusable.retain(|found| taken.backups.iter().any(|it| it.id == found.id));
+    let Some(first) = unusable.first() else { return Ok(()) };
+    record(controller, &access.repository.id, proven(&unusable)).await?;
+    let what = if first.is_refused { "cannot be read" } else { "shares damaged data" };
     Err(Status::aborted(format!(
-        "backup {first} shares damaged data in repository {}; try again",
-        access.name
+        "backup {} {what} in repository {}; try again",
+        first.id, access.name
     )))
 }
 
@@ -260,6 +266,22 @@ impl Known {
         }
     }
 
+    /// The failure of a verification that was refused a VM's last good backup. Other refused manifests do not fail it,
+    /// because anyone with the credentials can write one.
+    pub fn refusal_in(&self, result: &v1::BackupProgress) -> Option<Status> {
+        let refused =
+            result.damaged.iter().find(|it| it.is_refused && self.last_backups.contains(&it.id))?;
+        let text = format!("backup {} cannot be read: {}", refused.id, refused.problem);
+        Some(Status::failed_precondition(text))
+    }
+
+    /// The backups that count as damaged after a verification. A refusal neither proves nor disproves damage.
+    fn damaged_after(&self, result: &v1::BackupProgress) -> BTreeSet<String> {
+        let unusable = result.damaged.iter();
+        let damaged = unusable.filter(|it| !it.is_refused || self.damaged.contains(&it.id));
+        damaged.map(|it| it.id.clone()).collect()
+    }
+
     /// Whether the record has damage that a read has found since `before`, and is not among what a verification has `found`.
     fn has_missed_damage(&self, before: &Self, found: &BTreeSet<String>) -> bool {
         self.damaged.difference(found).any(|id| {
@@ -279,8 +301,8 @@ pub async fn record_verification(
 ) -> Result<(), Status> {
     let (name, id) = (&access.name, &access.repository.id);
     let _turn = take_turn(controller, id).await;
-    let damaged: BTreeSet<String> = result.damaged.iter().map(|it| it.id.clone()).collect();
     let now = Known::of(controller, access);
+    let damaged = now.damaged_after(result);
     if now.doubts.has_request_since(&before.doubts) {
         // The replicated request must outlast this verification.
         is_complete = false;
@@ -302,7 +324,8 @@ pub async fn record_verification(
             change(controller, disproved).await?;
         }
     }
-    let (repository, count) = (name.clone(), result.backup_count);
+    let refused = result.damaged.iter().filter(|it| it.is_refused).count() as u64;
+    let (repository, count) = (name.clone(), result.backup_count.saturating_sub(refused));
     let verified = BackupChange::NoteVerified { repository, count, damaged, is_complete };
     change(controller, verified).await?;
     if is_complete {
@@ -454,5 +477,22 @@ mod tests {
         assert!(!may_have_unrecorded_doubt(READ_DAMAGE, &nas, false));
         assert!(may_have_unrecorded_doubt(READ_DAMAGE, &nas, true));
         assert!(may_have_unrecorded_doubt(READ_DAMAGE - 1, &nas, false));
+    }
+
+    #[test]
+    fn a_refusal_neither_proves_nor_disproves_damage() {
+        let unusable = |id: &str, is_refused| v1::BackupDamage {
+            id: id.into(),
+            is_refused,
+            ..Default::default()
+        };
+        let damaged = vec![unusable("bad", false), unusable("known", true), unusable("new", true)];
+        let result = v1::BackupProgress { damaged, ..Default::default() };
+        let mut known = Known { damaged: ["known".to_owned()].into(), ..Known::default() };
+        assert_eq!(Vec::from_iter(proven(&result.damaged)), ["bad"]);
+        assert_eq!(Vec::from_iter(known.damaged_after(&result)), ["bad", "known"]);
+        assert!(known.refusal_in(&result).is_none());
+        known.last_backups.insert("new".into());
+        assert!(known.refusal_in(&result).is_some());
     }
 }

@@ -20,7 +20,7 @@ use crate::base::controller::Controller;
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
-/// Calls `each` for every backup in the repository. Records those whose manifests cannot be read as damaged.
+/// Calls `each` for every backup in the repository. Records those whose manifests are damaged.
 pub async fn list(
     controller: &Controller,
     access: &Access,
@@ -30,7 +30,7 @@ pub async fn list(
     let mut unreadable = BTreeSet::new();
     let listed = mover.drain(|output| {
         if let Output::Listed(backup) = output {
-            if !backup.problem.is_empty() && unreadable.len() < DAMAGED_MAX {
+            if !backup.problem.is_empty() && !backup.is_refused && unreadable.len() < DAMAGED_MAX {
                 unreadable.insert(backup.id.clone());
             }
             each(backup);
@@ -95,8 +95,12 @@ pub async fn verify(
     };
     // If the task is cancelled, return without recording a failed verification: the repository is not at fault.
     let result: Result<_, Status> = task.unless_cancelled(async { Ok(verified.await) }).await?;
-    health::note_verification(controller, access, result.as_ref().err()).await;
-    let result = result?;
+    let failure = match &result {
+        Ok(result) => damage::Known::of(controller, access).refusal_in(result),
+        Err(status) => Some(status.clone()),
+    };
+    health::note_verification(controller, access, failure.as_ref()).await;
+    let (result, is_complete) = (result?, is_complete && failure.is_none());
     damage::record_verification(controller, access, &before, &result, is_complete).await?;
     let _left_to_the_leader = correct_last(controller, &access.name).await;
     Ok(result)
@@ -221,7 +225,12 @@ pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Sta
     let mut deleted = access.repository.deleting.clone();
     let note = |backup: v1::Backup| {
         deleted.remove(&backup.id);
-        if backup.problem.is_empty() && !access.repository.damaged.contains(&backup.id) {
+        if access.repository.damaged.contains(&backup.id) {
+            return;
+        }
+        if backup.is_refused {
+            corrections.keep(&backup.id);
+        } else if backup.problem.is_empty() {
             corrections.note(&backup);
         }
     };
@@ -270,6 +279,13 @@ impl Corrections {
                 self.orders.insert(vm, choice::order(backup));
                 *to = Some(last_backup(self.version, backup));
             }
+        }
+    }
+
+    /// Leaves the VMs whose last good backup this is as they are.
+    fn keep(&mut self, backup: &str) {
+        for vm in self.holders.get(backup).into_iter().flatten() {
+            self.by_vm.remove(vm);
         }
     }
 
@@ -326,6 +342,9 @@ mod tests {
         assert_eq!(changes(&[&source, &sibling]), []);
         assert_eq!(changes(&[&sibling]), [None]);
         assert_eq!(changes(&[&source, &own]), [Some(last_backup(BACKUP_ORDER, &own))]);
+        let mut refused = Corrections::new(&state, "nas");
+        refused.keep(&source.id);
+        assert!(refused.into_changes().is_empty());
         let behind = v1::Backup { id: "behind".into(), at_ms: 5, order: 31, ..own.clone() };
         assert_eq!(changes(&[&behind, &own]), [Some(last_backup(BACKUP_ORDER, &behind))]);
     }

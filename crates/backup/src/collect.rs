@@ -168,6 +168,13 @@ impl<'a> Collector<'a> {
         let fetcher = Fetcher::new(self.repository, Some(index.clone()));
         self.needs.add(&fetcher, index, &listing.backups)?;
         let mut damaged = affected(&fetcher, &listing.backups, &self.needs.lost_nodes)?;
+        if let Some(refused) = listing.unreadable.iter().find(|it| it.is_refused) {
+            self.notes.push(format!(
+                "no space was freed, because backup {} cannot be read: {}",
+                refused.id, refused.problem
+            ));
+            return Ok(false);
+        }
         damaged.extend(listing.unreadable);
         if !damaged.is_empty() {
             let ids: Vec<&str> = damaged.iter().take(20).map(|damage| damage.id.as_str()).collect();

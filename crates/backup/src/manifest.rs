@@ -128,6 +128,8 @@ pub struct Damage {
     pub vm: String,
     pub at_ms: u64,
     pub problem: String,
+    /// The storage refuses to serve the manifest. The backup may be intact.
+    pub is_refused: bool,
 }
 
 #[derive(Default, Debug)]
@@ -142,16 +144,22 @@ impl Repository {
     pub fn list(&self) -> Result<Listing> {
         let listing = Mutex::new(Listing::default());
         for_each(2 * REQUESTS, self.backup_ids()?, |id| {
-            let problem = match read_one(&*self.store, || self.read_manifest(id))? {
+            let (problem, is_refused) = match read_one(&*self.store, || self.read_manifest(id))? {
                 Answer::Served(Found::Intact(manifest)) => {
                     lock(&listing).backups.push(manifest);
                     return Ok(());
                 }
                 Answer::Served(Found::Absent) => return Ok(()),
-                Answer::Served(Found::Damaged) => "its manifest is damaged".to_owned(),
-                Answer::Refused(error) => error.to_string(),
+                Answer::Served(Found::Damaged) => ("its manifest is damaged".to_owned(), false),
+                Answer::Refused(error) => (error.to_string(), true),
             };
-            let damage = Damage { id: format!("{id:016x}"), vm: String::new(), at_ms: 0, problem };
+            let damage = Damage {
+                id: format!("{id:016x}"),
+                vm: String::new(),
+                at_ms: 0,
+                problem,
+                is_refused,
+            };
             lock(&listing).unreadable.push(damage);
             Ok::<_, Error>(())
         })?;

@@ -94,7 +94,7 @@ pub fn affected(
         if !files.is_empty() {
             let problem = format!("data of {} is damaged or missing", files.join(", "));
             let (id, vm) = (backup.id.clone(), backup.vm.clone());
-            damaged.push(Damage { id, vm, at_ms: backup.at_ms, problem });
+            damaged.push(Damage { id, vm, at_ms: backup.at_ms, problem, is_refused: false });
         }
     }
     // Skip backups that were deleted in the meantime: their data is expected to be missing.

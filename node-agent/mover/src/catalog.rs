@@ -99,9 +99,9 @@ impl Catalog {
         for backup in listing.backups.iter().filter(|it| is_of(it, &job.vm)) {
             link.send(mover_output::Kind::Listed(self.view(backup)))?;
         }
-        for Damage { id, problem, .. } in listing.unreadable {
+        for Damage { id, problem, is_refused, .. } in listing.unreadable {
             let repository = self.name.clone();
-            let backup = v1::Backup { id, problem, repository, ..<_>::default() };
+            let backup = v1::Backup { id, problem, is_refused, repository, ..<_>::default() };
             link.send(mover_output::Kind::Listed(backup))?;
         }
         Ok(<_>::default())
@@ -338,8 +338,8 @@ pub fn expired(backups: &[Manifest], job: &v1::PruneJob) -> Result<Vec<Manifest>
     Ok(expired.into_iter().cloned().collect())
 }
 
-pub fn damage_view(Damage { id, vm, at_ms, problem }: Damage) -> v1::BackupDamage {
-    v1::BackupDamage { id, vm, at_ms, problem }
+pub fn damage_view(Damage { id, vm, at_ms, problem, is_refused }: Damage) -> v1::BackupDamage {
+    v1::BackupDamage { id, vm, at_ms, problem, is_refused }
 }
 
 fn cluster_of(backup: &Manifest) -> String {

@@ -40,7 +40,13 @@ pub fn run(target: &Catalog, job: &v1::CopyJob, link: &Link) -> Result<v1::Backu
                 let found = source.repository.manifest(&backup.id);
                 if !found.is_err_and(|it| it.kind() == ErrorKind::NotFound) {
                     let Manifest { id, vm, at_ms, .. } = backup.clone();
-                    damaged.push(Damage { id, vm, at_ms, problem: error.to_string() });
+                    damaged.push(Damage {
+                        id,
+                        vm,
+                        at_ms,
+                        problem: error.to_string(),
+                        is_refused: false,
+                    });
                 }
             }
             Err(error) => return Err(error.into()),

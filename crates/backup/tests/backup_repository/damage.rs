@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use bellwether_backup::{ErrorKind, Manifest, Progress, Repository};
+use bellwether_backup::{Error, ErrorKind, Manifest, Progress, Repository, Tuning};
 use tempfile::TempDir;
 
+use crate::memory::Target;
 use crate::support::*;
 
 /// Creates the backups `web`, `clone` and `db`. The returned pack holds the file map of `web` and its chunk 1. `clone`
@@ -146,6 +147,25 @@ fn an_unreadable_manifest_hides_no_other_and_keeps_its_data_until_it_is_deleted(
     assert_eq!(prune(&repository).freed_bytes, 0);
     repository.delete(&web.id).unwrap();
     assert_eq!(prune(&repository).freed_bytes / CHUNK, 3);
+}
+
+#[test]
+fn a_refused_manifest_is_no_damage_and_keeps_its_data() {
+    let (repository, client) = Target::default().client(Tuning::default());
+    let data = disk(1..=2);
+    let web = back_up(&repository, "web", &data).unwrap();
+    client.intercept(|operation, name| {
+        if operation == "get" && name.starts_with("backups/") {
+            return Err(Error::new(ErrorKind::Denied, "access denied"));
+        }
+        Ok(())
+    });
+    assert!(repository.list().unwrap().unreadable[0].is_refused);
+    let collected = prune(&repository);
+    assert_eq!(collected.freed_bytes, 0);
+    assert!(collected.notes.iter().any(|it| it.contains("access denied")));
+    client.intercept(|_, _| Ok(()));
+    assert_restores(&repository, &web, &data);
 }
 
 #[test]
