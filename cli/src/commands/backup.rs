@@ -233,6 +233,7 @@ async fn prune(session: &Session<'_>, args: BackupPruneArgs) -> Result<(), Failu
         keep,
         time_zone: if has_calendar { time_zone(session, args.time_zone)? } else { String::new() },
         dry_run: args.dry_run,
+        release_pins_of: args.release_pins_of.unwrap_or_default(),
         keep_running: true,
         detach: session.global.detach,
     };

@@ -217,6 +217,8 @@ fn deleting_needs_confirmation_and_pruning_a_retention() {
     let request: PruneBackupsRequest = state.lock().unwrap().last();
     assert_eq!(request.keep, Some(Retention { daily: 7, ..Default::default() }));
     assert_eq!((request.dry_run, request.time_zone.as_str()), (true, "UTC"));
+    expect(&lab.bell("backup prune --release-pins-of gone"), 0, "deleted");
+    assert_eq!(state.lock().unwrap().last::<PruneBackupsRequest>().release_pins_of, "gone");
 }
 
 #[test]

@@ -146,18 +146,21 @@ impl Catalog {
             self.select(job)?.into_iter().partition(|it| job.pinned.contains(&it.id));
         let note = |it: &Manifest| format!("backup {} is kept while it is being restored", it.id);
         let mut notes: Vec<_> = pinned.iter().map(note).collect();
-        let doomed = self.unpinned(doomed, &job.cluster_id, &mut notes)?;
+        let doomed = self.unpinned(doomed, job, &mut notes)?;
         let doomed = self.unlocked(doomed, &mut notes)?;
         check_deleted(job, &notes)?;
         if job.dry_run {
             return Ok(self.result(&doomed, notes));
         }
         ask_to_delete(&doomed, inputs, link)?;
+        if !job.release_pins_of.is_empty() {
+            notes.push(pins::release(self, &job.release_pins_of, link)?);
+        }
         let mut deleted = Vec::new();
         for backup in doomed {
             link.check()?;
             match self.repository.delete_unless_pinned(&backup.id, &job.cluster_id)? {
-                Some(pin) => notes.push(pins::note(&pin)),
+                Some(pin) => notes.push(pins::note(&pin, &self.name)),
                 None => deleted.push(backup),
             }
         }
@@ -175,13 +178,14 @@ impl Catalog {
     fn unpinned(
         &self,
         backups: Vec<Manifest>,
-        own_cluster: &str,
+        job: &v1::PruneJob,
         notes: &mut Vec<String>,
     ) -> Result<Vec<Manifest>> {
-        let (all, mut free) = (self.repository.pins()?, Vec::new());
+        let (mut all, mut free) = (self.repository.pins()?, Vec::new());
+        all.retain(|it| it.cluster != job.cluster_id && it.cluster != job.release_pins_of);
         for backup in backups {
-            match all.iter().find(|it| it.backup == backup.id && it.cluster != own_cluster) {
-                Some(pin) => notes.push(pins::note(pin)),
+            match all.iter().find(|it| it.backup == backup.id) {
+                Some(pin) => notes.push(pins::note(pin, &self.name)),
                 None => free.push(backup),
             }
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bellwether_backup::Pin;
 use bellwether_proto::v1::{self, mover_output};
+use bellwether_types::text::excerpt;
 
 use crate::catalog::Catalog;
 use crate::failure::Result;
@@ -32,13 +33,22 @@ pub fn run(catalog: &Catalog, job: &v1::PinJob, link: &Link) -> Result<v1::Backu
     Ok(<_>::default())
 }
 
+/// Removes all pins of a cluster that is gone, and returns a note for the operator.
+pub fn release(catalog: &Catalog, cluster: &str, link: &Link) -> Result<String> {
+    let mut pins = catalog.repository.pins()?;
+    pins.retain(|it| it.cluster == cluster);
+    for pin in &pins {
+        link.check()?;
+        catalog.repository.unpin(pin)?;
+    }
+    Ok(format!("pins of the cluster with the ID {} removed: {}", excerpt(cluster), pins.len()))
+}
+
 /// Says why a prune has kept a backup.
-pub fn note(pin: &Pin) -> String {
+pub fn note(pin: &Pin, repository: &str) -> String {
+    let Pin { backup, cluster } = pin;
     format!(
-        "backup {} is kept while it is being restored by the cluster with the ID {} (if that cluster is gone, \
-         remove `{}` from the repository)",
-        pin.backup,
-        pin.cluster,
-        pin.object()
+        "backup {backup} is kept while it is being restored by the cluster with the ID {cluster} (if that cluster \
+         is gone for good, run `bell backup prune --repo {repository} --release-pins-of {cluster}`)"
     )
 }

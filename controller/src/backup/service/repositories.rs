@@ -206,6 +206,12 @@ impl AdminApi {
         let access = Access::of_task(task, &request.repository)?;
         repository::retention(request.keep).check().map_err(refusal)?;
         schedule::time_zone(&request.time_zone)?;
+        let own_id = backup::record::cluster_id(&self.controller.state());
+        if !own_id.is_empty() && request.release_pins_of == own_id {
+            return Err(Status::invalid_argument(
+                "that is this cluster's ID; its pins end with its restores, see `bell backup status`",
+            ));
+        }
         task.progress.step("opening the repository");
         let note = match self.resolve_once(&access, &mut request.vm, task).await {
             // The named VM has no backups, which is not an error. Prune with the nil ID, so that no backup is deleted
@@ -220,8 +226,9 @@ impl AdminApi {
         if !request.dry_run {
             task.begin(access.begin("prune", request.encode_to_vec())).await?;
         }
-        let v1::PruneBackupsRequest { vm, keep, time_zone, dry_run, .. } = request;
-        let job = v1::PruneJob { vm, keep, time_zone, dry_run, ..Default::default() };
+        let v1::PruneBackupsRequest { vm, keep, time_zone, dry_run, release_pins_of, .. } = request;
+        let job =
+            v1::PruneJob { vm, keep, time_zone, dry_run, release_pins_of, ..Default::default() };
         let mut result = task
             .unless_cancelled(repository::prune(&self.controller, &access, job, &task.progress))
             .await?;

@@ -96,6 +96,24 @@ async fn a_prune_keeps_a_backup_for_as_long_as_another_cluster_pins_it() {
 }
 
 #[tokio::test]
+async fn a_prune_releases_the_pins_of_the_named_cluster_only() {
+    let site = Site::new().await;
+    let backups = [site.back_up().await, site.back_up().await, site.back_up().await];
+    for (cluster, backup) in ["gone", "alive"].into_iter().zip(&backups) {
+        let add = vec![backup.id.clone()];
+        let job = v1::PinJob { cluster_id: cluster.into(), add, keep: Vec::new() };
+        site.run(Job::Pin(job)).await.unwrap();
+    }
+    let prune = |job| site.run(Job::Prune(job));
+    let release = v1::PruneJob { release_pins_of: "gone".into(), ..keep_last(1) };
+    let dry = prune(v1::PruneJob { dry_run: true, ..release.clone() }).await.unwrap();
+    assert_eq!(dry.backups, backups[..1]);
+    let delete = v1::PruneJob { delete_id: backups[0].id.clone(), ..<_>::default() };
+    assert_fails(prune(delete).await, Code::FailedPrecondition, "--release-pins-of gone");
+    assert_eq!(prune(release).await.unwrap().backups, backups[..1]);
+}
+
+#[tokio::test]
 async fn verify_detects_damage_and_the_next_backup_compares_the_whole_disk() {
     let site = Site::new().await;
     let backup = site.back_up().await;
