@@ -199,6 +199,13 @@ pub fn missing_cd(vm: &str, cd: &v1::BackedUpCd) -> String {
 
 pub fn unreadable(why: impl std::fmt::Display) -> Status {
     Status::failed_precondition(format!(
-        "cannot read the VM's specification in the backup: {why}; `bell backup export` can still write its disks"
+        "{UNREADABLE}: {why}; `bell backup export` can still write its disks"
     ))
 }
+
+/// Whether [`unreadable`] has made this error.
+pub fn is_unreadable(status: &Status) -> bool {
+    status.message().starts_with(UNREADABLE)
+}
+
+const UNREADABLE: &str = "cannot read the VM's specification in the backup";

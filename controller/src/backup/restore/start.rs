@@ -11,7 +11,7 @@ use tonic::Status;
 use crate::scope::handler::AdminApi;
 use crate::tasks::{Report, Task};
 
-const STARTED_STEP: &str = "start";
+pub(super) const STARTED_STEP: &str = "start";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The task fails after waiting this long for a stalled restore, or for a VM that cannot start. The cluster still keeps
 /// trying.

@@ -4,8 +4,8 @@
 //!   network --> restore all data --> start --> the guest agent answers --> record --> delete the VM and the network
 //! ```
 //!
-//! The last step also follows a failure or a cancellation. A new leader continues the test. A test that
-//! fails because of the cluster, such as by its shutdown, records nothing about the backup.
+//! The last step also follows a failure or a cancellation. A new leader continues the test. A failure is
+//! recorded only if the backup is damaged, or the test VM fails on a node that answers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::RESTORED_STEP;
+use super::start::STARTED_STEP;
 use crate::backup::mover::{self, Access};
 use crate::backup::service::Reports;
 use crate::backup::{self, record, repository};
@@ -283,10 +284,19 @@ impl Trial<'_> {
 
     /// The test's error, if this failure says nothing about the backup.
     fn inconclusive(&self, failure: &Status) -> Option<Status> {
+        let state = self.own.controller.state();
         let why = match failure.code() {
             Code::PermissionDenied | Code::ResourceExhausted => return Some(failure.clone()),
             Code::Aborted => failure.message().to_owned(),
-            _ => self.interruption(&self.own.controller.state())?,
+            _ => match self.interruption(&state) {
+                Some(why) => why,
+                None if self.task.recall::<u64>(STARTED_STEP).is_some() => return None,
+                None if is_damage(&state, &self.backup, failure) => return None,
+                None => {
+                    let text = format!("the test has no result: {}", failure.message());
+                    return Some(Status::failed_precondition(text));
+                }
+            },
         };
         Some(Status::failed_precondition(format!(
             "the test was interrupted, and has no result: {why}; repeat it later"
@@ -341,6 +351,13 @@ impl Trial<'_> {
     }
 }
 
+/// Whether the backup is the cause of a failure before the test VM's start. A data mover's damage is recorded before
+/// its job fails. Any other error may come from a node, a storage or the way to the repository.
+fn is_damage(state: &State, backup: &v1::Backup, failure: &Status) -> bool {
+    let repository = state.backups.repositories.get(&backup.repository);
+    record::is_unreadable(failure) || repository.is_some_and(|it| it.damaged.contains(&backup.id))
+}
+
 /// Why no node can run the test VM now, if none can. A node on which its start has failed counts as able, because the
 /// backup may be the cause.
 fn why_no_node(state: &State, vm: &Vm) -> Option<String> {
@@ -349,4 +366,24 @@ fn why_no_node(state: &State, vm: &Vm) -> Option<String> {
         PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: vm.task };
     let none = planner::choose(state, &request).err()?;
     Some(format!("no node can run the test VM: {}", none.why()))
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::backup::Repository;
+
+    use super::*;
+
+    #[test]
+    fn only_damage_blames_the_backup_while_its_disks_are_written() {
+        let mut state = State::default();
+        state.backups.repositories.insert("nas".into(), Repository::default());
+        let backup = v1::Backup { id: "b".into(), repository: "nas".into(), ..<_>::default() };
+        let failure = Status::failed_precondition("node1: connection refused");
+        assert!(!is_damage(&state, &backup, &failure));
+        assert!(is_damage(&state, &backup, &record::unreadable("a file is missing")));
+        let nas = Repository { damaged: ["b".to_owned()].into(), ..Repository::default() };
+        state.backups.repositories.insert("nas".into(), nas);
+        assert!(is_damage(&state, &backup, &failure));
+    }
 }
