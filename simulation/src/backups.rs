@@ -126,14 +126,14 @@ fn recovery(vm: &Vm, name: String, rng: &mut Rng) -> (&'static str, BackupChange
     }
 }
 
-/// Generates damage that a read has found, or the verification that disproves it.
+/// Generates a doubt, damage that a read has found, or the verification that disproves it.
 fn damage(state: &State, vm: &Vm, repository: String) -> Option<(&'static str, BackupChange)> {
     let backups = [BACKUP.to_owned()].into();
     let known = state.backups.repositories.get(&repository)?;
-    let change = if known.damaged.is_empty() {
-        BackupChange::NoteDamage { repository, backups }
-    } else if !known.needs_verification {
+    let change = if !known.needs_verification {
         BackupChange::RequestVerification { repository }
+    } else if known.damaged.is_empty() {
+        BackupChange::NoteDamage { repository, backups }
     } else {
         BackupChange::ClearDamage { repository, backups, vms: [vm.id].into() }
     };

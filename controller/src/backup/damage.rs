@@ -227,7 +227,7 @@ pub async fn check_taken(
     if !write.may_inherit_damage(&access.repository) {
         return Ok(());
     }
-    let mut unusable = Vec::new();
+    let mut unusable = Vec::<v1::BackupDamage>::new();
     let vms: BTreeSet<String> = taken.backups.iter().map(|it| it.vm_id.clone()).collect();
     for vm in vms {
         let job = Job::Verify(v1::VerifyJob { vm });
