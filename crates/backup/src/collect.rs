@@ -321,7 +321,7 @@ impl<'a> Collector<'a> {
         let (temporaries, heartbeats) = (store.list(TEMPORARY)?, HEARTBEATS.list(store)?);
         let writers = WRITERS.list(store)?;
         // The storage dates the files, and this host's clock may differ, so a later backup must confirm their age. A
-        // locked repository lists no dates, and writes nothing through temporary files.
+        // locked repository writes nothing through temporary files.
         let stored_at = store.list(BACKUPS.name)?.iter().map(|it| it.modified).max();
         let is_old = |modified: SystemTime| {
             let by_storage = stored_at.and_then(|at| at.duration_since(modified).ok());

@@ -21,6 +21,8 @@ impl Repository {
         let mut manifest = Manifest {
             copy_of: backup.origin().into(),
             source_id: backup.id.clone(),
+            // When a copy is stored says nothing about its order, which the source's listing has settled.
+            is_ordered: true,
             ..backup.clone()
         };
         for file in &mut manifest.files {

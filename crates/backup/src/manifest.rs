@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use prost::Message;
 
@@ -13,6 +14,9 @@ use crate::refusal::{Answer, read_one};
 use crate::repository::Found;
 use crate::threads::{REQUESTS, for_each, into_inner, lock};
 use crate::{Error, ErrorKind, Repository, Result, Store};
+
+/// A backup that is dated further ahead of a clock than this has a wrong date, or that clock is wrong.
+const CLOCK_LEAD_MAX: Duration = Duration::from_secs(600);
 
 /// One backup of one VM.
 #[derive(Clone, PartialEq, Message)]
@@ -60,6 +64,9 @@ pub struct Manifest {
     /// Set if an earlier backup of the VM is dated later, because a clock was wrong. See [`Self::order`].
     #[prost(uint64, optional, tag = "30")]
     pub raised_order: Option<u64>,
+    /// Whether the backup was ordered after the VM's earlier ones. Releases up to 0.3 did not do that.
+    #[prost(bool, tag = "31")]
+    pub is_ordered: bool,
 }
 
 impl Manifest {
@@ -71,9 +78,15 @@ impl Manifest {
 
     /// Gives the backup a higher order than `earlier`, if its time does not.
     pub fn place_after(&mut self, earlier: u64) {
+        self.is_ordered = true;
         if self.order() <= earlier {
             self.raised_order = Some(earlier.saturating_add(1));
         }
+    }
+
+    fn is_dated_after(&self, time: SystemTime) -> bool {
+        let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Duration::from_millis(self.at_ms).saturating_sub(since) > CLOCK_LEAD_MAX
     }
 
     /// The ID that a backup shares with all its copies.
@@ -164,17 +177,45 @@ impl Repository {
             Ok::<_, Error>(())
         })?;
         let mut listing = into_inner(listing);
+        self.order_after_future_dates(&mut listing.backups)?;
         listing.backups.sort_by(|a, b| (a.order(), &a.id).cmp(&(b.order(), &b.id)));
         listing.unreadable.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(listing)
     }
 
-    /// Sorts backups by when the storage received their manifests. A locked repository does not tell, and leaves their
-    /// order as it is.
-    pub fn sort_as_stored(&self, backups: &mut [Manifest]) -> Result<()> {
+    /// Orders the backups of releases up to 0.3 after a backup with a date in the future, if the storage received them
+    /// later. Both this host's clock and the storage's must contradict that date, because either may be wrong itself.
+    fn order_after_future_dates(&self, backups: &mut [Manifest]) -> Result<()> {
+        let now = SystemTime::now();
+        if !backups.iter().any(|it| it.is_dated_after(now)) {
+            return Ok(());
+        }
         let objects = self.store.list(BACKUPS.name)?;
         let stored_at = BTreeMap::from_iter(objects.into_iter().map(|it| (it.name, it.modified)));
-        backups.sort_by_key(|backup| stored_at.get(&backup.id).copied());
+        let mut misdated = Vec::new();
+        for backup in backups.iter().filter(|it| it.is_dated_after(now)) {
+            if let Some(stored) = stored_at.get(&backup.id)
+                && backup.is_dated_after(*stored)
+            {
+                misdated.push((backup.vm_id.clone(), *stored, backup.order()));
+            }
+        }
+        // The backups that are raised keep their order among themselves.
+        backups.sort_by(|a, b| (a.order(), &a.id).cmp(&(b.order(), &b.id)));
+        let mut last_raised = BTreeMap::<String, u64>::new();
+        for backup in backups.iter_mut().filter(|it| !it.is_ordered && !it.is_dated_after(now)) {
+            let Some(stored) = stored_at.get(&backup.id) else { continue };
+            let mut earlier = last_raised.get(&backup.vm_id).copied();
+            for (vm_id, misdated_stored, order) in &misdated {
+                if *vm_id == backup.vm_id && misdated_stored <= stored {
+                    earlier = earlier.max(Some(*order));
+                }
+            }
+            if let Some(earlier) = earlier {
+                backup.place_after(earlier);
+                last_raised.insert(backup.vm_id.clone(), backup.order());
+            }
+        }
         Ok(())
     }
 

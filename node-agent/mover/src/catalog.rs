@@ -1,7 +1,5 @@
 //! The backups of a repository: choosing, listing, verifying and deleting them.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use bellwether_backup::{Damage, Location, Manifest, Repository, Retention, S3Location, time_zone};
 use bellwether_proto::v1::{self, BackupStage, mover_input, mover_job, mover_output};
 use bellwether_types::text::excerpt;
@@ -15,16 +13,6 @@ use crate::pins;
 /// Limits on the lists in a result, which keep it within the size of a gRPC message.
 pub const REPORTED_MAX: usize = 1000;
 const NOTED_MAX: usize = 10;
-
-/// A backup that is dated further ahead than this has a wrong date, or this host has a wrong clock.
-const CLOCK_LEAD_MAX: Duration = Duration::from_secs(600);
-
-/// Whether only a date in the future puts the backup last. Releases up to 0.3 ordered no later backup after it.
-fn has_doubtful_order(backup: &Manifest) -> bool {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    let lead = Duration::from_millis(backup.at_ms).saturating_sub(now);
-    backup.raised_order.is_none() && lead > CLOCK_LEAD_MAX
-}
 
 /// An open repository, and the caller's name for it.
 pub struct Catalog {
@@ -73,8 +61,6 @@ impl Catalog {
         if choice.at_ms != 0 {
             // The caller asks for a date. A newer backup from a clock that was behind must not stand in for it.
             listing.backups.sort_by_key(|it| it.at_ms);
-        } else if listing.backups.last().is_some_and(has_doubtful_order) {
-            self.repository.sort_as_stored(&mut listing.backups)?;
         }
         let Some(newest) = listing.backups.pop() else {
             let when = if choice.at_ms == 0 { "" } else { " from that time or earlier" };

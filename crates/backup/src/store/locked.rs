@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -296,7 +296,8 @@ impl Store for Locked {
         all.values_mut().for_each(|it| it.reverse());
         let object = |(name, it): (&String, &Vec<Version>)| {
             let name = name.split_once('/')?.1.into();
-            Some(Object { name, bytes: it.first()?.bytes, modified: SystemTime::UNIX_EPOCH })
+            let oldest = it.first()?;
+            Some(Object { name, bytes: oldest.bytes, modified: oldest.modified })
         };
         let objects = all.iter().filter_map(object).collect();
         lock(&self.listed).extend(all);

@@ -39,6 +39,8 @@ pub struct Version {
     /// Empty if the server has given none.
     pub id: String,
     pub bytes: u64,
+    /// When the server received it; 1970 if the server does not tell.
+    pub modified: SystemTime,
     pub is_latest: bool,
     pub is_marker: bool,
 }
@@ -207,7 +209,9 @@ fn object_page(root: Node<'_, '_>) -> Option<ObjectPage> {
 fn page(root: Node<'_, '_>) -> Option<Page> {
     let is_encoded = field(root, "EncodingType").is_some();
     let version = |entry| {
+        let modified = field(entry, "LastModified").and_then(|it| it.parse::<Timestamp>().ok());
         Some(Version {
+            modified: modified.map_or(SystemTime::UNIX_EPOCH, SystemTime::from),
             key: decode(field(entry, "Key")?, is_encoded),
             id: field(entry, "VersionId").unwrap_or_default().into(),
             bytes: field(entry, "Size").map_or(Ok(0), str::parse).ok()?,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
-use bellwether_backup::{ErrorKind, Location, Progress, Repository, Result, S3Location};
+use bellwether_backup::{ErrorKind, Location, Manifest, Progress, Repository, Result, S3Location};
 use bellwether_test_support::wait::retry_every;
 
 use crate::keys::NEW_KEY;
@@ -199,4 +199,18 @@ fn a_listing_of_versions_continues_beyond_its_first_page() {
     assert!(
         (0..340).all(|n| store.get_each(&format!("packs/{n}"), Some(0..0)).unwrap().count() == 3)
     );
+}
+
+#[test]
+#[ignore = "needs the S3 server MinIO"]
+fn a_locked_backup_with_a_future_date_does_not_outrank_a_later_one() {
+    let server = start();
+    let repository = add(&server.location, 3600, KEY).unwrap();
+    let store = |at_ms: u64| {
+        let new = Manifest { at_ms, ..manifest("web") };
+        upload(&repository, &disk([1])).unwrap().commit(new).unwrap().id
+    };
+    let year_2200_ms = 7_258_118_400_000;
+    let ids = [store(year_2200_ms), store(1_000)];
+    assert!(repository.list().unwrap().backups.iter().map(|it| &it.id).eq(&ids));
 }

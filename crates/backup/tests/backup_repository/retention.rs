@@ -1,6 +1,10 @@
 //! Which backups a retention keeps.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use bellwether_backup::{Manifest, Retention, TimeZone, time_zone};
+
+use crate::support::{disk, in_directory, manifest, upload};
 
 const NONE: Retention = Retention { last: 0, hourly: 0, daily: 0, weekly: 0, monthly: 0 };
 
@@ -95,4 +99,22 @@ fn each_vm_keeps_its_own_backups() {
 fn an_unknown_time_zone_is_an_error() {
     assert_eq!(time_zone("").unwrap(), TimeZone::UTC);
     assert!(time_zone("Mars/Olympus").unwrap_err().to_string().contains("Mars/Olympus"));
+}
+
+#[test]
+fn a_future_date_from_release_0_3_does_not_outrank_later_backups() {
+    let (directory, repository) = in_directory();
+    let store = |at_ms: u64, stored_s: u64| {
+        let new = Manifest { at_ms, ..manifest("web") };
+        let id = upload(&repository, &disk([1])).unwrap().commit(new).unwrap().id;
+        let file = std::fs::File::open(directory.path().join("backups").join(&id)).unwrap();
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(stored_s)).unwrap();
+        id
+    };
+    let year_2200_ms = 7_258_118_400_000;
+    let ids = [store(1_000, 1), store(year_2200_ms, 2), store(3_000, 3), store(4_000, 4)];
+    let backups = repository.list().unwrap().backups;
+    assert!(backups.iter().map(|it| &it.id).eq(&ids));
+    let expired = Retention { last: 1, ..NONE }.expired(&backups, &TimeZone::UTC);
+    assert!(expired.iter().map(|it| &it.id).eq(&ids[..3]));
 }
