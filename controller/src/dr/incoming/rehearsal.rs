@@ -211,6 +211,15 @@ impl Rehearsal {
             };
             let failures = BTreeMap::from_iter(tests.iter().filter_map(failed));
             let tried = BTreeSet::from_iter(failures.keys().copied());
+            // A VM that may wait for a node must still have a usable key and files, which any node can test.
+            let untried = BTreeSet::new();
+            let anywhere =
+                PlacementRequest { vm, wanted: None, tried: &untried, leaving: None, task: None };
+            let mut tester = None;
+            if !*needs_node && planner.choose(&anywhere).is_err() {
+                let mut online = state.compute_nodes().filter(|it| it.is_online()).map(|it| it.id);
+                tester = online.find(|node| !tried.contains(node));
+            }
             let chosen = planner.choose(&PlacementRequest {
                 vm,
                 wanted: None,
@@ -220,7 +229,7 @@ impl Rehearsal {
             });
             let node = chosen.as_ref().ok().map(|choice| choice.node);
             let is_due = |node: &NodeId| tests.get(node).is_none_or(|it| self.due_ms(it) <= now_ms);
-            let due = tried.iter().copied().chain(node).filter(is_due);
+            let due = tried.iter().copied().chain(node).chain(tester).filter(is_due);
             round.due.extend(due.map(|node| (on(node), vm.clone())));
             let result = match (chosen, failures.first_key_value()) {
                 (Ok(choice), _) => match tests.get(&choice.node).map(|it| &it.result) {
@@ -233,6 +242,13 @@ impl Rehearsal {
                     )),
                     _ => untested(),
                 },
+                (Err(none), _) if tester.is_some() => {
+                    match tester.and_then(|node| tests.get(&node)).map(|it| &it.result) {
+                        Some(ProbeResult::StorageFull(why)) => Readiness::NotReady(why.clone()),
+                        _ if *runs => Readiness::Unknown(none.to_string()),
+                        _ => continue,
+                    }
+                }
                 (Err(_), Some((node, why))) => Readiness::NotReady(format!(
                     "VM {} could not start on {}: {why}",
                     vm.spec.name,

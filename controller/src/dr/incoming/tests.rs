@@ -510,8 +510,31 @@ fn a_lack_of_room_refuses_a_switchover_but_no_failover() {
         let (mut vms, mut round) = (rehearsed(&state, &large).unwrap(), Round::default());
         takeover.adapt(&mut vms[0]);
         Rehearsal::default().place(&state, vms, 0, &mut round);
-        assert!(round.due.is_empty());
+        assert_eq!(round.due.is_empty(), matches!(takeover, super::Takeover::Switchover));
         assert_eq!(round.results.get("web").map(Readiness::as_str), expected, "{takeover:?}");
+    }
+}
+
+#[test]
+fn a_failover_tests_the_key_although_no_node_has_room() {
+    let (state, mut large) = (here("10.1.0.0/24"), web("/there"));
+    large.spec.memory_mib = 4096;
+    for start in [true, false] {
+        let (mut vms, mut rehearsal) = (rehearsed(&state, &large).unwrap(), Rehearsal::default());
+        super::Takeover::Failover { start, force: false }.adapt(&mut vms[0]);
+        let round = |rehearsal: &Rehearsal| {
+            let mut round = Round::default();
+            rehearsal.place(&state, vms.clone(), 0, &mut round);
+            round
+        };
+        let (probe, vm) = round(&rehearsal).due.remove(0);
+        rehearsal.record(probe, &vm, 0, ProbeResult::Passed);
+        let Round { results, due } = round(&rehearsal);
+        assert!(due.is_empty());
+        assert_eq!(results.get("web").map(Readiness::as_str), start.then_some("unknown"));
+        rehearsal.record(probe, &vm, 0, ProbeResult::Failed("damaged key".into()));
+        let failed = Readiness::NotReady("VM web could not start on n1: damaged key".into());
+        assert_eq!(round(&rehearsal).results["web"], failed);
     }
 }
 
