@@ -8,7 +8,9 @@ use std::time::Duration;
 use bellwether_core::State;
 use bellwether_core::dr::{Replication, Role};
 use bellwether_core::readiness::Status as Readiness;
+use bellwether_core::version::THIRD_REVISION;
 use bellwether_proto::v1;
+use bellwether_types::vm::Revision;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -29,6 +31,14 @@ pub fn failover_readiness(
 ) -> Readiness {
     let (name, site) = (&replication.name, state.site_name(replication.peer));
     if let Some(known) = from_state(replication) {
+        // The other site's objection may be why the RPO is missed.
+        if replication.role == Role::Owner
+            && known == misses_rpo(name)
+            && let Some(Readiness::NotReady(why)) =
+                controller.part::<Outgoing>().readiness(replication)
+        {
+            return Readiness::NotReady(format!("{}; site {site}: {why}", known.detail()));
+        }
         return known;
     }
     if replication.role == Role::Replica {
@@ -112,7 +122,7 @@ pub(super) fn to_wire(readiness: &Readiness) -> v1::FailoverCheck {
         Readiness::NotReady(_) => Some(false),
         Readiness::Off(_) | Readiness::Unknown(_) => None,
     };
-    v1::FailoverCheck { ready, problem: readiness.detail().into() }
+    v1::FailoverCheck { ready, problem: readiness.detail().into(), ..<_>::default() }
 }
 
 /// Describes a setting of the replicated VMs that a site of release 0.2 would drop.
@@ -123,6 +133,13 @@ pub(super) fn lost_at_release_0_2(state: &State, replication: &Replication) -> O
             "VM {name} has {feature}, which the other site's release would drop; upgrade that site"
         ))
     })
+}
+
+/// The name of a replicated VM that has machine revision 3 or later.
+fn vm_of_third_revision<'a>(state: &'a State, replication: &Replication) -> Option<&'a str> {
+    let mut vms = replication.vms.keys().filter_map(|id| state.vms.get(id));
+    let vm = vms.find(|vm| vm.spec.ext.revision >= Revision::Third)?;
+    Some(vm.spec.name.as_str())
 }
 
 /// Reads the readiness from the other site's report on a replication, if there is such a report.
@@ -136,6 +153,14 @@ pub(super) fn from_wire(
             "it has no replica; disable the replication, and enable it again".into(),
         );
     };
+    // Such a site refuses each new point, but still reports on the last one that it accepted.
+    if view.failover.as_ref().is_none_or(|check| check.cluster_version < THIRD_REVISION)
+        && let Some(name) = vm_of_third_revision(state, own)
+    {
+        return Readiness::NotReady(format!(
+            "its release refuses machine revision 3, which VM {name} has; upgrade that site, or give the VM revision 2"
+        ));
+    }
     let Some(check) = &view.failover else {
         let untested = Readiness::Unknown("its release does not test replicas; upgrade it".into());
         return lost_at_release_0_2(state, own).map_or(untested, Readiness::NotReady);
@@ -179,6 +204,22 @@ mod tests {
         let refused = Readiness::NotReady("no network".into());
         let view = v1::ReplicationView { failover: Some(to_wire(&refused)), ..<_>::default() };
         assert_eq!(from_wire(Some(&view)), refused);
+    }
+
+    #[test]
+    fn a_site_that_refuses_the_machine_revision_is_not_ready() {
+        let (mut state, mut vm) = (State::default(), fixtures::vm(1, "win"));
+        vm.spec.ext.revision = Revision::Third;
+        state.vms.insert(vm.id, vm);
+        fixtures::add_replica(&mut state, "group", &[(1, "win")]);
+        let reported = |cluster_version| {
+            let check = v1::FailoverCheck { ready: Some(true), cluster_version, ..<_>::default() };
+            let view = v1::ReplicationView { failover: Some(check), ..<_>::default() };
+            from_wire(&state, &state.dr.replications["group"], Some(&view))
+        };
+        assert_eq!(reported(0).as_str(), "not_ready");
+        assert!(reported(0).detail().contains("machine revision 3, which VM win has"));
+        assert!(reported(THIRD_REVISION).is_ready());
     }
 
     #[test]

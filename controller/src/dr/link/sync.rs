@@ -159,8 +159,8 @@ pub async fn answer_sync(
     let mut reply = site_view(&state, site);
     for (view, replication) in reply.replications.iter_mut().zip(shared(&state, site)) {
         view.promise_ms = steps::promise(&leading, term, replication)?;
-        view.failover =
-            Some(readiness::to_wire(&controller.part::<Incoming>().readiness(replication)));
+        let check = readiness::to_wire(&controller.part::<Incoming>().readiness(replication));
+        view.failover = Some(v1::FailoverCheck { cluster_version: state.version, ..check });
     }
     Ok(reply)
 }
