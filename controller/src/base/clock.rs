@@ -26,7 +26,7 @@ pub fn is_in_future(at_ms: u64) -> bool {
     at_ms.saturating_sub(wall_ms()) > CLOCK_LEAD_MS_MAX
 }
 
-/// The age of a recovery point or a backup. If it is dated in the future, its age is unknown, so it counts as one from
+/// The age of a backup or an export. If it is dated in the future, its age is unknown, so it counts as one from
 /// 1970 and meets no objective.
 pub fn age_ms(at_ms: u64, now_ms: u64) -> u64 {
     if at_ms.saturating_sub(now_ms) > CLOCK_LEAD_MS_MAX {

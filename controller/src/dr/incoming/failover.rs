@@ -14,8 +14,7 @@ use super::arrival::{follow, until_left};
 use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
 use super::quarantine::{self, Quarantines};
-use super::{Takeover, preflight};
-use crate::base::clock;
+use super::{Takeover, preflight, rpo_ms};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::{change, find, link};
@@ -146,7 +145,7 @@ async fn prepare(
             quarantines.clear();
         }
         quarantine::add(&mut chosen, &quarantines);
-        preview(&controller.state(), replication, &chosen, &mut report)?;
+        preview(controller, replication, &chosen, &mut report)?;
         if replication.role == Role::Replica {
             progress.step("testing whether the VMs would start");
             let takeover = Takeover::Failover { start: !request.no_start, force: request.force };
@@ -210,20 +209,22 @@ fn own_vms(state: &State, replication: &Replication) -> Vec<v1::RecoveredVm> {
 /// Adds to the report how much data each VM would lose in a failover to `point`. Fails if it would be impossible to
 /// create one of the point's VMs at this site.
 fn preview(
-    state: &State,
+    controller: &Controller,
     replication: &Replication,
     point: &v1::ReplicaPoint,
     report: &mut v1::RecoveryReport,
 ) -> Result<(), Status> {
     let plan = arrival_plan(replication);
-    let until_ms = point.summary.as_ref().map_or(0, |it| it.until_ms.max(it.at_ms));
+    let summary = point.summary.clone().unwrap_or_default();
+    let lost_ms = rpo_ms(controller, &replication.id, &summary, report.begun_ms);
+    let state = controller.state();
     for (id, recovered) in replication.vms.keys().zip(&mut report.vms) {
         let sent = vm_of(replication, point, *id)?;
-        let (vm, notes) = Arrival::of(state, replication, plan.as_ref()).draft(sent)?;
+        let (vm, notes) = Arrival::of(&state, replication, plan.as_ref()).draft(sent)?;
         report.notes.extend(state.missing_backup_policy(&vm));
         recovered.started_as = vm.spec.base.name;
         recovered.point.clone_from(&point.summary);
-        recovered.rpo_ms = clock::age_ms(until_ms, report.begun_ms);
+        recovered.rpo_ms = lost_ms;
         report.notes.extend(notes);
     }
     Ok(())

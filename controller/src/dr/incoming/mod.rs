@@ -38,7 +38,7 @@ pub use install::{install, promote};
 pub use local::{check_creatable, local_vm};
 pub use points::{delete_point, is_unreplicated, not_in_point, point, points};
 pub use preflight::{Takeover, preflight};
-pub use reception::{Incoming, status};
+pub use reception::{Incoming, rpo_ms, status};
 pub use rehearsal::{rehearse, untested};
 pub use replica::{create, demote, extend, remove_files, seed};
 pub use stream::replicate;

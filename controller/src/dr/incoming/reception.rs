@@ -13,12 +13,13 @@ use tonic::{Code, Status};
 
 use super::points::point;
 use super::rehearsal::untested;
-use crate::base::clock;
 use crate::base::controller::Controller;
 use crate::dr::find;
 
 /// The link's rate is the average over this time.
 const WINDOW_S: u64 = 10;
+/// How far synchronised clocks of two controllers may differ.
+const SKEW_MS_MAX: u64 = 1_000;
 
 #[derive(Default)]
 pub struct Incoming {
@@ -46,10 +47,24 @@ struct Entry {
     newest: Newest,
     /// When this leader began to receive points without a gap.
     resumed_ms: Option<u64>,
+    /// The date of a point that this leader has seen in the future. It stays wrong once the clock has passed it.
+    misdated_ms: Option<u64>,
     fingerprint: Option<u64>,
     link_bytes: u64,
     /// The bytes received in each recent second.
     recent: VecDeque<(u64, u64)>,
+}
+
+impl Entry {
+    /// How old a point was at `then_ms`. An earlier leader whose clock was ahead may have dated it in the future. Its
+    /// age is then unknown, so it counts as one from 1970 and meets no objective.
+    fn age_ms(&mut self, point_ms: u64, then_ms: u64, now_ms: u64) -> u64 {
+        if point_ms.saturating_sub(now_ms) > SKEW_MS_MAX {
+            self.misdated_ms = self.misdated_ms.max(Some(point_ms));
+            return then_ms;
+        }
+        if self.misdated_ms == Some(point_ms) { then_ms } else { then_ms.saturating_sub(point_ms) }
+    }
 }
 
 /// The newest point of a replica.
@@ -80,6 +95,12 @@ pub fn status(controller: &Arc<Controller>, id: &str) -> Reception {
         tokio::spawn(read_newest(Arc::clone(controller), id.to_owned()));
     }
     incoming.reception(id, controller.clock.now_ms())
+}
+
+/// How much a recovery that began at `begun_ms` loses with this point of the replica.
+pub fn rpo_ms(controller: &Controller, id: &str, point: &v1::RecoveryPoint, begun_ms: u64) -> u64 {
+    let (point_ms, now_ms) = (point.until_ms.max(point.at_ms), controller.clock.now_ms());
+    controller.part::<Incoming>().with(id, |entry| entry.age_ms(point_ms, begun_ms, now_ms))
 }
 
 /// Reads the time of the newest point from the journal. A new leader has no other way to learn that time while the
@@ -215,14 +236,15 @@ impl Incoming {
 
     fn reception(&self, id: &str, now_ms: u64) -> Reception {
         self.with(id, |entry| {
+            let age_ms = match entry.newest {
+                Newest::At(at_ms) => Some(entry.age_ms(at_ms, now_ms, now_ms)),
+                Newest::Unknown | Newest::Asked | Newest::Absent => None,
+            };
             let recent = entry.recent.iter().filter(|(then, _)| then + WINDOW_S > now_ms / 1_000);
             Reception {
                 connected: entry.stream.as_ref().is_some_and(|stream| !stream.is_closed()),
                 has_point: matches!(entry.newest, Newest::At(_)),
-                age_ms: match entry.newest {
-                    Newest::At(at_ms) => Some(clock::age_ms(at_ms, now_ms)),
-                    Newest::Unknown | Newest::Asked | Newest::Absent => None,
-                },
+                age_ms,
                 link_bytes: entry.link_bytes,
                 link_bytes_per_s: recent.map(|(_, bytes)| bytes).sum::<u64>() / WINDOW_S,
             }
@@ -279,5 +301,18 @@ mod tests {
         assert_eq!((at(12_000).link_bytes_per_s, at(12_000).link_bytes), (30, 1_000));
         incoming.note_newest("r", Newest::At(86_400_000));
         assert_eq!(at(12_000).age_ms, Some(12_000), "a point from the future is not fresh");
+    }
+
+    #[test]
+    fn a_point_that_was_minutes_ahead_never_becomes_fresh() {
+        let (incoming, now_ms) = (Incoming::default(), 86_400_000);
+        let age_at = |now_ms| incoming.reception("r", now_ms).age_ms;
+        incoming.note_newest("r", Newest::At(now_ms + 300_000));
+        assert_eq!(age_at(now_ms), Some(now_ms));
+        assert_eq!(age_at(now_ms + 300_000), Some(now_ms + 300_000));
+        incoming.note_newest("r", Newest::At(now_ms + 400_000));
+        assert_eq!(age_at(now_ms + 400_500), Some(500));
+        let begun_earlier = incoming.with("r", |it| it.age_ms(now_ms, now_ms - 60_000, now_ms));
+        assert_eq!(begun_earlier, 0, "a point may arrive while a recovery prepares");
     }
 }

@@ -18,7 +18,6 @@ use tonic::Status;
 use super::definition::{self, Resolved};
 use super::gate::{self, Gate};
 use super::reports;
-use crate::base::clock;
 use crate::base::controller::Controller;
 use crate::dr::service::reported;
 use crate::dr::{self, incoming};
@@ -383,8 +382,12 @@ impl<'a> Run<'a> {
     }
 
     pub fn note_point(&mut self, vm: VmId, point: &v1::RecoveryPoint) {
-        if let Some(index) = self.resolved.members.iter().position(|it| it.id == vm) {
-            let rpo_ms = clock::age_ms(point.until_ms.max(point.at_ms), self.report.begun_ms);
+        let state = self.controller.state();
+        if let Some(index) = self.resolved.members.iter().position(|it| it.id == vm)
+            && let Some(replication) = state.replication_of(vm)
+        {
+            let rpo_ms =
+                incoming::rpo_ms(self.controller, &replication.id, point, self.report.begun_ms);
             let entry = &mut self.report.vms[index];
             (entry.point, entry.rpo_ms) = (Some(point.clone()), rpo_ms);
         }
