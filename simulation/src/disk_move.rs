@@ -88,6 +88,7 @@ fn add_target(path: String, number: u64) -> Change {
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     };
     Change::Catalog(CatalogChange::AddVolume { path, volume })
 }

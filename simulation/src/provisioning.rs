@@ -162,6 +162,7 @@ fn new_volume(rng: &mut Rng) -> CatalogChange {
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     };
     CatalogChange::AddVolume { path, volume }
 }

@@ -116,6 +116,8 @@ pub const SUPPLIED_CERTIFICATES: u32 = 4;
 pub const WEBHOOK_HEADERS: u32 = 4;
 /// From this version on, VMs can have machine revision 3.
 pub const THIRD_REVISION: u32 = 4;
+/// From this version on, a test failover records for how long it is kept, and exports are numbered.
+pub const CLOCK_FREE_EXPIRY: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -73,7 +73,7 @@ pair!((Vec<String>, bool) => SiteAddresses { addresses, are_fixed });
 message!(Vote => WitnessVote { generation, owner, peer });
 message!(Plan => Plan { definition, drilled_at, vms });
 message!(Report => PlanReport { number, plan, has_ended, report });
-message!(Test => RecoveryTest { vms, networks, expires_at });
+message!(Test => RecoveryTest { vms, networks, expires_at, keep_ms });
 message!(Replication => Replication {
     id, name, peer, is_home, generation, role, vms, settings, automatic, is_paused, is_announced,
     seed_repository, is_unconfirmed, is_rpo_missed, attempt, to_resume, prepared, refused, arrival_plan,

@@ -178,7 +178,7 @@ enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel, Nvram, Upload, Ex
 enumeration!(VolumeState { Creating, Ready, Deleting });
 message!(Volume => Volume {
     name, kind, storage, bytes, state, created_at, source, pool, peak_bytes, is_from_host, exported_vm,
-    has_large_sectors,
+    has_large_sectors, export_number,
 });
 message!(CopiedAt => CopiedAt { vm, epoch });
 message!(Network => Network { bridge, vlan, overlay, firewall });

@@ -95,6 +95,7 @@ pub fn volume(kind: VolumeKind, name: &str, storage: &str, source: &str) -> Volu
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     }
 }
 

@@ -100,13 +100,14 @@ impl AdminApi {
 
     /// Deletes the pool's oldest export if the pool has reached its limit of exports.
     async fn make_room(&self, pool: &str) -> Result<(), Status> {
-        // A date in the future is from an earlier leader, so that export is older than those of this one.
+        // Only exports without a number are compared by date. A date in the future is from an earlier leader, so that
+        // export is older than those of this one.
         let now_ms = self.controller.clock.now_ms();
-        let age = |it: &Volume| Reverse(clock::age_ms(it.created_at, now_ms));
+        let order = |it: &Volume| (it.export_number, Reverse(clock::age_ms(it.created_at, now_ms)));
         let mut kept: Vec<_> = (self.controller.state().catalog.volumes.iter())
             .filter(|(_, it)| it.kind == VolumeKind::Export && it.pool == pool)
             .filter(|(_, it)| it.state != VolumeState::Deleting)
-            .map(|(path, it)| (it.state != VolumeState::Ready, age(it), path.clone()))
+            .map(|(path, it)| (it.state != VolumeState::Ready, order(it), path.clone()))
             .collect();
         kept.sort();
         match kept.first().filter(|_| kept.len() >= PER_POOL_MAX) {

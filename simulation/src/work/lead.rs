@@ -254,6 +254,7 @@ fn add_volume(path: &str) -> Change {
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     };
     Change::Catalog(CatalogChange::AddVolume { path: path.into(), volume })
 }

@@ -133,4 +133,6 @@ pub struct Test {
     pub networks: BTreeSet<String>,
     /// When the test failover expires. It is 0 while the leader that began the test is still running it.
     pub expires_at: u64,
+    /// For how long the test was to be kept. Unset once its removal has begun, and before cluster version 4.
+    pub keep_ms: Option<u64>,
 }

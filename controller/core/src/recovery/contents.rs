@@ -197,6 +197,7 @@ pub(super) fn found_volume(kind: VolumeKind, name: &str, storage: &str, bytes: u
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     }
 }
 

@@ -43,6 +43,7 @@ fn add_volume(model: &mut Model, kind: VolumeKind, name: &str, path: &str) {
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     };
     model.state.put_volume(path.into(), volume);
 }

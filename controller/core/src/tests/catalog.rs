@@ -41,6 +41,7 @@ pub(super) fn add_volume(model: &mut Model, kind: VolumeKind, name: &str) -> Str
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     };
     assert_eq!(
         change(model, CatalogChange::AddVolume { path: path.clone(), volume }),
@@ -389,4 +390,16 @@ fn an_address_filter_allows_each_nic_its_lease_and_its_exceptions() {
     assert_refused(provision(&mut model, "db", &[], None).1, "no free address");
     delete(&mut model, web);
     assert!(overlay(&model).filters_addresses && overlay(&model).address_exceptions.is_empty());
+}
+
+#[test]
+fn exports_keep_their_order_when_the_clock_goes_back() {
+    let mut model = Model::new(1);
+    model.state.version = crate::version::CLOCK_FREE_EXPIRY;
+    model.now += 86_400_000;
+    let first = add_volume(&mut model, VolumeKind::Export, "b");
+    model.now -= 86_400_000;
+    let second = add_volume(&mut model, VolumeKind::Export, "a");
+    let numbers = [first, second].map(|path| model.state.catalog.volumes[&path].export_number);
+    assert_eq!(numbers, [Some(1), Some(2)]);
 }

@@ -223,6 +223,7 @@ fn arriving(vm: &Vm, disk: &str) -> Install {
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     };
     let memory = match &vm.place {
         Place::Sealed { file, .. } => {

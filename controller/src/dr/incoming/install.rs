@@ -136,6 +136,7 @@ fn volumes(
                 is_from_host: false,
                 exported_vm: None,
                 has_large_sectors: false,
+                export_number: None,
             },
             _ => continue,
         };

@@ -104,6 +104,7 @@ fn add_volume(state: &mut State, path: &str) {
         is_from_host: false,
         exported_vm: None,
         has_large_sectors: false,
+        export_number: None,
     };
     state.catalog.volumes.insert(path.into(), volume);
 }

@@ -45,11 +45,15 @@ pub fn originals_blocked(state: &State, test: &Test) -> Vec<VmId> {
     with_macs.filter_map(|vm| vm.profile.tags.get(ORIGINAL_TAG)?.parse().ok()).collect()
 }
 
-/// The test with the expiry that this leader applies. The last leader would have removed a test that expired long before
-/// this one began to lead, so one of their clocks is probably wrong.
+/// The test with the expiry that this leader applies. Its clock may be ahead of the one that dated the test, so it keeps
+/// the test for the whole period again. If that is unknown, only a test that is long overdue shows a wrong clock.
 pub fn with_grace(test: &Test, led_since_ms: u64) -> Test {
     let mut test = test.clone();
-    if test.expires_at != 0 && led_since_ms.saturating_sub(test.expires_at) > CLOCK_LEAD_MS_MAX {
+    if let Some(keep_ms) = test.keep_ms {
+        test.expires_at = test.expires_at.max(led_since_ms.saturating_add(keep_ms));
+    } else if test.expires_at != 0
+        && led_since_ms.saturating_sub(test.expires_at) > CLOCK_LEAD_MS_MAX
+    {
         test.expires_at = led_since_ms.saturating_add(EXPIRY_GRACE_MS);
     }
     test
@@ -78,7 +82,7 @@ pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Stat
     let Some(test) = test else { return Ok(()) };
     // This commit is also a barrier. It is ordered after anything that a cancelled request proposed, so afterwards the
     // state shows everything that the test created.
-    let expired = Test { expires_at: controller.clock.now_ms(), ..test.clone() };
+    let expired = Test { expires_at: controller.clock.now_ms(), keep_ms: None, ..test.clone() };
     dr::change(controller, DrChange::SetTest { name: name.into(), test: expired }).await?;
     let deletions = Vec::from_iter(test.vms.iter().map(|id| delete_vm(controller, *id)));
     join_all(deletions).await.into_iter().collect::<Result<(), Status>>()?;
@@ -176,6 +180,15 @@ mod tests {
         let expiry =
             |expires_at| with_grace(&Test { expires_at, ..Test::default() }, day).expires_at;
         assert_eq!([0, 1, day - 1].map(expiry), [0, day + EXPIRY_GRACE_MS, day - 1]);
+    }
+
+    #[test]
+    fn no_leader_ends_a_test_before_its_period_has_passed() {
+        let day = 86_400_000;
+        let test = Test { expires_at: 3 * day, keep_ms: Some(2 * day), ..Test::default() };
+        let expiry = |led_since_ms| with_grace(&test, led_since_ms).expires_at;
+        assert_eq!(expiry(0), 3 * day, "this leader began the test");
+        assert_eq!([2 * day, 30 * day].map(expiry), [4 * day, 32 * day]);
     }
 
     #[test]

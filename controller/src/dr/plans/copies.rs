@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Test};
 use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::version::CLOCK_FREE_EXPIRY;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -160,7 +161,10 @@ impl Run<'_> {
         if keep_s == 0 {
             return task.note(passed).await;
         }
-        let test = Test { expires_at: controller.clock.now_ms() + keep_s * 1_000, ..test };
+        let keep_ms = keep_s * 1_000;
+        let is_recorded = controller.state().version >= CLOCK_FREE_EXPIRY;
+        let expires_at = controller.clock.now_ms() + keep_ms;
+        let test = Test { expires_at, keep_ms: is_recorded.then_some(keep_ms), ..test };
         task.commit(passed, Change::Dr(DrChange::SetTest { name: name.into(), test }))
             .await
             .map(drop)
@@ -176,6 +180,7 @@ impl Run<'_> {
             vms: draft.groups.iter().flat_map(|it| &it.vms).map(|vm| vm.id).collect(),
             networks: draft.networks.all().into_iter().map(|it| it.name.clone()).collect(),
             expires_at: 0,
+            keep_ms: None,
         };
         if self.task.recall::<()>(RECORDED_STEP).is_some() {
             let is_intact = self.controller.state().dr.tests.get(name) == Some(&test);

@@ -227,7 +227,7 @@ impl State {
         }
     }
 
-    fn add_volume(&mut self, at: u64, path: String, volume: Volume) -> Applied {
+    fn add_volume(&mut self, at: u64, path: String, mut volume: Volume) -> Applied {
         self.check_new_volume(&volume)?;
         if self.catalog.volumes.contains_key(&path) {
             return Err(exists(&volume));
@@ -236,6 +236,10 @@ impl State {
             return Err(Rejection::conflict(format!("storage {} has moved", volume.storage)));
         }
         self.check_quota(&volume.pool, volume.share())?;
+        if volume.kind == VolumeKind::Export && self.version >= crate::version::CLOCK_FREE_EXPIRY {
+            let last = self.catalog.volumes.values().filter_map(|it| it.export_number).max();
+            volume.export_number = Some(last.unwrap_or(0).saturating_add(1));
+        }
         self.put_volume(path, Volume { state: VolumeState::Creating, created_at: at, ..volume });
         Ok(Outcome::Done)
     }

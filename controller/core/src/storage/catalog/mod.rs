@@ -143,6 +143,8 @@ pub struct Volume {
     pub exported_vm: Option<VmId>,
     /// Whether the last VM that could write this disk saw sectors of 4096 bytes.
     pub has_large_sectors: bool,
+    /// Of two exports, the later one has the higher number, whatever the clocks showed. Unset before cluster version 4.
+    pub export_number: Option<u64>,
 }
 
 /// The sizes of volumes whose files are complete, by path.
