@@ -79,8 +79,8 @@ impl DiskLock {
         }
     }
 
-    /// Lets a standby open its disks again after its primary was shut out, which has given them a new owner. It is
-    /// refused once this process has held the claim under an owner.
+    /// Lets a standby open its disks again after its primary was shut out, which has given them a new owner. It has
+    /// no effect once this process has held the claim or a disk under an owner.
     pub fn forget_owners() -> io::Result<()> {
         if is_runner() { ask(&Request::ForgetOwners, None) } else { Ok(()) }
     }

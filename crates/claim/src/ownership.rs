@@ -19,6 +19,10 @@
 //! Each new owner is a random uid, so a delayed change of owner never gives the file back to an earlier runner. Not
 //! every server behaves like this, and root squashing, Kerberos and ID mapping prevent it, so a storage must pass the
 //! [`probe`] first.
+//!
+//! A file on CephFS is locked whole, and freed by an eviction. If the claim is there, its owner cannot tell who holds
+//! the disks. The runner then also locks a byte of each disk that depends on the VM and the owner, so that a successor
+//! never takes a disk from another VM.
 
 pub mod probe;
 
@@ -29,14 +33,15 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::{CEPH_MAGICS, Open};
+use bellwether_broker::fs::Open;
 use bellwether_broker::with_fsuid;
-use bellwether_types::{Epoch, PausePromise};
+use bellwether_types::{Epoch, PausePromise, VmId};
 use rustix::fs::{AtFlags, OFlags, Statx, StatxFlags, statfs, statx};
 use uuid::Uuid;
 
 use crate::claim::file::read_current;
 use crate::claim::{ClaimError, io_error, open_for_reading};
+use crate::eviction::is_on_cephfs;
 use crate::mount::NFS_MAGIC;
 use crate::ofd::{self, Mode};
 
@@ -92,21 +97,75 @@ fn is_locked_by_owner(file: &File) -> io::Result<bool> {
         && !ofd::is_locked(file, Mode::Byte(0))?)
 }
 
-/// Whether a runner can use fencing by ownership. Its claim must be on one of `storages`, and so must each of its
-/// writable disks that is on NFS. No writable disk may be on CephFS, because a change of owner does not free Ceph's
-/// locks.
-pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::Result<bool> {
-    if !is_on(storages, claim.parent().unwrap_or(claim))? {
-        return Ok(false);
+/// Which of a VM's files are fenced by ownership. The others are locked whole.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Scope {
+    Nothing,
+    /// The claim, and the writable disks on storages that have passed the probe.
+    ClaimAndDisks,
+    /// Only those disks, because the claim is on CephFS.
+    Disks,
+}
+
+/// Decides which of a runner's files are fenced by ownership. `storages` have passed the probe.
+pub fn scope(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::Result<Scope> {
+    let claims = claim.parent().unwrap_or(claim);
+    if !is_on(storages, claims)? {
+        let has_disk = writable.iter().any(|disk| is_under(storages, disk));
+        let is_evictable = has_disk && is_on_cephfs(&handle(claims)?)?;
+        return Ok(if is_evictable { Scope::Disks } else { Scope::Nothing });
     }
     for disk in writable {
         // An unreachable disk is reported later, when it is opened.
         let Ok(magic) = statfs(disk).map(|storage| storage.f_type as u64) else { continue };
-        if CEPH_MAGICS.contains(&magic) || (magic == NFS_MAGIC && !is_on(storages, disk)?) {
-            return Ok(false);
+        // Only the server's lease would free this disk, so shutting the runner out would gain nothing.
+        if magic == NFS_MAGIC && !is_on(storages, disk)? {
+            return Ok(Scope::Nothing);
         }
     }
-    Ok(true)
+    Ok(Scope::ClaimAndDisks)
+}
+
+fn is_under(storages: &[PathBuf], path: &Path) -> bool {
+    storages.iter().any(|root| path.starts_with(root))
+}
+
+/// The lock which shows that a runner of `vm` holds a disk as `owner`. Its byte is neither byte 0 nor an owner's.
+pub(crate) fn vm_lock(vm: VmId, owner: u32) -> Mode {
+    let (high, low) = vm.uuid().as_u64_pair();
+    let offset = (high ^ low ^ u64::from(owner)) % u64::from(OWNERS.start - 1);
+    Mode::Byte(1 + offset as u32)
+}
+
+/// The disks that a runner of `vm` holds under [`Scope::Disks`], and from which it has not been shut out.
+pub fn disks_held_by(
+    vm: VmId,
+    storages: &[PathBuf],
+    writable: &[PathBuf],
+) -> io::Result<Vec<PathBuf>> {
+    let mut held = Vec::new();
+    for path in writable.iter().filter(|path| is_under(storages, path)) {
+        // An unreachable disk is reported later, when it is opened.
+        let Ok(found) = handle(path) else { continue };
+        if !found.metadata()?.is_file() || !is_on(storages, path)? {
+            continue;
+        }
+        let disk = open_as(None, &found, Open::read())?;
+        if ofd::is_locked(&disk, vm_lock(vm, owner_of(&disk)?))? {
+            held.push(path.clone());
+        }
+    }
+    Ok(held)
+}
+
+/// Reads a claim that no process holds. Returns `None` while it is locked.
+pub fn observe_free_claim(claim: &Path) -> Result<Option<ObservedClaim>, ClaimError> {
+    let file = open_for_reading(claim)?;
+    if ofd::is_locked(&file, Mode::Write).map_err(io_error("lock test", claim))? {
+        return Ok(None);
+    }
+    let (slot, _) = read_current(claim, &file)?;
+    Ok(Some(ObservedClaim { epoch: slot.record.epoch, serial: slot.serial, promise: slot.promise }))
 }
 
 /// Whether a path lies in one of these storages, and not on another file system that is mounted inside the storage.
@@ -122,7 +181,7 @@ pub(crate) fn is_on(storages: &[PathBuf], path: &Path) -> io::Result<bool> {
 
 /// Changes the owner of the writable disks on these storages, and then the owner of the claim. The claim comes last so
 /// that an interruption is harmless: the next node then still finds the claim locked by the old runner, and repeats the
-/// whole step.
+/// whole step. Files on other storages are not accessed, because a dead Ceph client blocks that.
 pub fn shut_out(
     storages: &[PathBuf],
     claim: &Path,
@@ -139,8 +198,8 @@ pub fn shut_out(
         }
         Ok(())
     };
-    let mut paths = writable.iter().map(PathBuf::as_path).chain([claim]);
-    paths.try_for_each(|path| {
+    let paths = writable.iter().map(PathBuf::as_path).chain([claim]);
+    paths.filter(|path| is_under(storages, path)).try_for_each(|path| {
         let about =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         change(path).map_err(about).map_err(io_error("shutting out its holder", claim))

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use self::disks::Disks;
 use crate::claim::file::Access;
 use crate::claim::held::{Change, HeldClaim, State, Take};
+use crate::ownership::Scope;
 use crate::{
     ClaimError, ClaimRecord, DiskLockError, ReservationKey, Terms, ownership, server_lease,
 };
@@ -82,8 +83,8 @@ pub struct LockService {
     /// Declared before the claim, so that the disk locks are released first.
     disks: Disks,
     claim: Mutex<Option<HeldClaim>>,
-    /// Whether this runner uses fencing by ownership. Decided once, when the first file is opened.
-    uses_ownership: OnceLock<bool>,
+    /// Which of this runner's files are fenced by ownership. Decided once, when the first file is opened.
+    scope: OnceLock<Scope>,
     /// The uid under which this runner first held the claim file. The runner never opens the claim under another uid.
     claim_owner: OnceLock<u32>,
 }
@@ -118,11 +119,8 @@ impl Serve for LockService {
             Request::Standby => {
                 Reply::Standby(lock(&self.claim).as_ref().and_then(HeldClaim::standby))
             }
-            Request::ForgetOwners if self.claim_owner.get().is_some() => {
-                return Err(disks::shut_out());
-            }
             Request::ForgetOwners => {
-                self.disks.forget_owners();
+                self.forget_owners(runner)?;
                 Reply::Done
             }
             Request::ServerLease { mount } => Reply::Lease(server_lease(mount)),
@@ -130,7 +128,10 @@ impl Serve for LockService {
                 let file = self.open_disk((grants, runner), &path, read_only, flags)?;
                 return Ok((Reply::Done, vec![file.into()]));
             }
-            Request::LockDisk => Reply::Locked(self.disks.lock(&disk()?, self.key())?),
+            Request::LockDisk => {
+                let shown_vm = (self.scope.get() == Some(&Scope::Disks)).then_some(runner.vm_id);
+                Reply::Locked(self.disks.lock(&disk()?, self.key(), shown_vm)?)
+            }
             Request::IsShutOut => {
                 let disk = disk()?;
                 Reply::Is(ownership::is_shut_out(&disk, self.identity_of(&disk))?)
@@ -174,7 +175,7 @@ impl LockService {
         }
         let access = match self.claim_owner.get() {
             Some(owner) => Access::Owner(*owner),
-            None if self.uses_ownership(grants, runner)? => Access::CurrentOwner,
+            None if self.scope(grants, runner)? == Scope::ClaimAndDisks => Access::CurrentOwner,
             None => Access::Plain,
         };
         Ok(HeldClaim::take(take, (&runner.claim, access), ours, terms).map(|held| {
@@ -212,7 +213,7 @@ impl LockService {
         if flags & !libc::O_DSYNC != 0 {
             return Err(refused(format_args!("opening a disk with the flags {flags:#o}")));
         }
-        let by_owner = !read_only && self.uses_ownership(grants, runner)?;
+        let by_owner = !read_only && self.scope(grants, runner)? != Scope::Nothing;
         if by_owner && self.is_shut_out(runner)? {
             return Err(disks::shut_out());
         }
@@ -229,14 +230,26 @@ impl LockService {
         }
     }
 
-    fn uses_ownership(&self, grants: &Grants, runner: &RunnerGrant) -> io::Result<bool> {
-        if let Some(decided) = self.uses_ownership.get() {
+    /// Lets the disks be opened under new owners, unless this process has held a file under an owner. Such a process
+    /// keeps its owners. It may be a standby that is still waiting for a lock on another storage.
+    fn forget_owners(&self, runner: &RunnerGrant) -> io::Result<()> {
+        if self.is_shut_out(runner)? {
+            return Err(disks::shut_out());
+        }
+        if self.claim_owner.get().is_none() {
+            self.disks.forget_owners();
+        }
+        Ok(())
+    }
+
+    fn scope(&self, grants: &Grants, runner: &RunnerGrant) -> io::Result<Scope> {
+        if let Some(decided) = self.scope.get() {
             return Ok(*decided);
         }
         let writable = grants.disks.iter().filter(|disk| !disk.read_only);
         let writable: Vec<_> = writable.map(|disk| disk.path.clone()).collect();
-        let applies = ownership::applies(&runner.by_owner, &runner.claim, &writable)?;
-        Ok(*self.uses_ownership.get_or_init(|| applies))
+        let scope = ownership::scope(&runner.by_owner, &runner.claim, &writable)?;
+        Ok(*self.scope.get_or_init(|| scope))
     }
 
     /// The key for LUN reservations, if the claim is held. Only the claim's holder may take a LUN from an earlier

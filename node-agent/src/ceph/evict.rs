@@ -3,6 +3,8 @@
 //! The `ceph` processes start and connect during the watch, so that the eviction itself only waits for the monitors'
 //! commit. An MDS that sees the blocklist entry ends the client's session. Other clients can use that client's files
 //! only once they have the OSD map that contains the entry.
+//!
+//! The watched files are on the default storage, which need not be on Ceph.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -11,6 +13,7 @@ use std::time::Duration;
 use bellwether_agent_core::quiet::{EvictionWatch, Silence};
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::claim_path;
+use bellwether_claim::ownership::write_like_a_holder;
 use bellwether_proto::v1;
 
 use futures::FutureExt;
@@ -36,7 +39,7 @@ const FLUSHES: u32 = 40;
 const FLUSHES_PER_VM: usize = 5;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 
-const STALLED: &str = "Ceph is too slow for this node to tell whether the other one writes";
+const STALLED: &str = "the storage is too slow for this node to tell whether the other one writes";
 
 pub(super) fn read(path: &Path) -> Found<Vec<u8>> {
     let mut bytes = Vec::new();
@@ -51,14 +54,23 @@ pub(super) fn read(path: &Path) -> Found<Vec<u8>> {
     }
 }
 
+/// Where an eviction reads and writes.
+struct Places {
+    /// The default storage, which has the heartbeats and the claims.
+    storage: PathBuf,
+    is_on_ceph: bool,
+    probe_dir: PathBuf,
+}
+
 impl Ceph {
     pub(super) async fn evict(&self, request: v1::EvictRequest) -> Result<v1::EvictReply, Status> {
-        let storage = self.admit(&request)?;
-        let files = request.watch.as_ref().map(|it| watched_files(&storage, it)).transpose()?;
+        let places = self.admit(&request)?;
+        let files =
+            request.watch.as_ref().map(|it| watched_files(&places.storage, it)).transpose()?;
         let quiet_ms = request.watch.as_ref().map_or(0, |it| it.quiet_ms);
         let vms = request.watch.as_ref().map_or(0, |it| it.vm_ids.len());
         if let Some(evicted) = self.evict_if_gone(&request).await? {
-            tokio::spawn(hasten_recovery(self.probe.clone(), storage, vms));
+            tokio::spawn(hasten_recovery(self.probe.clone(), places.probe_dir, vms));
             return Ok(v1::EvictReply { alive: false, evicted });
         }
         if request.watch.as_ref().is_some_and(|it| it.is_online) {
@@ -71,7 +83,7 @@ impl Ceph {
         tokio::pin!(prepare);
         let mut prepared = None;
         if let Some(files) = files {
-            let mut watch = Watch::new(self, &storage, files, quiet_ms);
+            let mut watch = Watch::new(self, &places, files, quiet_ms);
             // Keep watching the lost node until the `ceph` processes have connected, so that the eviction never relies
             // on an old observation of its silence.
             loop {
@@ -100,7 +112,7 @@ impl Ceph {
         blocklisted.map_err(Status::unavailable)?;
         if !addresses.is_empty() {
             tracing::warn!(?addresses, "blocklisted the Ceph clients of a lost node");
-            tokio::spawn(hasten_recovery(self.probe.clone(), storage, vms));
+            tokio::spawn(hasten_recovery(self.probe.clone(), places.probe_dir, vms));
         }
         Ok(v1::EvictReply { alive: false, evicted: sessions.iter().map(|(id, _)| *id).collect() })
     }
@@ -114,18 +126,20 @@ impl Ceph {
         evicted.map_err(|error| Status::unavailable(error.0))
     }
 
-    /// Checks that this node can carry out the eviction, and returns the default storage.
-    fn admit(&self, request: &v1::EvictRequest) -> Result<PathBuf, Status> {
+    /// Checks that this node can carry out the eviction.
+    fn admit(&self, request: &v1::EvictRequest) -> Result<Places, Status> {
         if request.clients.len() > CLIENTS_MAX {
             return Err(Status::invalid_argument(format!("more than {CLIENTS_MAX} clients")));
         }
         let known = self.known();
         let status = known.status().filter(|it| it.can_evict && it.fsid == request.fsid);
-        match status.zip(known.storages.first()) {
+        let is_on_ceph = known.is_default_on_ceph();
+        let places = known.storages.first().cloned().zip(known.probe_dir());
+        match status.zip(places) {
             Some((own, _)) if own.clients.iter().any(|id| request.clients.contains(id)) => {
                 Err(Status::failed_precondition("this node uses that Ceph client itself"))
             }
-            Some((_, storage)) => Ok(storage.clone()),
+            Some((_, (storage, probe_dir))) => Ok(Places { storage, is_on_ceph, probe_dir }),
             None => Err(Status::failed_precondition(
                 "this node cannot evict clients of that Ceph cluster; run `bell cluster validate`",
             )),
@@ -135,9 +149,9 @@ impl Ceph {
 
 /// Makes the MDS flush its journal repeatedly. The evicted client's files stay blocked until the MDS has journalled
 /// their recovery, and the MDS normally flushes only every 5 s.
-async fn hasten_recovery(probe: Probe, storage: PathBuf, vms: usize) {
+async fn hasten_recovery(probe: Probe, probe_dir: PathBuf, vms: usize) {
     for _ in 0..FLUSHES as usize + FLUSHES_PER_VM * vms {
-        let _only_slower = timeout(FLUSH_INTERVAL * FLUSHES, probe.touch(&storage)).await;
+        let _only_slower = timeout(FLUSH_INTERVAL * FLUSHES, probe.touch(&probe_dir)).await;
         sleep(FLUSH_INTERVAL).await;
     }
 }
@@ -156,7 +170,7 @@ fn watched_files(storage: &Path, watch: &v1::EvictionWatch) -> Result<Vec<PathBu
 
 struct Watch<'a> {
     ceph: &'a Ceph,
-    storage: &'a Path,
+    places: &'a Places,
     files: Vec<PathBuf>,
     quiet: EvictionWatch,
     interval: Duration,
@@ -165,14 +179,23 @@ struct Watch<'a> {
 }
 
 impl<'a> Watch<'a> {
-    fn new(ceph: &'a Ceph, storage: &'a Path, files: Vec<PathBuf>, quiet_ms: u64) -> Self {
+    fn new(ceph: &'a Ceph, places: &'a Places, files: Vec<PathBuf>, quiet_ms: u64) -> Self {
         let (quiet, begun) = (EvictionWatch::new(quiet_ms), Instant::now());
         let interval = Duration::from_millis(quiet_ms) / ROUNDS;
-        Self { ceph, storage, files, quiet, interval, begun, next_round: begun }
+        Self { ceph, places, files, quiet, interval, begun, next_round: begun }
     }
 
     fn now_ms(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Writes to the storage that has the watched files.
+    async fn test_write(&self) -> io::Result<()> {
+        if self.places.is_on_ceph {
+            return self.ceph.probe.write(&self.places.probe_dir).await;
+        }
+        let storage = self.places.storage.clone();
+        tokio::task::spawn_blocking(move || write_like_a_holder(&storage)).await?
     }
 
     /// Runs one round of checking whether the node to be evicted is silent. Reads every watched file, and makes a test
@@ -183,10 +206,15 @@ impl<'a> Watch<'a> {
         let begun = self.next_round;
         sleep_until(begun).await;
         let prompt = Duration::from_millis(self.quiet.prompt_ms());
+        let read_max = if self.places.is_on_ceph { self.interval / 2 } else { prompt };
         let (contents, written) = tokio::join!(
-            self.ceph.contents.all(&self.files, self.interval / 2),
-            timeout(prompt, self.ceph.probe.write(self.storage)),
+            self.ceph.contents.all(&self.files, read_max),
+            timeout(prompt, self.test_write()),
         );
+        // Only on CephFS does a dead client block reads.
+        if !self.places.is_on_ceph && contents.iter().any(Option::is_none) {
+            return Ok(Silence::Stalled);
+        }
         let Ok(written) = written else { return Ok(Silence::Stalled) };
         written.map_err(|error| format!("this node cannot write to the storage: {error}"))?;
         let now_ms = self.now_ms();

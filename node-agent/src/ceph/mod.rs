@@ -1,7 +1,7 @@
 //! Fencing on CephFS: this node's Ceph clients, whether it can evict those of others, and the `HostCeph` service.
 //!
-//! This module is active only if the default storage is on CephFS. It also covers any other storage in the same Ceph
-//! cluster. An evicted mount reconnects by itself (`recover_session=clean`); the files that were open on it stay
+//! This module covers the storages in one Ceph cluster: that of the first storage on CephFS, which need not be the
+//! default one. An evicted mount reconnects by itself (`recover_session=clean`); the files that were open on it stay
 //! unusable.
 
 mod checks;
@@ -28,6 +28,7 @@ use self::command::CephCommand;
 use self::managed::Managed;
 use self::probe::Probe;
 use crate::config::AgentConfig;
+use crate::heartbeat::heartbeat_dir;
 use crate::lookups::{Found, Lookups};
 
 /// The interval between checks of the mounts.
@@ -88,9 +89,23 @@ struct Known {
 }
 
 impl Known {
+    /// The first storage on CephFS. This node evicts the clients of its Ceph cluster.
+    fn first_on_ceph(&self) -> Option<&(PathBuf, Client)> {
+        self.storages.iter().find_map(|storage| self.clients.iter().find(|it| it.0 == *storage))
+    }
+
     fn fsid(&self) -> Option<&str> {
-        let default = self.clients.iter().find(|(path, _)| Some(path) == self.storages.first());
-        default.map(|(_, client)| client.fsid.as_str())
+        self.first_on_ceph().map(|(_, client)| client.fsid.as_str())
+    }
+
+    fn is_default_on_ceph(&self) -> bool {
+        self.first_on_ceph().is_some_and(|(path, _)| Some(path) == self.storages.first())
+    }
+
+    /// The directory on CephFS in which the probe creates its file.
+    fn probe_dir(&self) -> Option<PathBuf> {
+        let (storage, _) = self.first_on_ceph()?;
+        Some(if self.is_default_on_ceph() { heartbeat_dir(storage) } else { storage.clone() })
     }
 
     fn status(&self) -> Option<v1::CephStatus> {
@@ -118,7 +133,7 @@ impl Known {
     fn fencing(&self, path: &Path, client: &Client) -> v1::StorageFencing {
         let (method, reason) = match &self.can_evict {
             _ if self.fsid() != Some(client.fsid.as_str()) => {
-                ("locks", "the default storage is not in the same Ceph cluster".to_owned())
+                ("locks", "the first storage on CephFS is in another Ceph cluster".to_owned())
             }
             None => ("locks", "the permission to evict has not been checked yet".to_owned()),
             Some((_, Err(why))) => ("locks", why.clone()),
@@ -159,12 +174,12 @@ impl Ceph {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The configuration file of managed Ceph, if the default storage is there.
+    /// The configuration file of managed Ceph, if the first storage on CephFS is there.
     fn managed_conf(&self) -> Option<PathBuf> {
-        self.managed.as_ref()?.conf_for(self.known().storages.first()?)
+        self.managed.as_ref()?.conf_for(&self.known().first_on_ceph()?.0)
     }
 
-    /// The `ceph` command for the default storage.
+    /// The `ceph` command for the first storage on CephFS.
     fn command(&self) -> CephCommand {
         self.managed_conf()
             .map_or_else(|| self.command.clone(), |conf| self.command.for_managed(conf))
@@ -188,7 +203,11 @@ impl Ceph {
         let storages: Vec<PathBuf> = all.map(PathBuf::from).collect();
         let mut known = self.known();
         if !reply.storage.is_empty() && known.storages != storages {
+            let fsid = known.fsid().map(str::to_owned);
             known.storages = storages;
+            if known.fsid() != fsid.as_deref() {
+                known.can_evict = None;
+            }
             self.storages_changed.notify_one();
         }
     }
@@ -216,10 +235,10 @@ impl Ceph {
     pub async fn run(&self) {
         loop {
             self.refresh_clients().await;
-            if let Some((storage, fsid)) = self.default_storage() {
+            if let Some((probe_dir, fsid)) = self.probe_dir_and_fsid() {
                 // Create the probe file in advance, because a dead client can block changes to its directory. Before
                 // this node evicts a lost node, it writes to the file to test that Ceph works.
-                let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.touch(&storage)).await;
+                let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.touch(&probe_dir)).await;
                 let last = self.known().can_evict.clone();
                 if self.managed_conf().is_some() {
                     // This node is the administrator of managed Ceph.
@@ -229,14 +248,17 @@ impl Ceph {
                 {
                     tracing::warn!(reason, "this node cannot evict Ceph clients");
                 }
+            } else {
+                // The open file would keep a removed storage from being unmounted.
+                let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.close()).await;
             }
             let _or_time = timeout(INTERVAL, self.storages_changed.notified()).await;
         }
     }
 
-    fn default_storage(&self) -> Option<(PathBuf, String)> {
+    fn probe_dir_and_fsid(&self) -> Option<(PathBuf, String)> {
         let known = self.known();
-        Some((known.storages.first()?.clone(), known.fsid()?.to_owned()))
+        Some((known.probe_dir()?, known.fsid()?.to_owned()))
     }
 
     /// Refreshes the Ceph client of each storage. Returns the reasons why storages are unusable.
@@ -273,11 +295,12 @@ impl Ceph {
         let on_ceph = Vec::from_iter(self.known().clients.iter().map(|it| it.0.clone()));
         let layouts = self.layouts.all(&on_ceph, STORAGE_TIMEOUT).await;
         let striped = Vec::from_iter(layouts.into_iter().flatten().filter_map(Result::err));
-        let Some((_, fsid)) = self.default_storage() else {
+        let Some((_, fsid)) = self.probe_dir_and_fsid() else { return Vec::new() };
+        let is_default = self.known().is_default_on_ceph();
+        if !is_default {
             // Other checks report a named storage that does not answer.
-            let layout = striped.first().map(|why| Err(("failed", why.clone())));
-            return Vec::from_iter(layout.map(|it| finding("ceph-mount", it, "")));
-        };
+            problems.clear();
+        }
         problems.extend(striped);
         let mounts = if problems.is_empty() {
             // The agent itself chooses the settings of a managed mount.
@@ -291,15 +314,17 @@ impl Ceph {
             Err(("failed", problems.join("; ")))
         };
         let eviction = self.check_eviction(&fsid).await;
+        // A named storage works without access to the `ceph` command. Only the failover of its VMs is slower.
+        let verdict = if is_default || eviction.is_ok() { "failed" } else { "warning" };
         let blocklist = match checks::blocklists(&self.command()).await {
             Ok(()) => {
                 checks::blocklist_lasts(&self.command()).await.map_err(|why| ("warning", why))
             }
-            Err(why) => Err(("failed", why)),
+            Err(why) => Err((verdict, why)),
         };
         let sizes =
             checks::allows_large_files(&self.command()).await.map_err(|why| ("warning", why));
-        let failed = |why| ("failed", why);
+        let failed = |why| (verdict, why);
         vec![
             finding("ceph-mount", mounts, "the mount options are safe"),
             finding("eviction", eviction.map_err(failed), "this node may evict Ceph clients"),
@@ -330,5 +355,30 @@ impl HostCeph for CephService {
         _: Request<v1::CheckCephRequest>,
     ) -> Result<Response<v1::CheckCephReply>, Status> {
         Ok(Response::new(v1::CheckCephReply { checks: self.0.validate().await }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_named_storage_on_ceph_is_fenced_by_eviction_whatever_the_default_storage_is() {
+        let client = |fsid: &str, id| Client { fsid: fsid.to_owned(), id, is_fuse: false };
+        let mut known = Known {
+            storages: ["/default", "/a", "/b"].map(PathBuf::from).into(),
+            clients: vec![("/b".into(), client("b", 2)), ("/a".into(), client("a", 1))],
+            can_evict: Some((Instant::now(), Ok(()))),
+        };
+        let status = v1::CephStatus { fsid: "a".to_owned(), clients: vec![1], can_evict: true };
+        assert_eq!(known.status(), Some(status));
+        assert_eq!(known.fencing(Path::new("/a"), &client("a", 1)).method, "eviction");
+        assert_eq!(known.fencing(Path::new("/b"), &client("b", 2)).method, "locks");
+        assert_eq!(known.probe_dir(), Some(PathBuf::from("/a")));
+        assert!(!known.is_default_on_ceph());
+
+        known.clients.push(("/default".into(), client("b", 3)));
+        assert_eq!(known.fsid(), Some("b"));
+        assert_eq!(known.probe_dir(), Some(PathBuf::from("/default/heartbeats")));
     }
 }

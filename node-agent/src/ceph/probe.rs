@@ -9,8 +9,6 @@ use std::sync::Arc;
 use bellwether_broker::fs::CEPH_OBJECT_BYTES;
 use tokio::sync::Mutex;
 
-use crate::heartbeat::heartbeat_dir;
-
 /// The number of objects that a probe writes. Each is in a random placement group, so a stalled OSD very likely delays
 /// one of them.
 const OBJECTS: u64 = 32;
@@ -24,30 +22,36 @@ pub struct Probe(Arc<Mutex<Option<Scratch>>>);
 struct Scratch {
     file: File,
     mode: u32,
-    storage: PathBuf,
+    directory: PathBuf,
 }
 
 impl Probe {
     /// Writes to the test file and syncs it, which needs replies from the MDS and the OSDs, and a flush of the MDS's
     /// journal. Calls run one at a time, so one that blocks holds up the later ones.
-    pub async fn write(&self, storage: &Path) -> io::Result<()> {
-        self.write_objects(storage, OBJECTS).await
+    pub async fn write(&self, directory: &Path) -> io::Result<()> {
+        self.write_objects(directory, OBJECTS).await
     }
 
     /// Like [`Self::write`], with a single object.
-    pub async fn touch(&self, storage: &Path) -> io::Result<()> {
-        self.write_objects(storage, 1).await
+    pub async fn touch(&self, directory: &Path) -> io::Result<()> {
+        self.write_objects(directory, 1).await
     }
 
-    async fn write_objects(&self, storage: &Path, objects: u64) -> io::Result<()> {
-        let (mut held, storage) = (Arc::clone(&self.0).lock_owned().await, storage.to_owned());
+    /// Closes the test file. The next write creates another.
+    pub async fn close(&self) {
+        let Some(scratch) = self.0.lock().await.take() else { return };
+        let _only_closes = tokio::task::spawn_blocking(move || drop(scratch)).await;
+    }
+
+    async fn write_objects(&self, directory: &Path, objects: u64) -> io::Result<()> {
+        let (mut held, directory) = (Arc::clone(&self.0).lock_owned().await, directory.to_owned());
         let write = move || -> io::Result<()> {
             // After a failure, the next call creates a new file. The old descriptor may be unusable, because this node
             // may itself have been evicted.
             let mut scratch = held
                 .take()
-                .filter(|it| it.storage == storage)
-                .map_or_else(|| Scratch::create(&storage), Ok)?;
+                .filter(|it| it.directory == directory)
+                .map_or_else(|| Scratch::create(&directory), Ok)?;
             scratch.write(objects)?;
             *held = Some(scratch);
             Ok(())
@@ -57,11 +61,11 @@ impl Probe {
 }
 
 impl Scratch {
-    fn create(storage: &Path) -> io::Result<Self> {
-        let path = heartbeat_dir(storage).join(format!(".probe-{}", uuid::Uuid::new_v4()));
+    fn create(directory: &Path) -> io::Result<Self> {
+        let path = directory.join(format!(".probe-{}", uuid::Uuid::new_v4()));
         let file = File::create_new(&path)?;
         std::fs::remove_file(&path)?;
-        Ok(Self { file, mode: 0o600, storage: storage.into() })
+        Ok(Self { file, mode: 0o600, directory: directory.into() })
     }
 
     fn write(&mut self, objects: u64) -> io::Result<()> {

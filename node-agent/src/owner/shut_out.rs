@@ -1,7 +1,8 @@
 //! Shuts a failed runner out of an NFS storage, so that its successor need not wait for the server's lease.
 //!
 //! The agent first watches the claim, to see that the runner has stopped writing it. If that watch fails, the new VMM
-//! waits for the old locks, as it does on any other storage.
+//! waits for the old locks, as it does on any other storage. If the claim is on CephFS, the agent waits for the eviction
+//! to free it instead, and then shuts the runner out of its disks on NFS.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,9 +10,9 @@ use std::time::{Duration, Instant};
 use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::Failure;
 use bellwether_claim::claim_path;
-use bellwether_claim::ownership::{self, ObservedClaim};
+use bellwether_claim::ownership::{self, ObservedClaim, Scope};
 use bellwether_lease::promise::{Holder, QuietWatch};
-use bellwether_types::Epoch;
+use bellwether_types::{Epoch, VmId};
 use tokio::sync::{Mutex, Semaphore};
 
 use super::VmHost;
@@ -26,6 +27,8 @@ use crate::vmm::CallError;
 /// changing the files' owner.
 const WATCH_EXTRA: Duration = Duration::from_secs(2);
 const CHANGE_MAX: Duration = Duration::from_secs(8);
+/// The interval between looks at a claim that an eviction is about to free.
+const EVICTION_POLL: Duration = Duration::from_millis(100);
 
 /// The files whose owner is changed to fence a VM's old runner.
 #[derive(Clone)]
@@ -35,6 +38,12 @@ struct Files {
     storages: Vec<PathBuf>,
     claim: PathBuf,
     writable: Vec<PathBuf>,
+}
+
+/// A runner to shut out, and the disks whose owner is changed.
+struct Silent {
+    epoch: Epoch,
+    disks: Vec<PathBuf>,
 }
 
 /// Shuts out the holder of the VM's claim if that holder has stopped writing. Returns true if the holder was shut out.
@@ -57,7 +66,7 @@ pub(super) async fn if_quiet(
         writable,
     };
     let at_most = Duration::from_millis(pause_ms.into()) * 2 + WATCH_EXTRA;
-    let quiet = quiet_holder(&files, order.epoch, pause_ms);
+    let quiet = quiet_holder(&files, host.vm, order.epoch, pause_ms);
     let watch = async { Ok(tonic::Response::new(quiet.await)) };
     let watched = match host.call(order, at_most, watch).await {
         Ok(watched) => watched.map_err(|failure| failure.status.message),
@@ -67,30 +76,81 @@ pub(super) async fn if_quiet(
     let warn = |reason: &String| {
         tracing::warn!(vm_id = %host.vm, reason, "cannot watch the claim; waiting for its lock");
     };
-    let Ok(Some(holder)) = watched.inspect_err(warn) else { return Ok(false) };
-    let change = move || Ok(ownership::shut_out(&files.storages, &files.claim, &files.writable)?);
+    let Ok(Some(Silent { epoch, disks })) = watched.inspect_err(warn) else { return Ok(false) };
+    let change = move || Ok(ownership::shut_out(&files.storages, &files.claim, &disks)?);
     // An error or timeout must fail the Prepare. The change of owner may still be in progress, and would then shut out
     // the new VMM too.
     within(CHANGE_MAX, &claim, change).await?;
-    tracing::warn!(vm_id = %host.vm, epoch = %holder, "shut a silent runner out of the storage");
+    tracing::warn!(vm_id = %host.vm, %epoch, "shut a silent runner out of the storage");
     Ok(true)
 }
 
-/// If an earlier runner holds the claim and can be fenced by ownership, watches the claim. Returns that runner's epoch
-/// once it has not written for long enough.
-async fn quiet_holder(files: &Files, ours: Epoch, pause_ms: u32) -> Result<Option<Epoch>, Failure> {
+/// If an earlier runner can be fenced by ownership, watches the claim. Returns that runner once it has not written for
+/// long enough, or has lost the claim.
+async fn quiet_holder(
+    files: &Files,
+    vm: VmId,
+    ours: Epoch,
+    pause_ms: u32,
+) -> Result<Option<Silent>, Failure> {
     let Files { storages, claim, writable, .. } = files.clone();
-    let applies = move || {
-        let applies = ownership::applies(&storages, &claim, &writable);
-        applies.map_err(|source| StorageError::Io { operation: "examine", path: claim, source })
+    let scope = move || {
+        let scope = ownership::scope(&storages, &claim, &writable);
+        scope.map_err(|source| StorageError::Io { operation: "examine", path: claim, source })
     };
-    // Watching the claim only serves to shut the old runner out by ownership, so skip it if these files do not support
-    // that. The new VMM then locks whole files, which conflicts with the old runner's locks, so it has to wait for
-    // those anyway.
-    if !on_storage(&files.claim, applies).await? {
-        return Ok(None);
+    match on_storage(&files.claim, scope).await? {
+        // The new VMM locks whole files, which conflicts with the old runner's locks, so it has to wait for those anyway.
+        Scope::Nothing => Ok(None),
+        Scope::ClaimAndDisks => {
+            let epoch = watch_holder(ours, pause_ms, || look(&files.root, &files.claim)).await?;
+            Ok(epoch.map(|epoch| Silent { epoch, disks: files.writable.clone() }))
+        }
+        Scope::Disks => await_eviction(ours, || look_at_disks(files, vm)).await,
     }
-    watch_holder(ours, pause_ms, || look(&files.root, &files.claim)).await
+}
+
+/// The state of a VM whose claim is on CephFS.
+struct HeldDisks {
+    /// The disks on NFS that a runner of the VM holds.
+    disks: Vec<PathBuf>,
+    /// The claim; `None` while it is locked.
+    free_claim: Option<ObservedClaim>,
+}
+
+/// Waits until the runner that holds disks has lost its claim. Returns `None` if no runner holds any.
+async fn await_eviction<F>(
+    ours: Epoch,
+    mut look: impl FnMut() -> F,
+) -> Result<Option<Silent>, Failure>
+where
+    F: Future<Output = Result<HeldDisks, Failure>>,
+{
+    loop {
+        let HeldDisks { disks, free_claim } = look().await?;
+        if disks.is_empty() {
+            return Ok(None);
+        }
+        if let Some(claim) = free_claim {
+            // Without a promise, only the locks show that the guest has stopped. The claim has our own epoch if a standby
+            // has already tried the locks.
+            let may_shut_out = claim.promise.is_some() && claim.epoch <= ours;
+            return Ok(may_shut_out.then_some(Silent { epoch: claim.epoch, disks }));
+        }
+        tokio::time::sleep(EVICTION_POLL).await;
+    }
+}
+
+async fn look_at_disks(files: &Files, vm: VmId) -> Result<HeldDisks, Failure> {
+    let Files { storages, claim, writable, .. } = files.clone();
+    let look = move || {
+        let disks = ownership::disks_held_by(vm, &storages, &writable).map_err(|source| {
+            StorageError::Io { operation: "examine the disks of", path: claim.clone(), source }
+        })?;
+        let free_claim =
+            if disks.is_empty() { None } else { ownership::observe_free_claim(&claim)? };
+        Ok(HeldDisks { disks, free_claim })
+    };
+    on_storage(&files.claim, look).await
 }
 
 /// Reads the claim repeatedly with `look`. Returns the holder's epoch if the claim stays unchanged for the duration of
@@ -191,6 +251,28 @@ mod tests {
             })))
         };
         watch_holder(Epoch(ours), 1, look).await.unwrap()
+    }
+
+    /// Whether epoch 4 shuts out a runner that holds `disks`, while the claim goes through the states in `claims`.
+    async fn shuts_out(disks: &[&str], claims: &[Option<ObservedClaim>]) -> bool {
+        let mut claims = claims.iter();
+        let look = || {
+            let disks = disks.iter().map(PathBuf::from).collect();
+            std::future::ready(Ok(HeldDisks { disks, free_claim: *claims.next().unwrap() }))
+        };
+        await_eviction(Epoch(4), look).await.unwrap().is_some()
+    }
+
+    #[tokio::test]
+    async fn disks_on_nfs_change_owner_only_once_the_claim_on_ceph_is_free_and_has_a_promise() {
+        let promise = Some(PausePromise { pause_ms: 200, beyond_lease_ms: 0 });
+        let free = ObservedClaim { epoch: Epoch(3), serial: 7, promise };
+        assert!(shuts_out(&["/nfs/a"], &[None, Some(free)]).await);
+        assert!(!shuts_out(&[], &[None]).await, "no disk is held");
+        let later = ObservedClaim { epoch: Epoch(5), ..free };
+        for refused in [later, ObservedClaim { promise: None, ..free }] {
+            assert!(!shuts_out(&["/nfs/a"], &[None, Some(refused)]).await);
+        }
     }
 
     #[tokio::test]

@@ -189,17 +189,27 @@ pub fn waiting_for_lease<'a>(state: &'a State, observed: &Observed, node: NodeId
     state.vms_of(node).filter(runs_there).filter(|vm| keeps_locks(observed, node, vm)).collect()
 }
 
-/// Whether a VMM keeps any of its locks when its node is shut out of the default storage.
-pub(crate) fn keeps_locks(observed: &Observed, node: NodeId, vm: &Vm) -> bool {
-    // The VMM reports the method of its claim, but an eviction frees no lock on another kind of storage.
-    let keeps_its_lock = |disk: &std::path::Path| {
-        let mut storages = observed.fencing.storages(node).iter();
-        storages.any(|it| disk.starts_with(&it.path) && it.method != Some(FencingMethod::Eviction))
-    };
-    match observed.fencing.method_of(node, vm.id) {
-        FencingMethod::Eviction => {
-            vm.spec.disks.iter().any(|it| !it.read_only && keeps_its_lock(&it.path))
-        }
-        method => method == FencingMethod::Locks,
-    }
+/// Whether a VMM keeps any of its locks when its node is shut out of each storage by that storage's method.
+fn keeps_locks(observed: &Observed, node: NodeId, vm: &Vm) -> bool {
+    // The VMM reports only the method of its claim.
+    observed.fencing.method_of(node, vm.id) == FencingMethod::Locks
+        || !storages_of_disks(observed, node, vm).all(StorageMethod::shuts_out)
+}
+
+/// Whether an eviction alone frees all the locks of a VMM.
+pub(crate) fn is_freed_by_eviction(observed: &Observed, node: NodeId, vm: &Vm) -> bool {
+    observed.fencing.method_of(node, vm.id) == FencingMethod::Eviction
+        && storages_of_disks(observed, node, vm)
+            .all(|it| it.method == Some(FencingMethod::Eviction))
+}
+
+/// The storages that `node` has reported, and on which the VM has a writable disk.
+fn storages_of_disks<'a>(
+    observed: &'a Observed,
+    node: NodeId,
+    vm: &'a Vm,
+) -> impl Iterator<Item = &'a StorageMethod> {
+    observed.fencing.storages(node).iter().filter(move |storage| {
+        vm.spec.disks.iter().any(|disk| !disk.read_only && disk.path.starts_with(&storage.path))
+    })
 }

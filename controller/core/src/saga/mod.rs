@@ -108,7 +108,7 @@ use bellwether_types::{
 use self::transition::is_due;
 use self::unresumed::asks_claim_first;
 use crate::fencing::power;
-use crate::fencing::shut_out::keeps_locks;
+use crate::fencing::shut_out::is_freed_by_eviction;
 use crate::fencing::watchdog::{self, ProofEstimate};
 use crate::observe::{Observed, Seen};
 use crate::placement::planner;
@@ -393,7 +393,7 @@ fn prove(
         Liveness::Online if node.has_lost_storage() => {
             let is_freed = !leased
                 && observed.evictions.has_freed(state, node)
-                && !keeps_locks(observed, node.id, vm);
+                && is_freed_by_eviction(observed, node.id, vm);
             (!is_freed).then_some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
         Liveness::Online if asks_claim_first(state, observed, task, vm, old) => None,

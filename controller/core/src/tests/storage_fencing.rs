@@ -8,7 +8,8 @@ use super::fence::running;
 use super::model::{Delivery, Model};
 use crate::command::Change;
 use crate::fencing::shut_out::{
-    StorageMethod, Terms, commit_at, expected_ms, stopped_at, terms, waiting_for_lease,
+    StorageMethod, Terms, commit_at, expected_ms, is_freed_by_eviction, stopped_at, terms,
+    waiting_for_lease,
 };
 use crate::fencing::storage_access::AccessUpdate;
 use crate::{Place, Step, StepEvent, TaskKind, Timing, version};
@@ -101,22 +102,26 @@ fn vms_that_started_before_the_probe_wait_for_the_lease() {
 }
 
 #[test]
-fn an_eviction_does_not_free_a_disk_on_nfs() {
+fn each_storage_of_a_vm_is_fenced_by_its_own_method() {
+    use FencingMethod::{Eviction, Locks, Ownership};
     let (mut model, vm, node) = with_runner();
     let default = model.state.cluster.as_ref().unwrap().storage.display().to_string();
     model.state.vms.get_mut(&vm).unwrap().spec.base.disks =
         vec![bellwether_types::vm::DiskSpec::raw("/other/a")];
-    for (other, waiting) in [(FencingMethod::Eviction, 0), (FencingMethod::Ownership, 1)] {
-        let storages =
-            [(default.as_str(), FencingMethod::Eviction), ("/other", other)].map(|(path, it)| {
+    for of_claim in [Eviction, Ownership] {
+        for of_disk in [Eviction, Ownership, Locks] {
+            let storages = [(default.as_str(), of_claim), ("/other", of_disk)].map(|(path, it)| {
                 StorageMethod { path: path.into(), method: Some(it), reason: String::new() }
             });
-        model.observed.fencing.record_report(
-            node,
-            storages.into(),
-            [(vm, FencingMethod::Eviction)].into(),
-        );
-        assert_eq!(waiting_for_lease(&model.state, &model.observed, node).len(), waiting);
+            model.observed.fencing.record_report(node, storages.into(), [(vm, of_claim)].into());
+            let waiting = waiting_for_lease(&model.state, &model.observed, node);
+            assert_eq!(waiting.len(), usize::from(of_disk == Locks));
+            assert_eq!(
+                is_freed_by_eviction(&model.observed, node, &model.state.vms[&vm]),
+                of_claim == Eviction && of_disk == Eviction,
+                "an eviction frees no file on NFS"
+            );
+        }
     }
 }
 

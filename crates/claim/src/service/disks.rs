@@ -6,17 +6,18 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bellwether_broker::{Grants, refused};
+use bellwether_types::VmId;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_getfl, statx};
 
 use super::lock;
 use crate::disk::{HeldLock, how_to_open};
 use crate::ownership::{self, OWNER_CHANGED, OWNERS};
 use crate::reservation::HeldLun;
-use crate::{DiskLockError, ReservationKey};
+use crate::{DiskLockError, ReservationKey, ofd};
 
 /// The most open files that are tracked, and the most locks that are held.
 const FILES_MAX: usize = 1024;
@@ -40,6 +41,7 @@ pub(super) struct Disks {
     opened: Mutex<BTreeMap<(FileId, bool), Opened>>,
     locks: Mutex<BTreeMap<u64, Arc<HeldLock>>>,
     next_lock: AtomicU64,
+    has_locked_as_owner: AtomicBool,
 }
 
 impl Disks {
@@ -50,9 +52,12 @@ impl Disks {
         }
     }
 
-    /// Lets the writable disks be opened under a new owner. They cannot be locked until then.
+    /// Lets the writable disks be opened under a new owner. They cannot be locked until then. Does nothing once a disk
+    /// has been locked under an owner, because a runner that was shut out would otherwise get its disks back.
     pub fn forget_owners(&self) {
-        lock(&self.opened).retain(|(_, read_only), _| *read_only);
+        if !self.has_locked_as_owner.load(Ordering::SeqCst) {
+            lock(&self.opened).retain(|(_, read_only), _| *read_only);
+        }
     }
 
     /// Opens a granted disk. A file on one of `storages` is opened under the uid that owns the file, for fencing by
@@ -115,16 +120,24 @@ impl Disks {
     }
 
     /// Locks a disk. Returns a number that identifies the lock, and whether the disk is a LUN that is now reserved.
+    /// A disk that is locked under an owner also gets the [`ownership::vm_lock`] of `shown_vm`.
     pub fn lock(
         &self,
         disk: &File,
         key: Option<ReservationKey>,
+        shown_vm: Option<VmId>,
     ) -> io::Result<Result<(u64, bool), DiskLockError>> {
         let (Opened { path, owner, .. }, read_only) = self.find(disk)?;
         if lock(&self.locks).len() >= LOCKS_MAX {
             return Err(refused(format_args!("more than {LOCKS_MAX} disk locks")));
         }
         Ok(HeldLock::acquire((disk, owner), &path, read_only, key).map(|held| {
+            if let Some(owner) = owner {
+                self.has_locked_as_owner.store(true, Ordering::SeqCst);
+                if let Some(vm) = shown_vm {
+                    let _or_failover_is_slower = ofd::try_lock(disk, ownership::vm_lock(vm, owner));
+                }
+            }
             let locked = (self.next_lock.fetch_add(1, Ordering::Relaxed), held.lun().is_some());
             lock(&self.locks).insert(locked.0, Arc::new(held));
             locked

@@ -235,6 +235,60 @@ fn only_a_process_that_never_held_the_claim_may_follow_a_new_owner() {
 }
 
 #[test]
+fn a_standby_that_got_the_claim_but_not_yet_a_disk_can_try_again() {
+    let Some(storage) = Storage::as_root() else { return };
+    let standby = storage.runner(4, true);
+    standby.open(&storage.disk, 0).unwrap();
+    standby.take().unwrap();
+    standby.ask::<()>(Request::ReleaseClaim, None).unwrap();
+    standby.ask::<()>(Request::ForgetOwners, None).unwrap();
+    standby.run(&storage);
+}
+
+#[test]
+fn with_the_claim_on_ceph_a_successor_takes_only_the_disks_of_its_own_vm() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (old, next) = (storage.runner(3, true), storage.runner(4, true));
+    for runner in [&old, &next] {
+        runner.service.scope.set(Scope::Disks).unwrap();
+    }
+    let (storages, disks) = ([storage.root.path().to_owned()], [storage.disk.clone()]);
+    let held_by = |vm: u128| {
+        let vm = VmId::from_uuid(Uuid::from_u128(vm));
+        ownership::disks_held_by(vm, &storages, &disks).unwrap()
+    };
+    let (_, old_disk) = old.run(&storage);
+    assert_eq!(fs::metadata(&storage.claim).unwrap().uid(), 0, "the claim is locked whole");
+    assert_eq!(held_by(5), disks);
+    assert!(held_by(6).is_empty());
+    assert_eq!(ownership::observe_free_claim(&storage.claim).unwrap(), None);
+
+    // An eviction frees only the claim.
+    old.ask::<()>(Request::ReleaseClaim, None).unwrap();
+    assert_eq!(ownership::observe_free_claim(&storage.claim).unwrap().unwrap().epoch, Epoch(3));
+    let early = next.open(&storage.disk, 0).unwrap();
+    assert!(next.lock(&early).unwrap().unwrap_err().is_held());
+
+    // Of the two files, only the disk is under this path.
+    ownership::shut_out(&disks, &storage.claim, &disks).unwrap();
+    assert!(held_by(5).is_empty(), "the old runner's lock no longer counts");
+    next.ask::<()>(Request::ForgetOwners, None).unwrap();
+    next.run(&storage);
+    assert!(old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
+    old.ask::<()>(Request::ForgetOwners, None).unwrap();
+    assert_refused(old.open(&storage.disk, 0));
+}
+
+#[test]
+fn disks_alone_are_not_fenced_by_ownership_if_no_eviction_frees_the_claim() {
+    let (of_claim, of_disk) = (Storage::new(), Storage::new());
+    let (storages, disks) = ([of_disk.root.path().to_owned()], [of_disk.disk.clone()]);
+    let scope = |claim: &Path| ownership::scope(&storages, claim, &disks).unwrap();
+    assert_eq!(scope(&of_claim.claim), Scope::Nothing);
+    assert_eq!(scope(&of_disk.claim), Scope::ClaimAndDisks);
+}
+
+#[test]
 fn whole_file_lock_blocks_a_takeover_regardless_of_owner() {
     let Some(storage) = Storage::as_root() else { return };
     let (plain, next) = (storage.runner(3, false), storage.runner(4, true));
