@@ -280,8 +280,10 @@ fn an_upgrade_of_ceph_is_finished_when_every_daemon_has_it() {
 }
 
 #[test]
-fn a_host_with_an_older_ceph_gets_no_monitor() {
-    for (release, gets_monitor) in [(16, false), (18, true)] {
+fn a_host_whose_ceph_may_not_fit_gets_no_monitor() {
+    for (release, gets_monitor) in
+        [(Some(16), false), (Some(18), true), (Some(20), true), (Some(21), false), (None, false)]
+    {
         let mut it = Cluster::with(3);
         it.seen.monitors.remove(&NODES[2]);
         it.seen.monitor_release_min = 18;
@@ -289,15 +291,31 @@ fn a_host_with_an_older_ceph_gets_no_monitor() {
         let report = HostReport {
             address: "a".into(),
             can_run_monitor: true,
-            release: Some(release),
+            release,
             mounted_in: it.model.state.nodes[&NODES[2]].boot_id,
             ..HostReport::default()
         };
-        assert_eq!(it.seen.check_release(&report).is_ok(), gets_monitor);
+        assert_eq!(it.seen.check_release(&report).is_ok(), gets_monitor || release.is_none());
         let reports = Reports::from([(NODES[2], report)]);
         let (change, _) = it.watch.round(&it.model.state, &reports, Some(&it.seen), it.model.now);
         let Some(ManagedChange::Note { hosts, .. }) = change else { panic!("nothing is noted") };
         assert_eq!(hosts[2].is_monitor, gets_monitor);
+    }
+}
+
+#[test]
+fn a_chosen_monitor_is_dropped_if_it_can_no_longer_join() {
+    for has_joined in [false, true] {
+        let mut it = Cluster::with(3);
+        it.seen.monitor_release_min = 18;
+        if !has_joined {
+            it.seen.monitors.remove(&NODES[2]);
+        }
+        let report = HostReport { address: "a".into(), release: Some(16), ..HostReport::default() };
+        let reports = Reports::from([(NODES[2], report)]);
+        let (change, _) = it.watch.round(&it.model.state, &reports, Some(&it.seen), it.model.now);
+        let Some(ManagedChange::Note { hosts, .. }) = change else { panic!("nothing is noted") };
+        assert_eq!(hosts[2].is_monitor, has_joined);
     }
 }
 

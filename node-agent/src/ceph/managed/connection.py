@@ -12,8 +12,13 @@ import rados
 # Ceph prints these, although JSON does not have them.
 NOT_A_NUMBER = re.compile(r'(?<=":)-?(nan|inf)\b')
 
-cluster = rados.Rados(conffile=sys.argv[1], conf={"rados_mon_op_timeout": sys.argv[2]})
-cluster.connect()
+conf, timeout, user = sys.argv[1:]
+cluster = rados.Rados(name=user, conffile=conf, conf={"rados_mon_op_timeout": timeout})
+try:
+    cluster.connect()
+except (rados.PermissionDeniedError, rados.PermissionError):
+    print("refused", flush=True)
+    os._exit(1)
 file_system = cephfs.LibCephFS(rados_inst=cluster)
 file_system.init()
 printing = threading.Lock()
@@ -24,7 +29,10 @@ telling = threading.Semaphore(32)
 def send(mds: str, command: str) -> tuple[int, bytes, str]:
     result: tuple[int, bytes, str]
     if not mds:
-        result = cluster.mon_command(command, b"")
+        # The input is a keyring, which must not reach Ceph's audit log with the command.
+        fields = json.loads(command)
+        data = fields.pop("input", "").encode()
+        result = cluster.mon_command(json.dumps(fields), data)
     elif telling.acquire(blocking=False):
         try:
             result = file_system.mds_command(mds, command, b"")

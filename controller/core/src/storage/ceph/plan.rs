@@ -53,11 +53,13 @@ pub(super) fn next_monitor(state: &State, ceph: &ManagedCeph, reports: &Reports)
     able.min_by_key(|(node, it)| (!it.has_disks, is_witness(*node))).map(|(node, _)| *node)
 }
 
-/// The reports, in which a node whose Ceph is too old can run no monitor, and has that as a problem.
+/// The reports, in which a node can run a monitor only if its release is known to fit. A wrong one is a problem.
 pub(super) fn with_releases_checked(reports: &Reports, seen: Option<&Snapshot>) -> Reports {
     let mut checked = reports.clone();
     let Some(seen) = seen else { return checked };
     for report in checked.values_mut() {
+        // An agent of release 0.3 does not say which Ceph it has.
+        report.can_run_monitor &= report.release.is_some();
         if let Err(problem) = seen.check_release(report) {
             report.can_run_monitor = false;
             report.problems.push(problem);
@@ -77,7 +79,11 @@ pub(super) fn hosts(
         let old = ceph.hosts.iter().find(|it| it.node == node);
         let was_monitor = old.is_some_and(|it| it.is_monitor);
         let is_monitor = seen.map_or(was_monitor, |it| {
-            it.monitors.contains(&node) || (was_monitor && !ceph.retired.contains(&node))
+            // An upgrade of the others can end between a monitor's choice and its join. It would then wait forever.
+            let cannot_join =
+                reports.get(&node).is_some_and(|report| it.check_release(report).is_err());
+            it.monitors.contains(&node)
+                || (was_monitor && !cannot_join && !ceph.retired.contains(&node))
         });
         // A monitor cannot change its address.
         let reported =

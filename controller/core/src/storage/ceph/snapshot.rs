@@ -6,6 +6,8 @@ use bellwether_types::{BootId, NodeId};
 
 /// Ceph stops writing when a disk is this full.
 const FULL_PERCENT: u64 = 95;
+/// Ceph refuses a monitor that is more releases ahead of the oldest one.
+const RELEASES_AHEAD_MAX: u64 = 2;
 pub const DATA_POOL: &str = "bellwether-data";
 pub const METADATA_POOL: &str = "bellwether-metadata";
 
@@ -131,13 +133,19 @@ impl Snapshot {
         self.monitors.difference(&self.quorum).copied().filter(|_| self.is_reconnecting).collect()
     }
 
-    /// Checks that a node's packages are new enough for its daemons to join.
+    /// Checks that the daemons of a node's packages can join.
     pub fn check_release(&self, report: &HostReport) -> Result<(), String> {
         match report.release {
             Some(release) if u64::from(release) < self.monitor_release_min => Err(format!(
                 "Ceph {release} is installed, but the cluster needs {} or later; upgrade the packages",
                 self.monitor_release_min
             )),
+            Some(release) if u64::from(release) > self.monitor_release_min + RELEASES_AHEAD_MAX => {
+                Err(format!(
+                    "Ceph {release} is installed, which is too new for the cluster's {}; upgrade the other hosts first",
+                    self.monitor_release_min
+                ))
+            }
             _ => Ok(()),
         }
     }
