@@ -68,10 +68,11 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const NETWORK_CONFIG_BYTES_MAX: usize = 64 << 20;
 
 /// A witness gets no VMs, copies, backups or networks.
-const WITNESS_CAPABILITIES: [&str; 6] = [
+const WITNESS_CAPABILITIES: [&str; 7] = [
     capability::WITNESS,
     capability::RESUMABLE_FILES,
     capability::MANAGED_CEPH,
+    capability::CEPH_HOST_KEY,
     capability::IDENTITY,
     capability::HANDOVER_HOLD,
     capability::HOST_COMMANDS,
@@ -211,6 +212,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::REVISED_HARDWARE,
         capability::REVISED_HARDWARE_3,
         capability::MANAGED_CEPH,
+        capability::CEPH_HOST_KEY,
         capability::FAULT_TOLERANCE,
     ];
     let mut capabilities = Vec::from(always.map(String::from));

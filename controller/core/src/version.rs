@@ -118,6 +118,8 @@ pub const WEBHOOK_HEADERS: u32 = 4;
 pub const THIRD_REVISION: u32 = 4;
 /// From this version on, a test failover records for how long it is kept, and exports are numbered.
 pub const CLOCK_FREE_EXPIRY: u32 = 4;
+/// From this version on, each host has its own key for managed Ceph. An older leader would send keys that are revoked.
+pub const CEPH_HOST_KEYS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -74,6 +74,8 @@ pub const REVISED_HARDWARE_3: &str = "revised-hardware:3";
 pub const FAULT_TOLERANCE: &str = "fault-tolerance";
 /// The agent can run and mount managed Ceph.
 pub const MANAGED_CEPH: &str = "managed-ceph";
+/// The agent uses a key of its own for managed Ceph.
+pub const CEPH_HOST_KEY: &str = "ceph-host-key";
 /// The node runs only a Ceph monitor, and no VMs.
 pub const WITNESS: &str = "witness";
 /// The host has an OVMF that enforces Secure Boot without SMM, and Microsoft's keys for it.

@@ -393,10 +393,28 @@ async fn removes_a_host(hosts: &Hosts) -> Result<()> {
     hosts.refuses(1, "bell storage ceph remove-disk n2 --all", "would fall from 2 to 1")?;
     hosts.bell("storage ceph remove-disk n2 --all --reduce-redundancy")?;
     ensure!(hosts.on(2, "wipefs /dev/sdb")?.is_empty());
+    let with_kept_key =
+        |user: &str| format!("{CEPH} --name {user} --keyring /srv/{user}.keyring osd stat");
+    let users = ["client.bw2", "client.admin"];
+    for user in users {
+        hosts.on(
+            2,
+            &format!("cp /srv/bw/agent-ceph/{user}.keyring /srv && {}", with_kept_key(user)),
+        )?;
+    }
     hosts.bell("node remove n2")?;
     let has_left = "! grep ceph /proc/mounts && ! pgrep ^ceph- && ! grep -rE 'key = ' /srv/bw/agent-ceph \
                     && ! test -e /srv/bw/agent-ceph/config.pb";
     eventually("the host to leave Ceph", || hosts.on(2, has_left)).await?;
+    eventually("the host's keys to be revoked", || {
+        let names = hosts.on(1, &format!("{CEPH} auth ls | grep -E '^(client|mds|mgr)'"))?;
+        ensure!(!names.contains("bw2") && !names.contains("client.bellwether"), "{names}");
+        Ok(())
+    })
+    .await?;
+    for user in users {
+        hosts.refuses(2, &with_kept_key(user), "RADOS permission")?;
+    }
     hosts.act("off", 2)?;
     hosts.refuses(1, "bell storage ceph remove-disk n1 --all --reduce-redundancy", "no disk left")
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::NodeId;
+use bellwether_types::capability::{CEPH_HOST_KEY, MANAGED_CEPH};
+use bellwether_types::{MemberRole, NodeId};
 
 use super::model::Model;
 use crate::TaskKind;
@@ -10,6 +11,7 @@ use crate::access::auth::Secret;
 use crate::command::Change;
 use crate::fencing::eviction::{CephReport, Evictions};
 use crate::storage::ceph::health::Watch;
+use crate::storage::ceph::keys::{self, KeyChanges};
 use crate::storage::ceph::plan::Order;
 use crate::storage::ceph::removal::Removal;
 use crate::storage::ceph::snapshot::{
@@ -34,7 +36,7 @@ impl Cluster {
         model.settle(3);
         model.apply(Change::ManagedCeph(ManagedChange::Create {
             fsid: "f".into(),
-            keys: Secret(vec![]),
+            keys: Secret(vec![0; 48]),
             path: "/".into(),
             network: None,
         }));
@@ -84,6 +86,26 @@ impl Cluster {
             last = orders;
         }
         last
+    }
+
+    /// A cluster whose agents can all use keys of their own.
+    fn with_host_keys() -> Self {
+        let mut cluster = Self::with(3);
+        cluster.model.state.version = crate::version::CEPH_HOST_KEYS;
+        for node in NODES {
+            cluster.set_capabilities(node, &[MANAGED_CEPH, CEPH_HOST_KEY]);
+        }
+        cluster
+    }
+
+    fn set_capabilities(&mut self, node: NodeId, names: &[&str]) {
+        let node = self.model.state.nodes.get_mut(&node).unwrap();
+        node.capabilities = names.iter().map(|it| (*it).to_owned()).collect();
+    }
+
+    fn key_changes(&self, reports: &Reports, users: &str) -> KeyChanges {
+        let users = users.split(' ').map(str::to_owned).collect();
+        keys::key_changes(&self.model.state, reports, &self.seen, &users)
     }
 
     fn health(&self) -> Health {
@@ -334,4 +356,66 @@ fn two_dead_disks_do_not_block_each_others_replacement() {
     assert!(first.describe_wait(&it.seen).contains("osd.2 is down"));
     assert_ne!(first.target_of_replacement(&it.seen), second.target_of_replacement(&it.seen));
     assert_eq!(third.target_of_replacement(&it.seen), "ceph");
+}
+
+fn reports_of_own_keys() -> Reports {
+    let report =
+        HostReport { has_own_key: true, has_left_shared_key: true, ..HostReport::default() };
+    NODES.map(|node| (node, report.clone())).into()
+}
+
+#[test]
+fn a_host_gets_only_the_shared_keys_that_it_needs() {
+    let mut it = Cluster::with_host_keys();
+    it.model.state.ceph.as_mut().unwrap().hosts[2].is_monitor = false;
+    let lengths = |it: &Cluster| {
+        let state = &it.model.state;
+        NODES.map(|node| keys::initial_keys_for(state, state.ceph.as_ref().unwrap(), node).len())
+    };
+    assert_eq!(lengths(&it), [16, 16, 0]);
+    it.model.state.ceph.as_mut().unwrap().is_new = true;
+    assert_eq!(lengths(&it), [48, 48, 0]);
+    it.model.state.ceph.as_mut().unwrap().is_new = false;
+    it.set_capabilities(NODES[2], &[MANAGED_CEPH]);
+    assert_eq!(lengths(&it), [16, 16, 48]);
+    it.model.state.version = crate::version::MANAGED_CEPH;
+    assert_eq!(lengths(&it), [48, 48, 48]);
+}
+
+#[test]
+fn the_keys_of_a_removed_host_are_revoked() {
+    let (mut it, mut reports) = (Cluster::with_host_keys(), reports_of_own_keys());
+    let users =
+        "client.admin client.bw1 client.bw2 client.bw3 client.bw4 mds.bw4 mgr.bw4 client.bw5 osd.4";
+    assert_eq!(it.key_changes(&reports, users), KeyChanges::default());
+    it.model.state.removed.insert((MemberRole::Agent, 4));
+    assert_eq!(it.key_changes(&reports, users).revoke, ["client.bw4", "mds.bw4", "mgr.bw4"]);
+
+    it.seen.monitors.insert(NodeId(4));
+    assert!(it.key_changes(&reports, users).revoke.is_empty(), "Ceph still counts on the host");
+    it.seen.monitors.remove(&NodeId(4));
+    reports.get_mut(&NODES[0]).unwrap().has_own_key = false;
+    assert!(it.key_changes(&reports, users).revoke.is_empty(), "an agent would lose Ceph");
+}
+
+#[test]
+fn the_shared_key_of_an_upgraded_cluster_is_revoked_when_no_mount_needs_it() {
+    let (mut it, mut reports) = (Cluster::with_host_keys(), reports_of_own_keys());
+    let old = "client.admin client.bellwether";
+    it.model.state.version = crate::version::MANAGED_CEPH;
+    assert_eq!(it.key_changes(&reports, old), KeyChanges::default());
+    it.model.state.version = crate::version::CEPH_HOST_KEYS;
+    let added = KeyChanges { add: NODES.into(), revoke: Vec::new() };
+    assert_eq!(it.key_changes(&Reports::new(), old), added);
+
+    let users = "client.admin client.bellwether client.bw1 client.bw2 client.bw3";
+    assert_eq!(it.key_changes(&reports, users).revoke, ["client.bellwether"]);
+    it.set_capabilities(NODES[2], &[MANAGED_CEPH]);
+    assert_eq!(it.key_changes(&reports, users), KeyChanges::default());
+    it.set_capabilities(NODES[2], &[MANAGED_CEPH, CEPH_HOST_KEY]);
+    reports.get_mut(&NODES[2]).unwrap().has_left_shared_key = false;
+    assert_eq!(it.key_changes(&reports, users), KeyChanges::default());
+    reports.remove(&NODES[2]);
+    it.seen.quorum.remove(&NODES[2]);
+    assert_eq!(it.key_changes(&reports, users), KeyChanges::default());
 }

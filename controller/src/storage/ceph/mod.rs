@@ -2,6 +2,7 @@
 
 mod commands;
 pub mod disks;
+mod keys;
 mod maps;
 mod service;
 
@@ -12,17 +13,22 @@ use std::time::Duration;
 
 use bellwether_core::command::Change;
 use bellwether_core::storage::ceph::health::Watch;
+use bellwether_core::storage::ceph::keys::{
+    KeyChanges, initial_keys_for, key_changes, needs_shared_keys,
+};
 use bellwether_core::storage::ceph::snapshot::{HostReport, Reports, Snapshot};
 use bellwether_core::storage::ceph::{CephHost, ManagedCeph};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_managed_ceph_client::HostManagedCephClient;
 use bellwether_types::NodeId;
 use bellwether_types::capability::MANAGED_CEPH;
+use bellwether_types::ceph::{ADMIN_USER, SHARED_MOUNT_USER, host_user};
 use futures::future::join_all;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use self::commands::Monitors;
+use self::keys::Keys;
 
 use crate::base::agents::{why, within};
 use crate::base::commit::{commit, confirm};
@@ -61,6 +67,8 @@ impl Latest {
                     .unwrap_or_default(),
                 can_run_monitor: it.can_run_monitor,
                 release: it.release,
+                has_own_key: it.has_own_key,
+                has_left_shared_key: it.has_left_shared_key,
                 has_disks: !it.disks.is_empty(),
                 mounted_in: it.boot_id.parse().ok().filter(|_| it.is_mounted),
                 problems: disks
@@ -125,10 +133,11 @@ fn interval(controller: &Controller) -> Duration {
 pub async fn reconcile_ceph(controller: Arc<Controller>) {
     *lock(&controller.part::<Shared>().0) = Latest::default();
     let (mut changes, mut watch) = (Changes::of(&controller), Watch::default());
+    let mut keys = Keys::default();
     loop {
         let ceph = controller.state().ceph.clone();
         if let Some(ceph) = &ceph
-            && let Err(status) = round(&controller, ceph, &mut watch).await
+            && let Err(status) = round(&controller, ceph, &mut watch, &mut keys).await
         {
             tracing::warn!(error = status.message(), "cannot reconcile Ceph");
         }
@@ -140,25 +149,9 @@ async fn round(
     controller: &Controller,
     ceph: &ManagedCeph,
     watch: &mut Watch,
+    keys: &mut Keys,
 ) -> Result<(), Status> {
-    let peer = |it: &CephHost| v1::CephPeer {
-        node: it.node.0,
-        address: it.address.clone(),
-        is_monitor: it.is_monitor,
-    };
-    let config = v1::CephConfig {
-        term: confirm(controller).await?.term,
-        fsid: ceph.fsid.clone(),
-        keys: ceph.keys.0.clone(),
-        path: ceph.path.display().to_string(),
-        network: ceph.network.map(|it| it.to_string()).unwrap_or_default(),
-        is_new: ceph.is_new,
-        hosts: ceph.hosts.iter().map(peer).collect(),
-    };
-    let reports = join_all(
-        online(controller).into_iter().map(|it| configure(controller, it, config.clone())),
-    )
-    .await;
+    let reports = configure_all(controller, ceph, keys).await?;
     // Read Ceph after the nodes, so that its maps are at least as new as their boots.
     let read = Monitors::read(controller)
         .await
@@ -166,7 +159,7 @@ async fn round(
     let (monitors, seen) = read.ok().unzip();
     controller.observed().evictions.awaited =
         seen.as_ref().map(Snapshot::awaited).unwrap_or_default();
-    let latest = Latest { reports: reports.into_iter().collect(), seen };
+    let latest = Latest { reports, seen };
     let (change, orders) = watch.round(
         &controller.state(),
         &latest.host_reports(),
@@ -177,18 +170,81 @@ async fn round(
     if let Some(change) = change {
         commit(controller, Change::ManagedCeph(change)).await?;
     }
-    match monitors {
-        Some(monitors) => monitors.carry_out(orders).await,
-        None => Ok(()),
+    let Some(monitors) = monitors else { return Ok(()) };
+    // A failure of one must not hold up the other.
+    let ordered = monitors.carry_out(orders).await;
+    reconcile_keys(controller, &monitors, keys).await?;
+    ordered
+}
+
+async fn reconcile_keys(
+    controller: &Controller,
+    monitors: &Monitors,
+    keys: &mut Keys,
+) -> Result<(), Status> {
+    let latest = Latest::of(controller);
+    let Some(seen) = &latest.seen else { return Ok(()) };
+    keys.refresh(monitors, controller.clock.now_ms()).await?;
+    let wanted = key_changes(&controller.state(), &latest.host_reports(), seen, &keys.users());
+    if wanted == KeyChanges::default() {
+        return Ok(());
     }
+    keys.change(monitors, &wanted).await?;
+    keys.refresh(monitors, controller.clock.now_ms()).await?;
+    // Ceph's tools fail on a node until it has the administrator's new key.
+    let ceph = controller.state().ceph.clone();
+    if let Some(ceph) = ceph {
+        configure_all(controller, &ceph, keys).await?;
+    }
+    Ok(())
+}
+
+async fn configure_all(
+    controller: &Controller,
+    ceph: &ManagedCeph,
+    keys: &Keys,
+) -> Result<BTreeMap<NodeId, v1::CephHostReport>, Status> {
+    let peer = |it: &CephHost| v1::CephPeer {
+        node: it.node.0,
+        address: it.address.clone(),
+        is_monitor: it.is_monitor,
+    };
+    let term = confirm(controller).await?.term;
+    let mut calls = Vec::new();
+    for node in online(controller) {
+        let mut config = v1::CephConfig {
+            term,
+            fsid: ceph.fsid.clone(),
+            keys: initial_keys_for(&controller.state(), ceph, node).to_vec(),
+            path: ceph.path.display().to_string(),
+            network: ceph.network.map(|it| it.to_string()).unwrap_or_default(),
+            is_new: ceph.is_new,
+            hosts: ceph.hosts.iter().map(peer).collect(),
+            ..Default::default()
+        };
+        if let Some(key) = keys.of(&host_user(node)) {
+            config.host_key = key.to_owned();
+            config.admin_key = keys.of(ADMIN_USER).unwrap_or_default().to_owned();
+        }
+        calls.push(configure(controller, node, config, keys));
+    }
+    Ok(join_all(calls).await.into_iter().collect())
 }
 
 async fn configure(
     controller: &Controller,
     node: NodeId,
     config: v1::CephConfig,
+    keys: &Keys,
 ) -> (NodeId, v1::CephHostReport) {
+    let is_too_old =
+        needs_shared_keys(&controller.state(), node) && keys.is_known_to_lack(SHARED_MOUNT_USER);
     let call = async {
+        if is_too_old {
+            return Err(Status::failed_precondition(
+                "the agent is too old for Ceph's keys; upgrade it",
+            ));
+        }
         agent(controller, node)?.configure_ceph(within(call_timeout(controller), config)).await
     };
     let failed =

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bellwether_ceph::host::command;
@@ -30,12 +31,18 @@ pub struct Connection {
     timeout: Duration,
     calls: mpsc::Sender<Call>,
     queue: Mutex<mpsc::Receiver<Call>>,
+    is_refused: AtomicBool,
 }
 
 impl Connection {
     pub fn new(conf: PathBuf, timeout: Duration) -> Self {
         let (calls, queue) = mpsc::channel(64);
-        Self { conf, timeout, calls, queue: Mutex::new(queue) }
+        Self { conf, timeout, calls, queue: Mutex::new(queue), is_refused: AtomicBool::new(false) }
+    }
+
+    /// Whether the monitors refused the key at the last attempt to connect.
+    pub fn is_refused(&self) -> bool {
+        self.is_refused.load(Ordering::Relaxed)
     }
 
     /// Sends a command to an MDS or, if `mds` is empty, to the monitors.
@@ -61,12 +68,13 @@ impl Connection {
     }
 
     /// Serves the calls until the child process exits.
-    pub async fn serve(&self) -> std::io::Result<()> {
+    pub async fn serve(&self, user: &str) -> std::io::Result<()> {
         let mut python = Command::from(command("/usr/bin/python3"));
         python
             .args(["-I", "-c", include_str!("connection.py")])
             .arg(&self.conf)
-            .arg(self.timeout.as_secs().to_string());
+            .arg(self.timeout.as_secs().to_string())
+            .arg(user);
         python.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = tokio::task::spawn_blocking(move || python.spawn()).await??;
         let Some((mut input, output)) = child.stdin.take().zip(child.stdout.take()) else {
@@ -74,7 +82,11 @@ impl Connection {
         };
         let (mut lines, mut queue) = (BufReader::new(output).lines(), self.queue.lock().await);
         // Wait for the connection, so that no command lies in the pipe and runs after its timeout.
-        lines.next_line().await?;
+        let is_refused = lines.next_line().await?.is_some_and(|it| it == "refused");
+        self.is_refused.store(is_refused, Ordering::Relaxed);
+        if is_refused {
+            return Err(std::io::ErrorKind::PermissionDenied.into());
+        }
         let (mut waiting, mut number) = (BTreeMap::<u64, oneshot::Sender<Answer>>::new(), 0);
         loop {
             waiting.retain(|_, reply| !reply.is_closed());

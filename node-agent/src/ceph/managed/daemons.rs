@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::Managed;
-use super::settings::Key;
+use super::keys::monitor_keyring;
 
 #[derive(Deserialize)]
 struct MonitorMap {
@@ -73,7 +73,7 @@ impl Managed {
             run(command("ceph").arg("--conf").arg(self.dir.conf()).args(words).arg(&map))?;
         }
         rustix::fs::chmod(&map, 0o640.into()).context("write", &map)?;
-        let keys = [Key::Monitors, Key::Admin, Key::Mount].map(|it| self.keyring(it)).concat();
+        let keys = monitor_keyring(&config)?;
         let keyring = self.dir.write("initial.keyring", keys.as_bytes(), 0o640)?;
         self.dir.remove(STAGED)?;
         self.create_data_dir(STAGED)?;

@@ -5,6 +5,7 @@
 
 mod connection;
 mod daemons;
+mod keys;
 mod leave;
 mod mount;
 mod osds;
@@ -23,6 +24,7 @@ use bellwether_agent_core::reach::Reach;
 use bellwether_ceph::{CephDir, Context, Disk, Error, Result, host};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
+use bellwether_types::ceph::{ADMIN_USER, host_user};
 use prost::Message;
 use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, sleep};
@@ -43,6 +45,10 @@ struct Known {
     /// The number of the installed release.
     release: Option<u32>,
     release_read: Option<Instant>,
+    /// Whether the connection uses this host's own key.
+    has_own_key: bool,
+    /// Whether this host has its own key, and no mount with the shared one.
+    has_left_shared_key: bool,
     /// The ID of this node's client, while the file system is mounted.
     client: Option<u64>,
     reserved_mib: u64,
@@ -192,9 +198,7 @@ impl Managed {
         }
         tokio::join!(
             self.repeat(write_settings),
-            self.repeat(
-                async || tracing::warn!(outcome = ?self.ceph.serve().await, "the connection to Ceph has ended")
-            ),
+            self.repeat(async || self.connect().await),
             self.repeat(async || self.note("monitor", self.ensure_monitor().await)),
             self.repeat(async || self.note("manager", self.ensure_service("mgr").await)),
             self.repeat(async || self.note("metadata server", self.ensure_service("mds").await)),
@@ -203,6 +207,24 @@ impl Managed {
             self.repeat(async || self.refresh_sessions().await),
             self.watch_peers(),
         );
+    }
+
+    /// Keeps the connection to Ceph until it ends, or its key may no longer be the right one.
+    async fn connect(&self) {
+        let key = self.own_key();
+        let was_removed = *self.is_removed.borrow();
+        let user = if key.is_some() { host_user(self.node.id) } else { ADMIN_USER.to_owned() };
+        self.known().has_own_key = key.is_some();
+        let is_current = || self.own_key() == key && *self.is_removed.borrow() == was_removed;
+        let outdated = async {
+            while is_current() {
+                sleep(INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            outcome = self.ceph.serve(&user) => tracing::warn!(?outcome, "the connection to Ceph has ended"),
+            () = outdated => {}
+        }
     }
 
     async fn repeat<T>(&self, step: impl AsyncFn() -> T) {

@@ -9,14 +9,13 @@ use std::sync::Arc;
 
 use bellwether_ceph::host::MONITOR_PORTS;
 use bellwether_ceph::{Context, Error, Result};
-use bellwether_types::ceph::{DEFAULT_DIR, FILE_SYSTEM, STORAGE};
+use bellwether_types::ceph::{DEFAULT_DIR, SHARED_MOUNT_USER, STORAGE, host_name, host_user};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Signal;
 use serde::Deserialize;
 
 use super::Managed;
-use super::settings::Key;
 use crate::ceph::client_at;
 use crate::ceph::command::FsDump;
 
@@ -28,15 +27,28 @@ struct Blocklisted {
     blocklist: std::collections::BTreeMap<String, String>,
 }
 
-/// The type of the file system that is mounted at `path`. This reads only the mount table, and so cannot block.
+struct Mount {
+    kind: String,
+    options: String,
+}
+
+/// The type of the file system that is mounted at `path`.
 pub(super) fn mounted_at(path: &str) -> Result<Option<String>> {
+    Ok(find_mount(path)?.map(|it| it.kind))
+}
+
+/// This reads only the mount table, and so cannot block.
+fn find_mount(path: &str) -> Result<Option<Mount>> {
     let table = Path::new("/proc/self/mounts");
     let text = std::fs::read(table).context("read", table)?;
-    let type_of = |line: &str| {
-        let mut fields = line.split(' ').skip(1);
-        (fields.next()? == path).then(|| fields.next().map(str::to_owned))?
-    };
-    Ok(String::from_utf8_lossy(&text).lines().rev().find_map(type_of))
+    for line in String::from_utf8_lossy(&text).lines().rev() {
+        if let [_, point, kind, options, ..] = Vec::from_iter(line.split(' '))[..]
+            && point == path
+        {
+            return Ok(Some(Mount { kind: kind.to_owned(), options: options.to_owned() }));
+        }
+    }
+    Ok(None)
 }
 
 /// Refuses a mount point whose contents the mount would hide.
@@ -59,18 +71,28 @@ pub fn check_mount_point(path: &str) -> Result<()> {
 
 impl Managed {
     pub(super) async fn ensure_mount(self: &Arc<Self>) -> Result<()> {
-        let (path, fuse) = (self.config().path, format!("client.{FILE_SYSTEM}"));
+        let path = self.config().path;
+        let user = if self.own_key().is_some() {
+            host_user(self.node.id)
+        } else {
+            SHARED_MOUNT_USER.to_owned()
+        };
+        // The process of ceph-fuse is known by its user.
+        let mut fuse =
+            if self.has_shared_mount(&path).await? { SHARED_MOUNT_USER } else { user.as_str() };
+        self.known().has_left_shared_key = fuse != SHARED_MOUNT_USER;
         let stored = std::fs::read_to_string(self.dir.path().join(CLIENT_FILE)).unwrap_or_default();
         let mut words = stored.split_whitespace();
         let (last_client, boot) = (words.next(), words.next());
         match mounted_at(&path)?.as_deref() {
             // An evicted ceph-fuse cannot lock its files again, so it is replaced.
             Some("fuse.ceph-fuse")
-                if self.find(&fuse).await?.is_none() || self.is_evicted(last_client).await =>
+                if self.find(fuse).await?.is_none() || self.is_evicted(last_client).await =>
             {
-                self.stop(&fuse, Signal::KILL).await?;
+                self.stop(fuse, Signal::KILL).await?;
                 self.retire_client(last_client).await?;
                 unmount(&path, UnmountFlags::DETACH).context("unmount", path.as_ref())?;
+                fuse = &user;
             }
             Some("ceph" | "fuse.ceph-fuse") => return self.blocking(Self::use_mount).await,
             _ => {}
@@ -81,14 +103,28 @@ impl Managed {
         self.retire_client(last_client.filter(|_| boot != Some(&self.node.boot_id.to_string())))
             .await?;
         let is_served = self.ceph.ask::<FsDump>("", "fs dump").await?.serving().is_ok();
-        if is_served && self.is_due(&fuse).await? && !self.blocking(Self::mount_with_kernel).await?
-        {
-            let started = self.start(&fuse, &[path]).await;
+        if !is_served || !self.is_due(fuse).await? {
+            return Ok(());
+        }
+        let mount_user = fuse.to_owned();
+        if !self.blocking(move |this| this.mount_with_kernel(&mount_user)).await? {
+            let started = self.start(fuse, &[path]).await;
             started.map_err(|error| {
                 Error(format!("the kernel has no Ceph client, and {error}; install ceph-fuse"))
             })?;
         }
         Ok(())
+    }
+
+    /// Whether a mount was made before this host had its own key. It keeps the shared one until it is unmounted.
+    async fn has_shared_mount(self: &Arc<Self>, path: &str) -> Result<bool> {
+        if let Some(found) = find_mount(path)?
+            && found.kind == "ceph"
+        {
+            let own = format!("name={}", host_name(self.node.id));
+            return Ok(found.options.split(',').all(|it| it != own));
+        }
+        Ok(self.find(SHARED_MOUNT_USER).await?.is_some())
     }
 
     async fn retire_client(&self, client: Option<&str>) -> Result<()> {
@@ -107,7 +143,10 @@ impl Managed {
     }
 
     /// Returns false if the kernel has no Ceph client.
-    fn mount_with_kernel(&self) -> Result<bool> {
+    fn mount_with_kernel(&self, user: &str) -> Result<bool> {
+        let key = self
+            .stored_key(user)
+            .ok_or_else(|| Error("the leader has not sent this host's key yet".into()))?;
         let config = self.config();
         let path = Path::new(&config.path);
         check_mount_point(&config.path)?;
@@ -116,8 +155,8 @@ impl Managed {
             self.monitors().into_iter().map(|it| SocketAddr::new(it, MONITOR_PORTS[1]).to_string()),
         );
         let options = format!(
-            "name={FILE_SYSTEM},secret={},fsid={},recover_session=clean",
-            self.key(Key::Mount),
+            "name={},secret={key},fsid={},recover_session=clean",
+            user.trim_start_matches("client."),
             config.fsid
         );
         let options = CString::new(options).context("mount", path)?;

@@ -132,7 +132,7 @@ impl Managed {
         Ok(device)
     }
 
-    fn forget(&self, disk: &Disk) -> Result<()> {
+    pub(super) fn forget(&self, disk: &Disk) -> Result<()> {
         let _or_gone_with_a_reboot = std::fs::remove_file(device_node(disk));
         self.dir.edit_disks(|all| {
             all.retain(|it| it.uuid != disk.uuid);

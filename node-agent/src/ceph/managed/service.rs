@@ -91,6 +91,8 @@ impl Managed {
             self.dir.create()?;
             self.dir.write(CONFIG_FILE, &config.encode_to_vec(), 0o600)?;
             self.config.send_replace(config);
+            // The administrator's old key has already stopped working.
+            self.write_keyrings()?;
         }
         Ok(())
     }
@@ -114,6 +116,8 @@ impl Managed {
             address: known.address.map(|it| it.to_string()).unwrap_or_default(),
             can_run_monitor: known.can_run_monitor,
             release: known.release,
+            has_own_key: known.has_own_key,
+            has_left_shared_key: known.has_left_shared_key,
             is_mounted: known.client.is_some(),
             problems: known
                 .problems

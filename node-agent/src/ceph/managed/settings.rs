@@ -1,13 +1,11 @@
-//! Writes Ceph's configuration file and keyrings, and budgets the daemons' memory.
+//! Writes Ceph's configuration file, and budgets the daemons' memory.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bellwether_ceph::Result;
 use bellwether_ceph::host::{check_monitor_ports, installed_release, monitor_addresses};
-use bellwether_types::ceph::{FILE_SYSTEM, host_name};
+use bellwether_types::ceph::{SHARED_MOUNT_USER, host_name};
 use tokio::time::Instant;
 
 use super::Managed;
@@ -44,16 +42,6 @@ const LOG_LEVELS: [(&str, u8); 8] = [
 ];
 /// How soon an upgrade of Ceph's packages is noticed.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(30);
-/// The header of a key: its type (AES), its time of creation, and its length.
-const KEY_HEADER: [u8; 12] = [1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 16, 0];
-
-/// The position of a key in `CephConfig.keys`.
-#[derive(Clone, Copy)]
-pub enum Key {
-    Monitors,
-    Admin,
-    Mount,
-}
 
 /// The memory target of an OSD. The other daemons are sized from it.
 fn osd_target_mib() -> u64 {
@@ -66,32 +54,6 @@ impl Managed {
         // An OSD exceeds its target during a recovery.
         self.known().reserved_mib =
             osds as u64 * (target * 5 / 4) + u64::from(self.is_monitor()) * (target * 3 / 2);
-    }
-
-    pub(super) fn key(&self, key: Key) -> String {
-        let config = self.config.borrow();
-        STANDARD.encode(
-            [&KEY_HEADER, config.keys.chunks(16).nth(key as usize).unwrap_or_default()].concat(),
-        )
-    }
-
-    pub(super) fn keyring(&self, key: Key) -> String {
-        let (name, permissions) = match key {
-            Key::Monitors => ("mon.".into(), "caps mon = \"allow *\"\n".into()),
-            Key::Admin => (
-                "client.admin".into(),
-                ["mon", "mgr", "osd", "mds"]
-                    .map(|it| format!("caps {it} = \"allow *\"\n"))
-                    .concat(),
-            ),
-            Key::Mount => (
-                format!("client.{FILE_SYSTEM}"),
-                format!(
-                    "caps mon = \"allow r\"\ncaps mds = \"allow rwp\"\ncaps osd = \"allow rw tag cephfs data={FILE_SYSTEM}\"\n"
-                ),
-            ),
-        };
-        format!("[{name}]\nkey = {}\n{permissions}", self.key(key))
     }
 
     pub(super) fn monitors(&self) -> Vec<IpAddr> {
@@ -115,12 +77,7 @@ impl Managed {
         if self.monitors().is_empty() {
             return Err(bellwether_ceph::Error("no monitor has been chosen yet".into()));
         }
-        self.dir.write("client.admin.keyring", self.keyring(Key::Admin).as_bytes(), 0o600)?;
-        self.dir.write(
-            &format!("client.{FILE_SYSTEM}.keyring"),
-            self.keyring(Key::Mount).as_bytes(),
-            0o600,
-        )?;
+        self.write_keyrings()?;
         self.dir.write("ceph.conf", self.conf(address).as_bytes(), 0o640).map(drop)
     }
 
@@ -195,7 +152,9 @@ log_file =
 # With either cache, ceph-fuse can return old data after a direct write.
 fuse_disable_pagecache = true
 client_oc = false
-[client.{FILE_SYSTEM}]
+[{SHARED_MOUNT_USER}]
+log_file = {logs}/bellwether-$name.log
+[client.{host}]
 log_file = {logs}/bellwether-$name.log
 "
         )

@@ -6,6 +6,7 @@
 mod apply;
 mod gates;
 pub mod health;
+pub mod keys;
 pub mod plan;
 pub mod removal;
 pub mod snapshot;

@@ -167,6 +167,10 @@ pub struct HostReport {
     /// The number of the release that its packages have, if known.
     pub release: Option<u32>,
     pub has_disks: bool,
+    /// Whether its agent connects with the node's own key.
+    pub has_own_key: bool,
+    /// Whether it has its own key, and no mount with the shared one.
+    pub has_left_shared_key: bool,
     /// The node's boot, if it has mounted the file system.
     pub mounted_in: Option<BootId>,
     pub problems: Vec<String>,
