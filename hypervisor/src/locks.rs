@@ -146,6 +146,7 @@ impl Locks {
             in_slices(deadline, cancel, |until| {
                 let (file, path) = (disk.file(), disk.path());
                 let lock = DiskLock::acquire_within(file, path, disk.is_read_only(), key, until)?;
+                restore_length(disk)?;
                 Ok((path.to_owned(), lock))
             })
         };
@@ -313,7 +314,16 @@ fn lock_all(
 
 fn lock(disk: &Disk, key: Option<ReservationKey>) -> Result<(PathBuf, DiskLock), DiskLockError> {
     let lock = DiskLock::acquire(disk.file(), disk.path(), disk.is_read_only(), key)?;
+    restore_length(disk)?;
     Ok((disk.path().to_owned(), lock))
+}
+
+fn restore_length(disk: &Disk) -> Result<(), DiskLockError> {
+    disk.restore_length().map_err(|source| DiskLockError::Io {
+        operation: "restoring its length",
+        path: disk.path().to_owned(),
+        source,
+    })
 }
 
 /// This host's boot id, for a VMM that was not given one.

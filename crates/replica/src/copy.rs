@@ -109,7 +109,7 @@ fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<D
         let reached = |now: Progress| {
             report(Progress { bytes: done_bytes + now.bytes.min(file.bytes), total_bytes })
         };
-        // The disk may have grown since the point, and a large file on Ceph cannot shrink to every length.
+        // The disk may have grown since the point, and a copy that was ever large would keep its stripes on Ceph.
         let bytes_max = (!is_original(file))
             .then(|| file.bytes + bellwether_types::encryption::header_bytes(from.path()));
         let draft = Draft::copy_of(&to, from.path(), bytes_max, &reached)?;

@@ -178,7 +178,7 @@ pub fn replace(from: &Path, to: &Path) -> Result<()> {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
             let bytes = new.metadata().context("read the size of", from)?.len();
             fs::check_len(&disk, bytes).context("overwrite", &to)?;
-            let copied = io::copy(&mut new, &mut disk).and_then(|bytes| disk.set_len(bytes));
+            let copied = io::copy(&mut new, &mut disk).and_then(|bytes| fs::set_len(&disk, bytes));
             copied.and_then(|()| disk.sync_all()).context("overwrite", &to)?;
             fs::remove_file(from).context("remove", from)?;
         }

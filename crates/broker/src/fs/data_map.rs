@@ -31,7 +31,7 @@ pub const CEPH_OBJECT_BYTES: u64 = 64 << 20;
 /// The objects in a stripe of a large file. The MDS extends a dead client's file that is shorter than a stripe, so only
 /// far larger files have stripes (ADR 0058).
 const STRIPE_COUNT: u64 = 32;
-const STRIPE_BYTES: u64 = STRIPE_COUNT * CEPH_OBJECT_BYTES;
+pub(super) const STRIPE_BYTES: u64 = STRIPE_COUNT * CEPH_OBJECT_BYTES;
 const STRIPED_BYTES_MIN: u64 = 8 * STRIPE_BYTES;
 const STRIPE_COUNT_NAME: &str = "ceph.file.layout.stripe_count";
 /// A smaller file is read about as quickly as the pool is listed.
@@ -98,7 +98,7 @@ impl DataMap {
     }
 }
 
-fn attribute(file: impl AsFd, name: &str) -> io::Result<String> {
+pub(super) fn attribute(file: impl AsFd, name: &str) -> io::Result<String> {
     let mut value = [0_u8; 256];
     let length = rustix::fs::fgetxattr(file, name, &mut value[..])?;
     Ok(String::from_utf8_lossy(&value[..length]).into_owned())
@@ -148,26 +148,6 @@ pub(super) fn is_striped(file: BorrowedFd) -> io::Result<bool> {
         }
         Err(error) => Err(error),
     }
-}
-
-/// Refuses to make a striped file shorter than a stripe. Ceph never changes the layout of a file that has had data.
-pub(super) fn check_stripe_remains(
-    file: BorrowedFd,
-    bytes: u64,
-    has_stripes: impl FnOnce() -> io::Result<bool>,
-) -> io::Result<()> {
-    if bytes >= STRIPE_BYTES {
-        return Ok(());
-    }
-    let present = u64::try_from(rustix::fs::fstat(file)?.st_size).unwrap_or(0);
-    if present < STRIPE_BYTES || !has_stripes()? {
-        return Ok(());
-    }
-    Err(io::Error::new(
-        io::ErrorKind::InvalidInput,
-        "this large file cannot shrink to less than 2 GiB, because Ceph would extend it with zeros after a host's loss; \
-         move the disk to another storage first, or if it is a replica, delete that and replicate again",
-    ))
 }
 
 /// `None` after any doubt or failure: the whole file must then be read.
@@ -254,20 +234,6 @@ pub fn is_zero(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_striped_file_never_becomes_shorter_than_a_stripe() {
-        let file = tempfile::tempfile().unwrap();
-        let check = |bytes: u64, has_stripes: bool| {
-            check_stripe_remains(file.as_fd(), bytes, || Ok(has_stripes)).map_err(|it| it.kind())
-        };
-        assert_eq!(check(1 << 30, true), Ok(()), "it grows");
-        file.set_len(STRIPED_BYTES_MIN).unwrap();
-        assert_eq!(check(STRIPE_BYTES - 1, true), Err(io::ErrorKind::InvalidInput));
-        assert_eq!(check(STRIPE_BYTES, true), Ok(()));
-        assert_eq!(check(1 << 30, false), Ok(()));
-        assert!(!is_striped(file.as_fd()).unwrap());
-    }
 
     #[test]
     fn interleaved_objects_and_namespaces_are_not_mapped() {

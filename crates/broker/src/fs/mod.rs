@@ -4,6 +4,7 @@
 //! if the grants allow it. A jailed process never gets a directory's descriptor, which would lead out of the jail.
 
 mod data_map;
+mod length;
 pub mod mount;
 mod open;
 mod operation;
@@ -181,28 +182,41 @@ pub fn set_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
     set_interim_len(file, bytes)
 }
 
-/// Refuses a length that the file could lose with its host. [`set_len`] checks this too.
+/// Refuses a length that the file could lose with its host, because an older jailer cannot record it. [`set_len`] checks
+/// this too.
 pub fn check_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
     let file = file.as_fd();
-    data_map::check_stripe_remains(file, bytes, || {
-        if !may_be_cephfs(file) {
-            Ok(false)
-        } else if !is_jailed() {
-            data_map::is_striped(file)
-        } else if jailer_serves(6) {
-            Ok(in_jailer(OnFile::IsStriped, &[file])? == 1)
-        } else {
-            // An older jailer cannot tell.
-            Ok(true)
-        }
-    })
+    let is_unrecorded = !jailer_serves(6) && length::is_short(bytes) && may_be_cephfs(file);
+    if is_unrecorded && !length::is_short(length::bytes_of(file)?) {
+        return Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            "this file on Ceph cannot shrink to less than 2 GiB until this node's agent is upgraded and restarted",
+        ));
+    }
+    Ok(())
+}
+
+/// Undoes the extension with zeros that a file on Ceph can suffer when its host is lost, and prepares for the next loss.
+/// Returns whether the length changed. The caller must hold the file's write lock.
+pub fn restore_len(file: impl AsFd) -> io::Result<bool> {
+    let file = file.as_fd();
+    if !may_be_cephfs(file) || !jailer_serves(6) || !length::is_short(length::bytes_of(file)?) {
+        return Ok(false);
+    }
+    if is_jailed() {
+        Ok(in_jailer(OnFile::RestoreLen, &[file])? == 1)
+    } else {
+        length::restore(file)
+    }
 }
 
 /// Like [`set_len`], for a file that will grow again or be deleted, so that it does no harm if Ceph extends it.
 pub fn set_interim_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
     let file = file.as_fd();
-    // Only the jailer can give a file stripes, and the kernel's Ceph client would not refuse this process.
-    if is_jailed() && data_map::becomes_large(file, bytes) && may_be_cephfs(file) {
+    // Only the jailer can give a file stripes or record its length, and the kernel's Ceph client would not refuse this
+    // process.
+    let needs_attribute = || length::is_short(bytes) || data_map::becomes_large(file, bytes);
+    if is_jailed() && needs_attribute() && may_be_cephfs(file) {
         in_jailer(OnFile::SetLen(bytes), &[file])?;
     } else {
         on_files(OnFile::SetLen(bytes), &[file])?;

@@ -63,8 +63,8 @@ pub enum OnFile {
     SetLen(u64),
     /// Waits until Ceph's metadata server has stored what it was sent. Since protocol version 2.
     AwaitMds,
-    /// Answers 1 if the file has stripes on Ceph, and otherwise 0. Since protocol version 6.
-    IsStriped,
+    /// See [`super::restore_len`]. Answers 1 if the length changed, and otherwise 0. Since protocol version 6.
+    RestoreLen,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -131,6 +131,7 @@ impl OnFile {
                 let is_ceph = super::may_be_cephfs(file);
                 if is_ceph {
                     super::data_map::stripe_if_large(*file, bytes);
+                    super::length::record(*file, bytes)?;
                 }
                 rustix::fs::ftruncate(file, bytes)?;
                 if is_ceph {
@@ -139,7 +140,7 @@ impl OnFile {
                 0
             }
             (Self::AwaitMds, [file]) => await_mds(*file).map(|()| 0)?,
-            (Self::IsStriped, [file]) => u64::from(super::data_map::is_striped(*file)?),
+            (Self::RestoreLen, [file]) => u64::from(super::length::restore(*file)?),
             (Self::Clone, [to, from]) => {
                 rustix::fs::ioctl_ficlone(to, from)?;
                 0
@@ -151,7 +152,7 @@ impl OnFile {
 
 /// Changes the file's mode and changes it back, because the kernel's Ceph client waits for that in `fsync`. The MDS
 /// journals a client's changes in order, so the earlier ones are then stored too.
-fn await_mds(file: BorrowedFd) -> io::Result<()> {
+pub(super) fn await_mds(file: BorrowedFd) -> io::Result<()> {
     // The kernel would allow `fchmod` on a file that a jailed process may only read.
     if fcntl_getfl(file)? & OFlags::RWMODE == OFlags::RDONLY {
         return Ok(());

@@ -379,6 +379,18 @@ impl Disk {
         Ok(())
     }
 
+    /// Cuts off the zeros that Ceph may have added after a host's loss. The disk must be locked.
+    pub fn restore_length(&self) -> io::Result<()> {
+        if self.read_only || !bellwether_broker::fs::may_be_cephfs(&self.file) || self.is_device() {
+            return Ok(());
+        }
+        if bellwether_broker::fs::restore_len(&self.file)? {
+            tracing::warn!(path = %self.path.display(), "cut off the zeros that Ceph had added to a disk");
+            self.measure().map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
     /// Grows the disk. A file is extended; a block device must already have been enlarged.
     pub fn resize(&self, bytes: u64) -> Result<(), DiskError> {
         let path = || self.path.clone();
