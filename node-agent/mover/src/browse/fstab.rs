@@ -126,11 +126,20 @@ pub fn correct(
         }
         let mut device =
             disks.find(source).or_else(|| find_by_property(source, &PROPERTIES, properties));
-        if device.is_none() && manual_points.contains(at) {
-            device = find_by_property(source, &PLAIN_PROPERTIES, properties);
+        // libguestfs may have taken the line with `noauto`, so its answer for this mount point does not count.
+        let is_contested = manual_points.contains(at) && automatic_points.contains(at);
+        if device.is_none() && is_contested {
+            device = find_by_property(source, &PLAIN_PROPERTIES, properties)
+                .or_else(|| find_logical_volume(source, properties));
         }
         if let Some(device) = device {
             mounts.insert(at.to_owned(), mountable(device, &line.rest));
+        } else if is_contested {
+            // Only libguestfs knows the appliance's name of a RAID device.
+            let is_raid = |name: &str| name.starts_with("/dev/md");
+            if !is_raid(source) || !mounts.get(at).is_some_and(|found| is_raid(found)) {
+                mounts.remove(at);
+            }
         } else if source.starts_with("/dev/vd") || source.starts_with("/dev/sd") {
             // The guest has no such disk, so libguestfs can only have found another one. A volume group may have a
             // name that begins in this way too.
@@ -155,6 +164,20 @@ fn find_by_property(
             {
                 return Some(device.clone());
             }
+        }
+    }
+    None
+}
+
+/// libguestfs names a logical volume `/dev/GROUP/VOLUME`. A guest may also use its link in `/dev/mapper`.
+fn find_logical_volume(source: &str, properties: &BTreeMap<String, Table>) -> Option<String> {
+    for device in properties.keys() {
+        let parts = Vec::from_iter(device.split('/'));
+        let ["", "dev", group, volume] = parts[..] else { continue };
+        let link =
+            format!("/dev/mapper/{}-{}", group.replace('-', "--"), volume.replace('-', "--"));
+        if source == device || source == link {
+            return Some(device.clone());
         }
     }
     None
@@ -238,6 +261,21 @@ mod tests {
         correct(&mut mounts, fstab, &DiskNames::new(&[v1::Disk::default()], &[0]), &properties);
         let expected = [("/srv", "/dev/sda2"), ("/home", "/dev/sda4"), ("/boot", "/dev/sda5")];
         assert_eq!(mounts, table(&expected));
+    }
+
+    #[test]
+    fn a_line_with_noauto_yields_to_a_logical_volume() {
+        let fstab = "/dev/my-vg/srv /srv ext4 defaults
+            /dev/vda3 /srv ext4 noauto
+            /dev/mapper/my--vg-home /home ext4 defaults
+            /dev/my-vg/srv /home ext4 noauto
+            /dev/gone/logs /logs ext4 nofail
+            /dev/vda3 /logs ext4 noauto";
+        let (srv, home) = ("/dev/my-vg/srv", "/dev/my-vg/home");
+        let properties = BTreeMap::from([srv, home].map(|it| (it.to_owned(), Table::new())));
+        let mut mounts = table(&[("/srv", "/dev/sda3"), ("/home", srv), ("/logs", "/dev/sda3")]);
+        correct(&mut mounts, fstab, &DiskNames::new(&[v1::Disk::default()], &[0]), &properties);
+        assert_eq!(mounts, table(&[("/srv", srv), ("/home", home)]));
     }
 
     #[test]
