@@ -17,6 +17,9 @@ use crate::client::{Cluster, Networks};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, escape};
 
+/// The first cluster version with address filters.
+pub const ADDRESS_FILTER_VERSION: u32 = 4;
+
 pub async fn run(session: &Session<'_>, command: NetworkCommand) -> Result<(), Failure> {
     let cluster = session.cluster()?;
     match command {
@@ -122,7 +125,7 @@ async fn filter_addresses(
     let (name, count) = (&network.name, network.address_exceptions.len());
     let text = if network.filter_addresses {
         format!(
-            "The VMs of network {name} send IPv4 only from their own addresses. Exceptions: {count}."
+            "The VMs of network {name} send only from their own IPv4 addresses. Exceptions: {count}."
         )
     } else {
         format!("The VMs of network {name} can send from any address.")

@@ -171,7 +171,7 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
         set_policy(&cluster, status.cluster_version).await?;
     }
     let network = if is_supported && !plan.args.no_network {
-        ensure_network(run, plan, &node, open).await?
+        ensure_network(run, plan, &node, status.cluster_version, open).await?
     } else {
         None
     };
@@ -308,10 +308,11 @@ async fn ensure_network(
     run: &mut Run<'_>,
     plan: &Plan,
     node: &v1::Node,
+    cluster_version: u32,
     open: impl Fn() -> Result<Cluster, Failure>,
 ) -> Result<Option<v1::Network>, Failure> {
     let (cluster, output) = (open()?, run.session.output);
-    if let Some(obstacle) = network::obstacle(node).filter(|_| !plan.is_finished) {
+    if let Some(obstacle) = network::obstacle(node, cluster_version).filter(|_| !plan.is_finished) {
         output.warning(&obstacle);
         return Ok(None);
     }
@@ -321,7 +322,13 @@ async fn ensure_network(
     } else {
         output.note("Creating the network `default`");
         run.record(Made::Network(open()?));
-        network = Some(network::create(&cluster, plan.args.subnet).await?);
+        network = Some(network::create(&cluster, plan.args.subnet, cluster_version).await?);
+        if network.as_ref().is_some_and(|it| !it.filter_addresses) {
+            output.warning(
+                "The network `default` has no address filter, which needs cluster version 4. Once the cluster has \
+                 that, run `bell network filter-addresses default on`.",
+            );
+        }
     }
     for problem in network.iter().flat_map(|network| &network.problems) {
         output.warning(&format!("The network `default` does not work on {problem}"));

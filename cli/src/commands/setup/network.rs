@@ -7,14 +7,16 @@ use bellwether_types::network::Cidr;
 use super::conflict;
 use super::host::is_root;
 use crate::client::{Cluster, Networks};
+use crate::commands::network::ADDRESS_FILTER_VERSION;
 use crate::exit::{Exit, Failure, Subject};
 
 const NAME: &str = "default";
-const CREATE_COMMAND: &str = "`bell network create default --kind nat --filter-addresses`";
 
 /// Explains why the network `default` cannot be created on this node, and what to do about it. Returns `None` if it can
 /// be created.
-pub fn obstacle(node: &v1::Node) -> Option<String> {
+pub fn obstacle(node: &v1::Node, cluster_version: u32) -> Option<String> {
+    let filter = if cluster_version >= ADDRESS_FILTER_VERSION { " --filter-addresses" } else { "" };
+    let command = format!("`bell network create default --kind nat{filter}`");
     let skipped = "The network `default` was not created, so VMs have no network:";
     if node.capabilities.iter().any(|name| name == capability::NETWORKS) && is_root() {
         return None;
@@ -22,12 +24,12 @@ pub fn obstacle(node: &v1::Node) -> Option<String> {
     Some(if is_root() {
         format!(
             "{skipped} ip, nft or dnsmasq is missing. Run `apt-get install iproute2 nftables \
-             dnsmasq-base`, restart the agent, and run {CREATE_COMMAND}."
+             dnsmasq-base`, restart the agent, and run {command}."
         )
     } else {
         format!(
             "{skipped} it needs root. Install iproute2, nftables and dnsmasq-base, run the agent \
-             as root, and run {CREATE_COMMAND}."
+             as root, and run {command}."
         )
     })
 }
@@ -41,14 +43,22 @@ pub async fn find(cluster: &Cluster) -> Result<Option<v1::Network>, Failure> {
     Ok(reply.networks.into_iter().find(|network| network.name == NAME))
 }
 
-pub async fn create(cluster: &Cluster, subnet: Option<Cidr>) -> Result<v1::Network, Failure> {
-    let request = v1::CreateNetworkRequest {
+fn request(subnet: Option<Cidr>, cluster_version: u32) -> v1::CreateNetworkRequest {
+    v1::CreateNetworkRequest {
         name: NAME.to_owned(),
         kind: "nat".to_owned(),
         subnet: subnet.map(|subnet| subnet.to_string()).unwrap_or_default(),
-        filter_addresses: true,
+        filter_addresses: cluster_version >= ADDRESS_FILTER_VERSION,
         ..Default::default()
-    };
+    }
+}
+
+pub async fn create(
+    cluster: &Cluster,
+    subnet: Option<Cidr>,
+    cluster_version: u32,
+) -> Result<v1::Network, Failure> {
+    let request = request(subnet, cluster_version);
     cluster
         .change("create the network `default`", &Subject::Cluster, async |mut client: Networks| {
             client.create_network(request.clone()).await
@@ -94,5 +104,18 @@ pub fn check_subnet(subnet: Option<Cidr>, address: std::net::IpAddr) -> Result<(
                 .remedy("choose a subnet that your hosts do not use"))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_filter_is_requested_only_from_a_cluster_that_has_it() {
+        assert!(!request(None, 3).filter_addresses && request(None, 4).filter_addresses);
+        let names_filter =
+            |version| obstacle(&v1::Node::default(), version).unwrap().contains("--filter");
+        assert!(!names_filter(3) && names_filter(4));
     }
 }
