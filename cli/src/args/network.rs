@@ -49,7 +49,7 @@ pub enum NetworkCommand {
 /// Stop the VMs of a nat or isolated network from using addresses that are not their own
 ///
 /// Each NIC may then send IPv4 and ARP only from the address that DHCP gives it, and from its VM's exceptions. It
-/// cannot serve DHCP or advertise an IPv6 router, but may use any IPv6 address. A NIC with spoofing=allow is not
+/// cannot serve DHCP, and sends no IPv6, since the cluster assigns no IPv6 addresses. A NIC with spoofing=allow is not
 /// filtered. The change takes effect at once; `bell network show` lists the exceptions.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell network filter-addresses lab on\n  \
@@ -101,7 +101,7 @@ pub struct NetworkCreateArgs {
     /// The MTU of the VMs, 1280 to 9000 [default: the largest that the links between the nodes carry]
     #[arg(long, value_name = "BYTES", conflicts_with = "bridge", value_parser = value_parser!(u32).range(1280..=9000))]
     pub mtu: Option<u32>,
-    /// Let each NIC send IPv4 only from its own address; see `bell network filter-addresses`
+    /// Let each NIC send only from its own IPv4 address; see `bell network filter-addresses`
     #[arg(long, conflicts_with = "bridge")]
     pub filter_addresses: bool,
 }

@@ -1,5 +1,5 @@
 //! The chain that drops IPv4 and ARP from a source address that is not the NIC's own, and the messages with which a guest
-//! could become its neighbours' router.
+//! could become its neighbours' router. It drops all IPv6: the cluster assigns no IPv6 addresses, so none is a NIC's own.
 //!
 //! All NICs share the chain, and are told apart by their MAC address, which their VMM enforces. A frame with a VLAN tag
 //! may match no allowed address, and is then dropped.
@@ -15,10 +15,7 @@ pub fn chain_of(filters: &[NicFilter]) -> Option<String> {
         return None;
     }
     // These come first, because a guest could send them from its own address.
-    let mut rules = vec![
-        "udp dport { 68, 546 } drop".to_owned(),
-        "icmpv6 type { nd-router-advert, nd-redirect } drop".to_owned(),
-    ];
+    let mut rules = vec!["meta protocol ip6 drop".to_owned(), "udp dport 68 drop".to_owned()];
     for field in ["ip saddr", "arp saddr ip"] {
         rules.extend(allowed(filters, field));
     }

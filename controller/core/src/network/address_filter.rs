@@ -72,7 +72,8 @@ impl State {
         let AddressException { vm, addresses } = exception;
         if !addresses.address().is_ipv4() {
             return Err(Rejection::invalid(format!(
-                "{addresses} needs no exception, because only IPv4 is filtered; leave it out"
+                "{addresses} cannot be allowed, because a filtered NIC sends only IPv4; leave it out, or give the NIC \
+                 spoofing=allow"
             )));
         }
         let is_member = |vm: &Vm| vm.profile.attachments.iter().any(|it| it.network == name);

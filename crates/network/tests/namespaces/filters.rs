@@ -192,3 +192,26 @@ fn a_guest_sends_only_from_its_lease_and_its_exceptions() {
         assert!(sends_from(routed));
     });
 }
+
+#[test]
+#[ignore = "needs root and the network programs"]
+fn a_filtered_guest_sends_no_ipv6() {
+    isolated(|mut world| {
+        world.add_network(1, false);
+        let (guest, other) = (world.guest(0, 1, 2), world.guest(0, 1, 3));
+        guest.sh("ip address add fd00::2/64 dev eth0 nodad");
+        other.sh("ip address add fd00::3/64 dev eth0 nodad");
+        // The ports of DHCP, which IPv4 may use from any address.
+        let receiver = other.enter(|| std::net::UdpSocket::bind("[fd00::3]:67").unwrap());
+        receiver.set_read_timeout(Some(std::time::Duration::from_secs(2))).unwrap();
+        let sender = guest.enter(|| std::net::UdpSocket::bind("[fd00::2]:68").unwrap());
+        guest.sh(&format!("ip neighbour replace fd00::3 lladdr {} dev eth0", mac(1, 3)));
+        let arrives = || {
+            sender.send_to(b"x", "[fd00::3]:67").unwrap();
+            receiver.recv(&mut [0]).is_ok()
+        };
+        assert!(arrives());
+        limit_sources(&mut world, &["0.0.0.0/0"]);
+        assert!(!arrives());
+    });
+}
