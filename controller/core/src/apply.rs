@@ -113,23 +113,7 @@ impl State {
                 let newcomer = NewMember { name, address, ports };
                 self.redeem_token_for_both(at, hash, host_secret_hash, newcomer)
             }
-            Change::RedeemTokenWithKey {
-                hash,
-                role,
-                name,
-                address,
-                ports,
-                host_secret_hash,
-                key_hash,
-            } => {
-                let newcomer = NewMember { name, address, ports };
-                let outcome = match host_secret_hash {
-                    Some(secret) => self.redeem_token_for_both(at, hash, secret, newcomer)?,
-                    None => self.redeem_token(at, hash, role, newcomer)?,
-                };
-                self.note_token_use(&hash, role, key_hash, &outcome);
-                Ok(outcome)
-            }
+            Change::RedeemTokenWithKey(redemption) => self.redeem_token_with_key(at, redemption),
             Change::RedeemToken { hash, role, name, address, ports } => {
                 self.redeem_token(at, hash, role, NewMember { name, address, ports })
             }

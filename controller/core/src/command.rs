@@ -80,15 +80,7 @@ pub enum Change {
     },
     /// Like [`Self::RedeemToken`] or, with a host secret, [`Self::RedeemTokenForBoth`]. It also records the hash of the
     /// newcomer's public key, so that the newcomer can ask again if the reply is lost.
-    RedeemTokenWithKey {
-        hash: [u8; 32],
-        role: MemberRole,
-        name: String,
-        address: String,
-        ports: Ports,
-        host_secret_hash: Option<[u8; 32]>,
-        key_hash: [u8; 32],
-    },
+    RedeemTokenWithKey(Redemption),
     RegisterNode(Registration),
     /// The node is unreachable. Ignored if it has registered under another boot meanwhile.
     NodeUnknown {
@@ -341,7 +333,7 @@ impl Change {
             | Self::RedeemToken { .. }
             | Self::CreateHostToken { .. }
             | Self::RedeemTokenForBoth { .. }
-            | Self::RedeemTokenWithKey { .. }
+            | Self::RedeemTokenWithKey(_)
             | Self::RegisterNode(_)
             | Self::NodeUnknown { .. }
             | Self::NodeOnline { .. }
@@ -372,6 +364,18 @@ impl Change {
             | Self::RaiseVersion { .. } => None,
         }
     }
+}
+
+/// A newcomer's use of a join token.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Redemption {
+    pub hash: [u8; 32],
+    pub role: MemberRole,
+    pub name: String,
+    pub address: String,
+    pub ports: Ports,
+    pub host_secret_hash: Option<[u8; 32]>,
+    pub key_hash: [u8; 32],
 }
 
 /// The description of its host that an agent sends when it registers.

@@ -192,7 +192,7 @@ impl Change {
             Self::Shutdown(
                 ShutdownChange::Stop { auto_start: true, .. } | ShutdownChange::AutoStart { .. },
             ) => AUTO_START,
-            Self::RedeemTokenWithKey { .. } => REPEATABLE_JOINS,
+            Self::RedeemTokenWithKey(_) => REPEATABLE_JOINS,
             _ if self.needs_fault_tolerance() => FAULT_TOLERANCE,
             Self::BeginThinCheckpoint { .. }
             | Self::Profile { change: ProfileChange::NoteInvalidCopies { .. }, .. } => THIN,

@@ -7,7 +7,7 @@ use bellwether_core::backup::{
     PolicySettings, Replacement, Repository, RestoreTest, Restoring, Retention, RunStep, Runs,
     SecondCopy, Secrets,
 };
-use bellwether_core::command::{Change, Registration};
+use bellwether_core::command::{Change, Redemption, Registration};
 use bellwether_core::fencing::storage_access::{AccessUpdate, StorageAccess};
 use bellwether_core::fencing::watchdog::{NodeWatchdog, Promise};
 use bellwether_core::network::address_filter::AddressException;
@@ -313,7 +313,7 @@ oneof!(Change => Change in change {
     RedeemToken { hash, role, name, address, ports },
     CreateHostToken { hash, expires_at },
     RedeemTokenForBoth { hash, name, address, ports, host_secret_hash },
-    RedeemTokenWithKey { hash, role, name, address, ports, host_secret_hash, key_hash },
+    RedeemTokenWithKey(redemption),
     RegisterNode(registration),
     NodeUnknown { node, boot_id },
     NodeOnline { node, boot_id },
@@ -371,6 +371,7 @@ oneof!(TopologyChange => TopologyChange in topology_change {
     Label { host, site, rack },
     Reserve { kind, patch },
 });
+message!(Redemption => Redemption { hash, role, name, address, ports, host_secret_hash, key_hash });
 message!(Registration => Registration {
     node, name, boot_id, address, agent_port, memory_mib, vcpus, version, replaces,
 });

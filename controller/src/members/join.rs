@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bellwether_core::command::Change;
+use bellwether_core::command::{Change, Redemption};
 use bellwether_core::members::JoinAttempt;
 use bellwether_core::{Outcome, version};
 use bellwether_member::{CERTIFICATE_DAYS, check_name, not_started};
@@ -147,15 +147,9 @@ impl JoinApi {
         let host_secret_hash = if role == MemberRole::Agent && is_for_host { host } else { None };
         let (name, address) = (name.to_owned(), address.to_owned());
         let change = if self.controller.state().version >= version::REPEATABLE_JOINS {
-            Change::RedeemTokenWithKey {
-                hash,
-                role,
-                name,
-                address,
-                ports,
-                host_secret_hash,
-                key_hash,
-            }
+            let redemption =
+                Redemption { hash, role, name, address, ports, host_secret_hash, key_hash };
+            Change::RedeemTokenWithKey(redemption)
         } else if let Some(host_secret_hash) = host_secret_hash {
             Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }
         } else {

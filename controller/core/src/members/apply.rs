@@ -6,7 +6,7 @@ use bellwether_types::{BootId, FenceProof, MemberRole, NodeId, Ports, VmId};
 
 use super::JoinAttempt;
 use crate::apply::{Applied, EventSubject};
-use crate::command::{Outcome, Registration, Rejection, RejectionKind};
+use crate::command::{Outcome, Redemption, Registration, Rejection, RejectionKind};
 use crate::fencing::storage_access::AccessUpdate;
 use crate::fencing::watchdog::{self, NodeWatchdog};
 use crate::placement::topology::positions;
@@ -149,6 +149,18 @@ impl State {
             token.kept_for = token.for_host.then_some(NodeId(*id));
             token.host_secret_hash = Some(host_secret_hash);
         }
+        Ok(outcome)
+    }
+
+    pub(crate) fn redeem_token_with_key(&mut self, at: u64, redemption: Redemption) -> Applied {
+        let Redemption { hash, role, name, address, ports, host_secret_hash, key_hash } =
+            redemption;
+        let newcomer = NewMember { name, address, ports };
+        let outcome = match host_secret_hash {
+            Some(secret) => self.redeem_token_for_both(at, hash, secret, newcomer)?,
+            None => self.redeem_token(at, hash, role, newcomer)?,
+        };
+        self.note_token_use(&hash, role, key_hash, &outcome);
         Ok(outcome)
     }
 

@@ -217,7 +217,7 @@ impl State {
                     | Change::RedeemToken { .. }
                     | Change::CreateHostToken { .. }
                     | Change::RedeemTokenForBoth { .. }
-                    | Change::RedeemTokenWithKey { .. }
+                    | Change::RedeemTokenWithKey(_)
                     | Change::RegisterNode(_)
                     | Change::NodeUnknown { .. }
                     | Change::NodeOnline { .. }

@@ -4,7 +4,7 @@ use bellwether_types::MemberRole::{self, Agent, Controller};
 use bellwether_types::Ports;
 
 use super::model::Model;
-use crate::command::{Change, Outcome};
+use crate::command::{Change, Outcome, Redemption};
 use crate::members::JoinAttempt;
 
 const HASH: [u8; 32] = [77; 32];
@@ -74,15 +74,9 @@ fn only_the_holder_of_the_key_can_repeat_a_join() {
             JoinAttempt { token_hash: HASH, key_hash, role, name: "new", address: ADDRESS, ports };
         assert_eq!(model.state.repeated_join(0, &join), None);
         let (hash, name, address) = (HASH, "new".into(), ADDRESS.into());
-        let change = Change::RedeemTokenWithKey {
-            hash,
-            role,
-            name,
-            address,
-            ports,
-            host_secret_hash,
-            key_hash,
-        };
+        let redemption =
+            Redemption { hash, role, name, address, ports, host_secret_hash, key_hash };
+        let change = Change::RedeemTokenWithKey(redemption);
         let Outcome::Member(id) = model.apply(change) else { panic!("the {role:?} is refused") };
         assert_eq!(model.state.repeated_join(0, &join), Some(id));
         assert_eq!(model.state.repeated_join(u64::MAX, &join), None);
