@@ -4,9 +4,10 @@ use bellwether_proto::v1;
 
 use super::{Session, vm};
 use crate::args::{CreateArgs, ExplainCommand, WhatIfCommand};
-use crate::client::Cluster;
+use crate::client::{Cluster, Storages};
 use crate::exit::{Failure, Subject};
 use crate::output::{ToJson, forecast, task_explanation, vm_explanation};
+use crate::parse::DiskSource;
 use crate::spec_file::{draft, stand_in_path};
 
 pub async fn what_if(session: &Session<'_>, command: WhatIfCommand) -> Result<(), Failure> {
@@ -43,12 +44,28 @@ async fn new_vm(
     cluster: &Cluster,
     args: &CreateArgs,
 ) -> Result<v1::CreateVmRequest, Failure> {
-    let mut request = vm::create_request(session, cluster, &draft(args)?).await?;
-    let disks = request.spec.iter_mut().flat_map(|spec| &mut spec.disks);
-    for (index, disk) in disks.enumerate().filter(|(_, disk)| disk.path.is_empty()) {
+    let draft = draft(args)?;
+    let mut request = vm::create_request(session, cluster, &draft).await?;
+    for (index, disk) in request.spec.get_or_insert_default().disks.iter_mut().enumerate() {
+        if !disk.path.is_empty() {
+            continue;
+        }
         disk.path = stand_in_path(index);
+        // The path tells the forecast which storage must have room.
+        if let Some(DiskSource::New(new)) = draft.disks.get(index).map(|it| &it.source)
+            && !new.storage.is_empty()
+        {
+            disk.path.insert_str(0, &storage_path(cluster, &new.storage).await?);
+        }
     }
     Ok(v1::CreateVmRequest { start: true, arbiter: String::new(), ..request })
+}
+
+async fn storage_path(cluster: &Cluster, name: &str) -> Result<String, Failure> {
+    let request = v1::ListStoragesRequest { name: name.to_owned() };
+    let call = async |mut client: Storages| client.list_storages(request.clone()).await;
+    let mut reply = cluster.query("find the storage", &Subject::Cluster, call).await?;
+    Ok(reply.storages.pop().unwrap_or_default().path)
 }
 
 pub async fn explain(session: &Session<'_>, command: ExplainCommand) -> Result<(), Failure> {

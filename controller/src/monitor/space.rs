@@ -9,7 +9,6 @@ use tonic::Status;
 use super::Usage;
 use crate::base::controller::Controller;
 use crate::base::files;
-use crate::base::files::Worker;
 
 pub const SPACE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -31,8 +30,7 @@ pub async fn watch_space(controller: Arc<Controller>) {
 
 pub async fn note_space(controller: &Controller, name: &str) -> Result<(), Status> {
     let storage = controller.state().storage(name).map_err(crate::base::commit::refusal)?;
-    let space = Worker::find(controller, &storage, None).await?.check(&storage).await?;
-    let space = crate::storage::ceph::limit_space(controller, &storage.path, space);
+    let space = crate::storage::storages::space(controller, &storage).await?;
     controller.part::<Usage>().note_space(name, controller.clock.now_ms(), space);
     let (free_bytes, total_bytes) = (space.free_bytes, space.total_bytes);
     let was_low = controller.state().catalog.low_on_space.contains(name);

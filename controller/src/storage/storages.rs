@@ -1,17 +1,46 @@
 //! Named storages: adding, checking and removing them.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bellwether_core::Node;
 use bellwether_core::storage::catalog::{CatalogChange, Storage, is_low};
 use bellwether_proto::v1;
+use bellwether_types::size::is_full;
 use futures::future::join_all;
 use tonic::Status;
 
 use crate::base::agents::within;
 use crate::base::commit::refusal;
+use crate::base::controller::Controller;
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
 use crate::scope::handler::AdminApi;
+
+/// Asks a node for the space on a storage.
+pub async fn space(controller: &Controller, storage: &Storage) -> Result<v1::StorageSpace, Status> {
+    let space = Worker::find(controller, storage, None).await?.check(storage).await?;
+    Ok(super::ceph::limit_space(controller, &storage.path, space))
+}
+
+/// The names of the storages that are full. One that does not answer within `limit` is left out.
+pub async fn full(controller: &Controller, limit: Duration) -> BTreeSet<String> {
+    let storages = controller.state().storages();
+    let mut asked = Vec::new();
+    for storage in storages.values() {
+        asked.push(tokio::time::timeout(limit, space(controller, storage)));
+    }
+    let answers = join_all(asked).await;
+    let mut full = BTreeSet::new();
+    for (name, answer) in storages.keys().zip(answers) {
+        if let Ok(Ok(space)) = answer
+            && is_full(space.free_bytes, space.total_bytes)
+        {
+            full.insert(name.clone());
+        }
+    }
+    full
+}
 
 impl AdminApi {
     pub async fn list_storages(

@@ -24,6 +24,7 @@ use crate::base::controller::Controller;
 use crate::base::lock;
 use crate::base::view;
 use crate::scope::handler::AdminApi;
+use crate::storage::storages;
 use crate::tasks::service::seen_events;
 
 /// The time limit for readiness tests during a request. A client with several endpoints waits only a few seconds for
@@ -62,14 +63,17 @@ impl LastContacts {
 impl AdminApi {
     pub async fn what_if(&self, request: v1::WhatIfRequest) -> Result<v1::Forecast, Status> {
         let (scenario, quorum) = self.scenario(request)?;
-        readiness::test_now(&self.controller, TESTS_MAX).await;
+        let (_, full) = tokio::join!(
+            readiness::test_now(&self.controller, TESTS_MAX),
+            storages::full(&self.controller, TESTS_MAX)
+        );
         let fence_proof_ms = self.fence_proof_ms(&scenario);
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let now = self.controller.clock.now_ms();
         let controller = Arc::clone(&self.controller);
         // Use a blocking thread, because a forecast for a large cluster makes many placement decisions.
         let work = move || {
-            let mut predicted = match scenario {
+            let mut predicted = match scenario.clone() {
                 Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
                     without_quorum(&state, &lost)
                 }
@@ -79,7 +83,7 @@ impl AdminApi {
                 }
             };
             let survey = &controller.part::<readiness::Readiness>().survey;
-            lock(survey).note_full_storages(&state, &mut predicted);
+            lock(survey).note_full_storages(&state, &scenario, &full, &mut predicted);
             to_message(&state, predicted, quorum)
         };
         tokio::task::spawn_blocking(work)

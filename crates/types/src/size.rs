@@ -9,6 +9,12 @@ pub const SIZE_MIB_MAX: u64 = u64::MAX >> 20;
 /// The most decimal places, enough for one MiB written in TiB. This also keeps the divisor within 128 bits.
 const DECIMALS_MAX: usize = 20;
 
+/// Whether a file system has less than a hundredth and less than 64 MiB free. File systems refuse writes before they
+/// report no free space at all.
+pub fn is_full(free_bytes: u64, total_bytes: u64) -> bool {
+    free_bytes < (total_bytes / 100).min(64 << 20)
+}
+
 /// Parses a size into MiB: `256M`, `1.5G`, `1T`, `2 GiB`, or a plain number of MiB.
 ///
 /// Units are binary and case-insensitive. `GB` and the like are rejected, because they can mean either 1000 MB or

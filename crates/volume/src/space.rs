@@ -13,10 +13,9 @@ pub struct Space {
 }
 
 impl Space {
-    /// Whether less than a hundredth and less than 64 MiB is free. File systems refuse writes before they report no
-    /// free space at all.
+    /// Whether the file system may refuse writes for lack of space.
     pub fn is_full(&self) -> bool {
-        self.free_bytes < (self.total_bytes / 100).min(64 << 20)
+        bellwether_types::size::is_full(self.free_bytes, self.total_bytes)
     }
 }
 

@@ -10,9 +10,10 @@ use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
 use super::{BATCH_MAX, Finding, Host, ReadinessChange, Status};
 use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
-use crate::placement::forecast::{Forecast, Stuck};
+use crate::placement::forecast::{Forecast, Scenario, Stuck};
 use crate::placement::planner::{PlacementRequest, Planner, urgency};
 use crate::state::{Desired, Place, Runner, State, Vm};
+use crate::storage::catalog::DEFAULT_STORAGE;
 use crate::tasks::task::TaskKind;
 use crate::version;
 
@@ -202,18 +203,37 @@ impl Survey {
         is_due.then_some(ReadinessChange::NoteFindings { findings })
     }
 
-    /// Corrects a forecast, which knows only the findings: a VM that fails over to a full storage does not run.
-    pub fn note_full_storages(&self, state: &State, forecast: &mut Forecast) {
+    /// Corrects a forecast, which knows only the findings: a VM whose storage is full neither starts nor migrates.
+    /// `full` has the names of the full storages, for the VMs that have no test, such as a new one.
+    pub fn note_full_storages(
+        &self,
+        state: &State,
+        scenario: &Scenario,
+        full: &BTreeSet<String>,
+        forecast: &mut Forecast,
+    ) {
         for moved in std::mem::take(&mut forecast.moves) {
-            let known = state.find_vm(&moved.vm).and_then(|vm| self.known.get(&vm.id));
-            match known {
-                Some((_, Some(ProbeResult::StorageFull(why))))
-                    if moved.kind == TaskKind::Failover =>
-                {
-                    let (vm, reason) = (moved.vm, why.clone());
-                    forecast.stuck.push(Stuck { vm, reason, before: false, keeps_running: false });
-                }
-                _ => forecast.moves.push(moved),
+            let why = match (state.find_vm(&moved.vm), scenario) {
+                (Some(vm), _) => match self.known.get(&vm.id) {
+                    Some((_, Some(ProbeResult::StorageFull(why)))) => Some(why.clone()),
+                    _ => full_storage(state, &vm.spec, full),
+                },
+                (None, Scenario::AddVm(new)) => full_storage(state, &new.0, full),
+                (None, _) => None,
+            };
+            let Some(reason) = why else {
+                forecast.moves.push(moved);
+                continue;
+            };
+            // A failed migration leaves the guest at its source, which matters only if that is to be emptied.
+            let keeps_running = moved.kind == TaskKind::Migrate;
+            let is_drained = match scenario {
+                Scenario::Drain(nodes) => moved.from.is_some_and(|it| nodes.contains(&it)),
+                Scenario::NodesDown(_) | Scenario::AddVm(_) => false,
+            };
+            let is_listed = forecast.stuck.iter().any(|it| it.vm == moved.vm);
+            if !is_listed && (is_drained || !keeps_running) {
+                forecast.stuck.push(Stuck { vm: moved.vm, reason, before: false, keeps_running });
             }
         }
     }
@@ -292,6 +312,19 @@ impl Plan {
     fn is_out_of_date(&self, state: &State, now: u64) -> bool {
         now.saturating_sub(self.tested_at) > RETESTS_MISSED_MAX * Survey::retest_ms(state)
     }
+}
+
+/// The cause and the remedy, if the VM writes to one of the `full` storages. The default storage has every VM's claim.
+fn full_storage(state: &State, spec: &Spec, full: &BTreeSet<String>) -> Option<String> {
+    for name in full {
+        let Ok(storage) = state.storage(name) else { continue };
+        let has_disk =
+            spec.disks.iter().any(|it| !it.read_only && it.path.starts_with(&storage.path));
+        if name == DEFAULT_STORAGE || has_disk {
+            return Some(format!("storage {name} is full; free space there, or enlarge it"));
+        }
+    }
+    None
 }
 
 fn retest_ms(vms: usize) -> u64 {

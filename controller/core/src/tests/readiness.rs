@@ -110,8 +110,33 @@ fn a_full_storage_is_not_ready_and_rules_out_no_node() {
     assert_eq!(it.survey.record(state, visit, &results), None);
     it.assert_not_ready(it.vm, "it is full");
     let mut result = it.what_if();
-    it.survey.note_full_storages(&it.model.state, &mut result);
+    let lost = Scenario::NodesDown([it.home].into());
+    it.survey.note_full_storages(&it.model.state, &lost, &[].into(), &mut result);
     assert!(result.moves.is_empty() && result.stuck[0].reason == "it is full", "{result:?}");
+}
+
+#[test]
+fn a_full_storage_stops_a_drain_and_a_new_vm_in_the_forecast() {
+    let it = Tested::new();
+    let (state, now) = (&it.model.state, it.model.now);
+    let stuck = |scenario: Scenario| {
+        let mut result =
+            forecast(state, &Timing::default(), &Pace::default(), scenario.clone(), now);
+        it.survey.note_full_storages(state, &scenario, &[].into(), &mut result);
+        assert!(result.moves.len() == 1 && result.stuck.is_empty(), "{result:?}");
+        it.survey.note_full_storages(state, &scenario, &["default".into()].into(), &mut result);
+        assert!(
+            result.moves.is_empty() && result.stuck[0].reason.contains("is full"),
+            "{result:?}"
+        );
+        result.stuck.remove(0)
+    };
+    assert!(stuck(Scenario::Drain([it.home].into())).keeps_running);
+    let mut spec = state.vms[&it.vm].spec.clone();
+    spec.name = "new".into();
+    spec.disks.clear();
+    let new = Box::new((spec, Default::default(), Default::default()));
+    assert!(!stuck(Scenario::AddVm(new)).keeps_running);
 }
 
 #[test]
