@@ -151,6 +151,14 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     // A disk that the cluster refuses as another VM's has not grown.
     std::fs::write(&file, again.replace("new", "rival").replace("size = 8", "size = 12"))?;
     assert_ne!(bell.run(&apply).await?.code, 0);
+    bell.refused(&["apply", "-f", &file, "--dry-run"], 4, &["belongs to VM heir"]).await?;
+    // A VM keeps its disk if the cluster would refuse the VM that is to get it.
+    let giver = "\n[[vms]]\nname = \"heir\"\nstate = \"absent\"";
+    let taker = again.replace("new", "rival").replace("size = 8", "size = 9");
+    for key in ["start_after = [\"nobody\"]", "pool = \"nowhere\""] {
+        std::fs::write(&file, format!("{taker}\n{key}{giver}"))?;
+        bell.refused(&["apply", "-f", &file, "--yes"], 3, &["VM rival"]).await?;
+    }
     std::fs::write(&file, again.replace("new", "heir").replace("size = 8", "size = 9"))?;
     assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
 

@@ -66,6 +66,16 @@ pub enum Device {
     Nic(String),
 }
 
+/// A device that a VM is to get, and that another VM may have now.
+#[derive(Clone)]
+pub struct Claim {
+    pub device: Device,
+    /// Such as `disk data`.
+    pub label: String,
+    /// VMs may share a disk that they only read.
+    pub is_read_only: bool,
+}
+
 #[derive(Clone)]
 pub struct Removal {
     pub device: Device,
@@ -86,8 +96,7 @@ pub struct Devices {
     /// The changed NICs, each with the existing NIC that it replaces.
     set_nics: Vec<(NicArg, v1::Nic)>,
     pub removals: Vec<Removal>,
-    /// The added devices that another VM may have now.
-    pub takes: Vec<Device>,
+    pub takes: Vec<Claim>,
     /// The keys of the file that have no effect on a device that exists.
     pub ignored: Keys,
 }
@@ -229,14 +238,19 @@ impl Devices {
 
     fn add_disk(&mut self, arg: &DiskArg, known: &Known<'_>) -> Result<(), Failure> {
         let mut arg = arg.clone();
+        let is_read_only = arg.spec.read_only;
         // The disk may come from another VM, or an earlier run may have created it and failed to attach it.
         if let Some(volume) = arg.name().and_then(|name| known.volume("disk", name).ok()) {
             let growth = self.compare_volume(&arg, volume)?;
             self.grow_attached.extend(growth);
-            self.takes.push(Device::Disk(volume.path.clone()));
+            let (device, label) =
+                (Device::Disk(volume.path.clone()), format!("disk {}", volume.name));
+            self.takes.push(Claim { device, label, is_read_only });
             arg.source = DiskSource::Existing(volume.name.clone());
         } else if arg.source == DiskSource::Path {
-            self.takes.push(Device::Disk(arg.spec.path.display().to_string()));
+            let path = arg.spec.path.display().to_string();
+            let label = format!("disk {path}");
+            self.takes.push(Claim { device: Device::Disk(path), label, is_read_only });
         }
         self.descriptions.push(match &arg.source {
             DiskSource::Path => format!("attach disk {}", arg.spec.path.display()),
@@ -281,7 +295,12 @@ impl Devices {
         for ((arg, nic), partner) in wanted.into_iter().zip(partners) {
             let Some(old) = partner else {
                 if !nic.mac.is_empty() {
-                    self.takes.push(Device::Nic(nic.mac));
+                    let label = format!("MAC address {}", nic.mac);
+                    self.takes.push(Claim {
+                        device: Device::Nic(nic.mac),
+                        label,
+                        is_read_only: false,
+                    });
                 }
                 let place = arg.network.clone().unwrap_or(nic.bridge + &nic.tap);
                 self.descriptions.push(format!("add a NIC on {place}"));

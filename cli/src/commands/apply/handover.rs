@@ -1,13 +1,13 @@
 //! Orders the steps so that a VM releases a disk or a MAC address before another VM takes it.
 
-use super::devices::{Device, Devices, Removal};
+use super::devices::{Claim, Devices, Removal};
 use super::step::{Step, VmChange, Work};
 use crate::exit::{Exit, Failure};
 
 /// The dependencies between a step that creates, changes or deletes a VM and the steps of other VMs.
 #[derive(Default)]
 pub struct Ties {
-    pub takes: Vec<Device>,
+    pub takes: Vec<Claim>,
     pub releases: Vec<Removal>,
     /// Whether the cluster would refuse the VM without the disks that it releases, since it has nothing to boot from.
     pub releases_all_disks: bool,
@@ -38,7 +38,9 @@ pub fn order(mut waiting: Vec<Step>) -> Result<Vec<Step>, Failure> {
 }
 
 fn hands_over(giver: &Step, taker: &Step) -> bool {
-    giver.ties.releases.iter().any(|it| taker.ties.takes.contains(&it.device))
+    let is_released =
+        |claim: &Claim| giver.ties.releases.iter().any(|it| it.device == claim.device);
+    taker.ties.takes.iter().any(is_released)
 }
 
 /// The position of the first step that must come before the step at `index`.
@@ -87,7 +89,12 @@ fn split_off_releases(giver: &mut Step) -> Step {
 
 #[cfg(test)]
 mod tests {
+    use super::super::devices::Device;
     use super::*;
+
+    fn claim(path: &str) -> Claim {
+        Claim { device: Device::Disk(path.into()), label: path.into(), is_read_only: false }
+    }
 
     fn release(path: &str) -> Removal {
         Removal { device: Device::Disk(path.into()), description: format!("detach {path}") }
@@ -95,7 +102,7 @@ mod tests {
 
     fn change(name: &str, takes: &str, releases: &str) -> Step {
         let ties = Ties {
-            takes: takes.split_whitespace().map(|it| Device::Disk(it.into())).collect(),
+            takes: takes.split_whitespace().map(claim).collect(),
             releases: releases.split_whitespace().map(release).collect(),
             ..Ties::default()
         };

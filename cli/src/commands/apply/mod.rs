@@ -7,6 +7,7 @@ mod hardware;
 mod ignored;
 mod networks;
 mod policies;
+mod preflight;
 mod step;
 mod vms;
 
@@ -83,6 +84,7 @@ async fn plan(
     }
     steps.extend(vms::plan(cluster, &wanted, &existing, ignored).await?);
     steps.extend(policies::plan(cluster, &wanted).await?);
+    preflight::check(cluster, &wanted, &steps).await?;
     // The sort is stable, so VMs stay in dependency order.
     steps.sort_by_key(|step| step.work.phase());
     handover::order(steps)

@@ -70,7 +70,7 @@ fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
 }
 
 /// The VM's specification, with the changes that wait for its next stop.
-fn next_spec(vm: &v1::Vm) -> v1::VmSpec {
+pub fn next_spec(vm: &v1::Vm) -> v1::VmSpec {
     vm.next_spec.clone().or(vm.spec.clone()).unwrap_or_default()
 }
 

@@ -5,7 +5,7 @@ mod configure;
 mod create;
 mod delete;
 mod disk_move;
-mod list;
+pub(super) mod list;
 mod power;
 pub(super) mod resolve;
 mod screen;
