@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use bellwether_types::VmId;
-use bellwether_types::network::FirewallRule;
+use bellwether_types::network::{Cidr, FirewallRule};
 use serde_json::{Value, json};
 
 use crate::api::{Api, back_off, escape};
@@ -15,10 +15,11 @@ use crate::vm::Vm;
 use crate::wanted::Wanted;
 
 /// Each is also a data source, which finds one by its name.
-pub const KINDS: [(&str, &dyn Kind); 6] = [
+pub const KINDS: [(&str, &dyn Kind); 7] = [
     ("bellwether_vm", &Vm),
     ("bellwether_image", &Image),
     ("bellwether_network", &Network),
+    ("bellwether_address_exceptions", &AddressExceptions),
     ("bellwether_pool", &Pool),
     ("bellwether_backup_policy", &Policy),
     ("bellwether_replication", &Replication),
@@ -44,6 +45,8 @@ const STORAGE: &[Attribute] = &[
     Attribute("encrypt", Flag, Output),
     Attribute("free_bytes", Number, Output),
 ];
+const EXCEPTION: &[Attribute] =
+    &[Attribute("vm", Text, Required), Attribute("addresses", Text, Required)];
 const QUOTA: &[Attribute] = &[
     Attribute("vms", Number, Zero),
     Attribute("vcpus", Number, Zero),
@@ -160,6 +163,7 @@ impl Kind for Network {
             Attribute("range", Text, Chosen),
             Attribute("mtu", Number, Chosen),
             Attribute("firewall", List, Zero),
+            Attribute("filter_addresses", Flag, Chosen),
             Attribute("gateway_address", Text, Output),
         ]
     }
@@ -189,24 +193,101 @@ impl Kind for Network {
         wanted: &Wanted<'_>,
         notes: &mut Notes,
     ) -> Result<()> {
-        let request = &wanted.changes;
-        let reply = match actual {
+        let (request, is_new) = (&wanted.changes, actual.is_none());
+        let mut reply = match actual {
+            Some(network) => network,
             None => api.send("POST", "/networks", request)?,
-            Some(it) if !wanted.is_changed("firewall") || it["firewall"] == request["firewall"] => {
-                it
-            }
-            Some(it) => api.send(
-                "PUT",
-                "/firewall",
-                &json!({ "network": it["name"], "rules": request["firewall"] }),
-            )?,
         };
+        let is_filtered = request["filter_addresses"] == true;
+        // This also fails after an older leader has created the network without its filter.
+        if wanted.is_changed("filter_addresses")
+            && (reply["filter_addresses"] == true) != is_filtered
+        {
+            let filter = json!({ "enabled": is_filtered, "keep_exceptions": true });
+            reply = api.send("PUT", &filter_path(&reply), &filter)?;
+        }
+        if !is_new && wanted.is_changed("firewall") && reply["firewall"] != request["firewall"] {
+            let rules = json!({ "network": reply["name"], "rules": request["firewall"] });
+            reply = api.send("PUT", "/firewall", &rules)?;
+        }
         notes.extend(items(&reply["problems"]).iter().map(|it| text(it).to_owned()));
         Ok(())
     }
 
     fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
         api.send("DELETE", &path("networks", actual), &Value::Null)
+    }
+}
+
+fn filter_path(network: &Value) -> String {
+    format!("{}/address-filter", path("networks", network))
+}
+
+/// The exceptions of the network `name`. They are a resource of their own, because they depend on VMs, which depend on
+/// the network. It exists while the network has an exception.
+struct AddressExceptions;
+
+impl AddressExceptions {
+    fn set(api: &Api, network: &Value, exceptions: &Value) -> Result<Value> {
+        let filter =
+            json!({ "enabled": network["filter_addresses"] == true, "exceptions": exceptions });
+        api.send("PUT", &filter_path(network), &filter)
+    }
+}
+
+impl Kind for AddressExceptions {
+    fn attributes(&self) -> &'static [Attribute] {
+        &[
+            Attribute("id", Text, Output),
+            Attribute("name", Text, Required),
+            Attribute("exceptions", Objects(EXCEPTION), Required),
+        ]
+    }
+
+    fn fixed(&self, _: &Value, _: &Value) -> &'static [&'static str] {
+        &["/name"]
+    }
+
+    fn review(&self, _: &Api, _: &Value, config: &Value, _: &mut Notes) -> Result<()> {
+        let exceptions = &config["exceptions"];
+        ensure!(*exceptions != json!([]), "`exceptions` is empty; remove the resource instead");
+        ensure!(
+            !items(exceptions).iter().any(|it| is_id(&it["vm"])),
+            "give each `vm` by its name, such as bellwether_vm.web.name"
+        );
+        Ok(())
+    }
+
+    fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
+        let Some(mut network) = named(api.list("/networks?", "networks")?, known) else {
+            return Ok(None);
+        };
+        let mut exceptions = items(&network["address_exceptions"]).to_vec();
+        if exceptions.is_empty() {
+            return Ok(None);
+        }
+        // The cluster writes a single address with its prefix length.
+        let cidr = |it: &Value| text(&it["addresses"]).parse::<Cidr>().ok();
+        for (found, given) in exceptions.iter_mut().zip(items(&known["exceptions"])) {
+            if cidr(found) == cidr(given) {
+                found["addresses"] = given["addresses"].clone();
+            }
+        }
+        network["exceptions"] = exceptions.into();
+        Ok(Some(network))
+    }
+
+    fn write(&self, api: &Api, _: Option<Value>, wanted: &Wanted<'_>, _: &mut Notes) -> Result<()> {
+        if !wanted.is_changed("exceptions") {
+            return Ok(());
+        }
+        let network = named(api.list("/networks?", "networks")?, &wanted.planned);
+        let network = network.context("there is no such network")?;
+        Self::set(api, &network, &wanted.changes["exceptions"]).map(drop)
+    }
+
+    fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {
+        Self::set(api, actual, &json!([]))
     }
 }
 

@@ -81,7 +81,9 @@ async fn plan(
     let mut steps = Vec::new();
     for network in &wanted.networks {
         steps.extend(networks::plan(network, &existing)?);
+        networks::check_exceptions(network, &wanted, &existing)?;
     }
+    networks::check_version(cluster, &steps).await?;
     steps.extend(vms::plan(cluster, &wanted, &existing, ignored).await?);
     steps.extend(policies::plan(cluster, &wanted).await?);
     preflight::check(cluster, &wanted, &steps).await?;

@@ -1,12 +1,15 @@
-//! The networks in a file for `bell apply`, with their firewall rules and port forwards.
+//! The networks in a file for `bell apply`, with their firewall rules, address filters and port forwards.
 
 use bellwether_proto::v1;
 use bellwether_schema::compare::Differences;
 use bellwether_types::network::{Cidr, FirewallRule};
 use serde::Deserialize;
 
-use super::file::{Presence, about};
+use super::file::{Presence, Wanted, about};
 use super::step::{Step, Work};
+use crate::client::Cluster;
+use crate::commands::access::current_session;
+use crate::commands::network::ADDRESS_FILTER_VERSION;
 use crate::exit::{Exit, Failure};
 
 #[derive(Deserialize, Default)]
@@ -22,6 +25,15 @@ pub struct NetworkEntry {
     mtu: Option<u32>,
     firewall: Vec<String>,
     forwards: Vec<ForwardEntry>,
+    filter_addresses: Option<bool>,
+    address_exceptions: Option<Vec<ExceptionEntry>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ExceptionEntry {
+    vm: String,
+    addresses: String,
 }
 
 #[derive(Deserialize, Default, Clone, Copy, PartialEq)]
@@ -56,14 +68,21 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
         entry.firewall.iter().map(|rule| rule.parse::<FirewallRule>().map(|it| it.to_string()));
     let rules = rules.collect::<Result<Vec<_>, _>>().map_err(|error| invalid(error.to_string()))?;
 
+    let filter = filter_change(entry, existing).map_err(invalid)?;
+
     let mut steps = Vec::new();
     match existing {
         Some(existing) => check_unchanged(existing, &request)?,
         None => {
             let place = format!("{} {}{}", request.kind, request.subnet, request.bridge);
-            steps.push(step("create", Work::CreateNetwork(request)).with([place]));
+            let mut details = vec![place];
+            if request.filter_addresses {
+                details.push("filter_addresses: true".into());
+            }
+            steps.push(step("create", Work::CreateNetwork(request)).with(details));
         }
     }
+    steps.extend(filter);
     let existing = existing.cloned().unwrap_or_default();
     let drops_a_rule = existing.firewall.iter().any(|rule| !rules.contains(rule));
     let mut differences = Differences::default();
@@ -91,6 +110,98 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
     Ok(steps)
 }
 
+/// A key of the address filter that the entry leaves out stays as it is.
+fn filter_change(
+    entry: &NetworkEntry,
+    existing: Option<&v1::Network>,
+) -> Result<Option<Step>, String> {
+    // A new network gets its filter when it is created.
+    let is_on = existing.map_or(entry.filter_addresses == Some(true), |it| it.filter_addresses);
+    let enabled = entry.filter_addresses.unwrap_or(is_on);
+    let mut exceptions = Vec::new();
+    for ExceptionEntry { vm, addresses } in entry.address_exceptions.iter().flatten() {
+        let addresses = addresses.parse::<Cidr>()?;
+        if !addresses.address().is_ipv4() {
+            return Err(format!("the address exception {addresses} is not IPv4"));
+        }
+        exceptions.push(v1::AddressException { vm: vm.clone(), addresses: addresses.to_string() });
+    }
+    if entry.kind == Kind::Bridge && (enabled || !exceptions.is_empty()) {
+        return Err("only the kinds nat and isolated have an address filter".into());
+    }
+    let mut differences = Differences::default();
+    let mut is_disruptive = differences.of("filter_addresses", is_on, enabled).is_some();
+    let keep_exceptions = entry.address_exceptions.is_none();
+    if !keep_exceptions {
+        let before = existing.map(|it| it.address_exceptions.clone()).unwrap_or_default();
+        is_disruptive |= before.iter().any(|it| !exceptions.contains(it));
+        differences.of_lists("address_exceptions", sorted(&before), sorted(&exceptions));
+    }
+    if differences.0.is_empty() {
+        return Ok(None);
+    }
+    let network = entry.name.clone();
+    let request = v1::SetAddressFilterRequest { network, enabled, exceptions, keep_exceptions };
+    let step = Step::new("change", "network", &entry.name, Work::SetAddressFilter(request));
+    Ok(Some(step.with(differences.0).disruptive_if(is_disruptive)))
+}
+
+fn sorted(exceptions: &[v1::AddressException]) -> Vec<String> {
+    let mut texts =
+        Vec::from_iter(exceptions.iter().map(|it| format!("{}={}", it.vm, it.addresses)));
+    texts.sort_unstable();
+    texts
+}
+
+/// Refuses an exception for a VM that will have no NIC on the network.
+pub fn check_exceptions(
+    entry: &NetworkEntry,
+    wanted: &Wanted,
+    existing: &[v1::Network],
+) -> Result<(), Failure> {
+    if entry.state == Presence::Absent {
+        return Ok(());
+    }
+    let name = &entry.name;
+    let network = existing.iter().find(|it| it.name == *name);
+    for ExceptionEntry { vm, .. } in entry.address_exceptions.iter().flatten() {
+        let is_member = match wanted.vms.iter().find(|it| it.0.spec.name == *vm) {
+            Some((draft, _)) => {
+                draft.nics.iter().any(|nic| nic.network.as_ref() == Some(name))
+                    || (draft.wants_default_nic && name == "default")
+            }
+            None => {
+                !wanted.absent_vms.contains(vm)
+                    && network.is_some_and(|it| it.members.iter().any(|member| member.vm == *vm))
+            }
+        };
+        if !is_member {
+            let why = format!(
+                "network {name} has an address exception for VM {vm}, which has no NIC on it"
+            );
+            return Err(
+                Failure::new(Exit::Conflict, why).remedy("add a NIC, or remove the exception")
+            );
+        }
+    }
+    Ok(())
+}
+
+/// An older leader would create a network without its filter, and refuse a change only after other steps.
+pub async fn check_version(cluster: &Cluster, steps: &[Step]) -> Result<(), Failure> {
+    let sets_filter = |step: &Step| match &step.work {
+        Work::CreateNetwork(request) => request.filter_addresses,
+        work => matches!(work, Work::SetAddressFilter(_)),
+    };
+    if steps.iter().any(sets_filter)
+        && current_session(cluster).await?.cluster_version < ADDRESS_FILTER_VERSION
+    {
+        let why = format!("an address filter needs cluster version {ADDRESS_FILTER_VERSION}");
+        return Err(Failure::new(Exit::Conflict, why).remedy("upgrade all controllers"));
+    }
+    Ok(())
+}
+
 fn request(entry: &NetworkEntry) -> Result<v1::CreateNetworkRequest, String> {
     if (entry.kind == Kind::Bridge) == entry.bridge.is_empty() {
         return Err("give `bridge` if, and only if, the kind is bridge".into());
@@ -112,7 +223,7 @@ fn request(entry: &NetworkEntry) -> Result<v1::CreateNetworkRequest, String> {
         mtu: entry.mtu.unwrap_or(0),
         // The firewall rules are set in a later step, because older leaders do not support them in this request.
         firewall: Vec::new(),
-        filter_addresses: false,
+        filter_addresses: entry.filter_addresses == Some(true),
     })
 }
 
@@ -184,5 +295,35 @@ mod tests {
         );
         let refused = steps("subnet = \"10.2.0.0/24\"").unwrap_err();
         assert_eq!(refused.details, ["subnet: 10.1.0.0/24 -> 10.2.0.0/24"]);
+    }
+
+    #[test]
+    fn apply_changes_only_the_keys_of_the_address_filter_that_the_file_has() {
+        let exception = v1::AddressException { vm: "a".into(), addresses: "10.1.0.9/32".into() };
+        let existing = [v1::Network {
+            name: "lan".into(),
+            kind: "nat".into(),
+            filter_addresses: true,
+            address_exceptions: vec![exception],
+            ..Default::default()
+        }];
+        let wanted =
+            |keys: &str| from_text(&format!("[[networks]]\nname = \"lan\"\n{keys}")).unwrap();
+        let request =
+            |keys: &str| match plan(&wanted(keys).networks[0], &existing).unwrap().pop()?.work {
+                Work::SetAddressFilter(request) => Some(request),
+                _ => panic!("another step is planned"),
+            };
+        let same = "address_exceptions = [{ vm = \"a\", addresses = \"10.1.0.9\" }]";
+        assert_eq!([request(""), request(same)], [None, None]);
+        let off = request("filter_addresses = false").unwrap();
+        assert!(!off.enabled && off.keep_exceptions);
+        let cleared = request("address_exceptions = []").unwrap();
+        assert!(cleared.enabled && !cleared.keep_exceptions && cleared.exceptions.is_empty());
+
+        let created = plan(&wanted("filter_addresses = true").networks[0], &[]).unwrap();
+        assert!(matches!(&created[0].work, Work::CreateNetwork(it) if it.filter_addresses));
+        let stranger = wanted(same);
+        assert!(check_exceptions(&stranger.networks[0], &stranger, &existing).is_err());
     }
 }

@@ -42,6 +42,8 @@ pub enum Work {
     ShutDownVm,
     CreateVm(Box<NewVm>),
     ChangeVm(Box<VmChange>),
+    /// It follows the changes of VMs, because an exception needs its VM on the network.
+    SetAddressFilter(v1::SetAddressFilterRequest),
     AddForward(v1::PortForward),
     SetPolicy(Box<v1::BackupPolicy>),
     StartVm,
@@ -72,7 +74,10 @@ impl Work {
             Self::CreateNetwork(_) | Self::SetFirewall(_) | Self::RemoveForward(_) => 0,
             Self::ShutDownVm => 1,
             Self::CreateVm(_) | Self::ChangeVm(_) => 2,
-            Self::AddForward(_) | Self::SetPolicy(_) | Self::StartVm => 3,
+            Self::SetAddressFilter(_)
+            | Self::AddForward(_)
+            | Self::SetPolicy(_)
+            | Self::StartVm => 3,
             Self::DeletePolicy | Self::DeleteVm => 4,
             Self::DeleteNetwork => 5,
         }
@@ -149,6 +154,9 @@ impl Step {
             Work::SetFirewall(rules) => {
                 let request = v1::SetFirewallRequest { network: name, rules, ..Default::default() };
                 call!(on, Networks, set_firewall, request);
+            }
+            Work::SetAddressFilter(request) => {
+                call!(on, Networks, set_address_filter, request);
             }
             Work::AddForward(it) => drop(call!(on, Networks, add_port_forward, forward(it))),
             Work::RemoveForward(it) => drop(call!(on, Networks, remove_port_forward, forward(it))),
