@@ -1,5 +1,6 @@
 //! The real `tofu`, `ansible-playbook` and `pwsh` run the manual's examples against two sites.
 
+mod address_filter;
 mod ansible;
 mod definitions;
 mod plans;
