@@ -1,5 +1,6 @@
 //! The chain that drops IPv4 and ARP from a source address that is not the NIC's own, and the messages with which a guest
-//! could become its neighbours' router. It drops all IPv6: the cluster assigns no IPv6 addresses, so none is a NIC's own.
+//! could become its neighbours' router. It drops all IPv6: the cluster assigns no IPv6 addresses, so none is a
+//! NIC's own.
 //!
 //! All NICs share the chain, and are told apart by their MAC address, which their VMM enforces. A frame with a VLAN tag
 //! may match no allowed address, and is then dropped.

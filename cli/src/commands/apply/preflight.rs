@@ -1,5 +1,5 @@
-//! Finds, before the first change, why the cluster would refuse a VM the disks and MAC addresses that it takes. A refusal
-//! after another VM has released a disk would leave that disk with neither.
+//! Finds, before the first change, why the cluster would refuse a VM the disks and MAC addresses that it takes. A
+//! refusal after another VM has released a disk would leave that disk with neither.
 
 use bellwether_proto::v1;
 use bellwether_schema::compare::spelled_out;
