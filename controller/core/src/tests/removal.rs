@@ -3,7 +3,7 @@
 use bellwether_types::{ClusterPatch, MemberRole, NodeId, Ports, VmId, VmPatch};
 
 use super::model::Model;
-use crate::command::{Change, Outcome};
+use crate::command::{Change, Outcome, Redemption};
 use crate::members::JoinAttempt;
 use crate::placement::planner::reserve_warnings;
 use crate::{Member, TaskKind, version};
@@ -67,7 +67,7 @@ fn a_removed_node_cannot_repeat_its_join() {
     let (hash, key_hash, role, ports) = ([7; 32], [8; 32], MemberRole::Agent, Ports::default());
     let (name, address) = ("new", "10.0.0.9");
     model.apply(Change::CreateToken { hash, role, expires_at: u64::MAX });
-    let joined = model.apply(Change::RedeemTokenWithKey {
+    let joined = model.apply(Change::RedeemTokenWithKey(Redemption {
         hash,
         role,
         name: name.into(),
@@ -75,7 +75,7 @@ fn a_removed_node_cannot_repeat_its_join() {
         ports,
         host_secret_hash: None,
         key_hash,
-    });
+    }));
     let Outcome::Member(id) = joined else { panic!("{joined:?}") };
     let again = JoinAttempt { token_hash: hash, key_hash, role, name, address, ports };
     assert_eq!(model.state.repeated_join(0, &again), Some(id));
