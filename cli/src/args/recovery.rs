@@ -48,12 +48,12 @@ pub enum ClusterRecoveryCommand {
     #[command(after_help = "Example:\n  \
         bell cluster restore /srv/bellwether/configuration --address 10.0.0.1")]
     Restore(ClusterRestoreArgs),
-    /// Confirm the users, API tokens and directories that a recovery has suspended
+    /// Confirm the users, API tokens, directories and certificates that a recovery has suspended
     ///
     /// A recovered configuration may hold access that was revoked since. Revoke that again, also the roles of
     /// directory users, and confirm the rest. Without options, this lists what is suspended.
     ///
-    /// Administrator certificates are not suspended; `bellwether-controller admin-identity` issues one.
+    /// If your own certificate is suspended, issue a new one with `bellwether-controller admin-identity`.
     #[command(after_help = "Examples:\n  bell cluster confirm-access\n  \
         bell cluster confirm-access --user ann --token monitoring\n  bell cluster confirm-access --all")]
     ConfirmAccess {
@@ -66,6 +66,9 @@ pub enum ClusterRecoveryCommand {
         /// A directory, with all its users; can be repeated
         #[arg(long, value_name = "NAME")]
         directory: Vec<String>,
+        /// An administrator's certificates in `bell certificate list`; can be repeated
+        #[arg(long, value_name = "NAME")]
+        certificate: Vec<String>,
         /// Everything that is suspended
         #[arg(long)]
         all: bool,

@@ -40,11 +40,12 @@ pub async fn run(session: &Session<'_>, command: ClusterRecoveryCommand) -> Resu
         }
         ClusterRecoveryCommand::Backup { to } => back_up(session, to.as_deref()).await,
         ClusterRecoveryCommand::Restore(args) => restore(session, args),
-        ClusterRecoveryCommand::ConfirmAccess { user, token, directory, all } => {
+        ClusterRecoveryCommand::ConfirmAccess { user, token, directory, certificate, all } => {
             let request = v1::ConfirmAccessRequest {
                 users: user,
                 tokens: token,
                 directories: directory,
+                certificates: certificate,
                 all,
             };
             confirm_access(session, request).await
@@ -57,7 +58,7 @@ async fn confirm_access(
     request: v1::ConfirmAccessRequest,
 ) -> Result<(), Failure> {
     let cluster = session.cluster()?;
-    let v1::SuspendedAccess { users, tokens, directories } = if request
+    let v1::SuspendedAccess { users, tokens, directories, certificates } = if request
         == v1::ConfirmAccessRequest::default()
     {
         let call = async |mut client: ConfigurationBackups| {
@@ -70,7 +71,12 @@ async fn confirm_access(
         cluster.change("confirm the access", &Subject::Cluster, call).await?
     };
     let mut lines = Vec::new();
-    for (kind, names) in [("users", &users), ("tokens", &tokens), ("directories", &directories)] {
+    for (kind, names) in [
+        ("users", &users),
+        ("tokens", &tokens),
+        ("directories", &directories),
+        ("certificates", &certificates),
+    ] {
         if !names.is_empty() {
             lines.push(format!("Suspended {kind}: {}", Escaped(names.join(", "))));
         }
@@ -78,7 +84,9 @@ async fn confirm_access(
     if lines.is_empty() {
         lines.push("Nothing is suspended.".to_owned());
     }
-    let suspended = json!({ "users": users, "tokens": tokens, "directories": directories });
+    let suspended = json!({
+        "users": users, "tokens": tokens, "directories": directories, "certificates": certificates,
+    });
     session.output.result(&suspended, || lines.join("\n"))
 }
 
@@ -139,6 +147,12 @@ fn restore(session: &Session<'_>, args: ClusterRestoreArgs) -> Result<(), Failur
     }
     command.args(args.yes.then_some("--yes")).args(session.output.is_json().then_some("--json"));
     command.arg("--").arg(&args.backup).env("BELLWETHER_RECOVERY_KEY", key);
+    // A host that replaces a lost one may have no context.
+    if let Ok(all) = session.contexts().and_then(|file| file.load())
+        && let Ok((_, context)) = all.choose(session.global.context.as_deref())
+    {
+        command.env("BELLWETHER_CONTEXT_IDENTITY", &context.identity);
+    }
     let ran =
         command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output().map_err(|error| {
             Failure::new(Exit::Refused, format!("cannot run {}: {error}", program.display()))
@@ -154,9 +168,9 @@ fn restore(session: &Session<'_>, args: ClusterRestoreArgs) -> Result<(), Failur
 
 fn context_advice(data_dir: &Path, endpoint: SocketAddr) -> String {
     format!(
-        "\nAdministrator identities stay valid. If `bell` does not know this address yet, run:\n  \
+        "\nIf `bell` does not know this address yet, run:\n  \
          bell context add restored --endpoint {endpoint} --identity DIR --use\n\
-         If the identity is lost too, create one first:\n  \
+         If your identity is lost or suspended, create one first:\n  \
          bellwether-controller admin-identity --data-dir {} --to DIR",
         shell_word(data_dir)
     )

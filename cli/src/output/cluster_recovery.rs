@@ -21,8 +21,9 @@ pub fn add(sheet: &mut Sheet, status: &v1::ClusterRecoveryStatus) {
     }
     if status.suspended_access > 0 {
         let count = status.suspended_access;
-        let text =
-            format!("{count} users, tokens or directories; see `bell cluster confirm-access`");
+        let text = format!(
+            "{count} users, tokens, directories or certificates; see `bell cluster confirm-access`"
+        );
         sheet.add("Suspended", text);
     }
     let backup = match (status.has_key, status.backup_error.as_str(), status.backup_at_ms) {

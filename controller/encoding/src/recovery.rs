@@ -12,8 +12,10 @@ message!(Recovery => RecoveryState {
     key, backup_at, backup_error, term, began_at, is_under_way, members_below, unsurveyed, spared,
     kept_checkpoints, summary, lost, former_keys, suspended, unfed,
 });
-message!(SuspendedAccess => SuspendedAccess { users, token_keys, directories });
-message!(AccessList => AccessList { users, tokens, directories });
+message!(SuspendedAccess => SuspendedAccess {
+    users, token_keys, directories, certificates, certificates_before_ms, confirmed_certificates,
+});
+message!(AccessList => AccessList { users, tokens, directories, certificates });
 message!(Fill => DiskFill { repository_id, backup, file });
 message!(Adoption => Adoption { volumes, missing, unfed, copies, notes, test_vms });
 message!(FoundTestVm => FoundTestVm { vm, task_suffix });

@@ -140,7 +140,8 @@ fn vouched_certificate(name: String, details: Option<&str>) -> Option<Certificat
     Some(Certificate { name, serial, not_before_ms, not_after_ms })
 }
 
-fn presented_certificate(name: String, der: &[u8]) -> Option<Certificate> {
+/// Reads the serial number and the validity from a certificate.
+pub fn presented_certificate(name: String, der: &[u8]) -> Option<Certificate> {
     let (_, parsed) = X509Certificate::from_der(der).ok()?;
     let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
     Some(Certificate {

@@ -99,6 +99,9 @@ pub fn authenticate(
                     certificate.name
                 )));
             }
+            state
+                .check_certificate_confirmed(&certificate.name, certificate.not_before_ms)
+                .map_err(|refusal| Status::unauthenticated(refusal.text))?;
             note_in_background(controller, &state, certificate);
             (certificate.name.clone(), CallerKind::Certificate, Rights::all())
         }

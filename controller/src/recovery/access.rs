@@ -25,22 +25,25 @@ impl BackupsApi {
         let controller = &self.controller;
         version::require(&controller.state(), &controller.support(None), version::ADOPTION)
             .map_err(refusal)?;
-        let v1::ConfirmAccessRequest { users, tokens, directories, all } = request;
+        let v1::ConfirmAccessRequest { users, tokens, directories, all, certificates } = request;
         let mut access =
             if all { controller.state().suspended_access() } else { AccessList::default() };
         access.users.extend(users.iter().map(|name| name.to_lowercase()));
         access.tokens.extend(tokens);
         access.directories.extend(directories);
+        access.certificates.extend(certificates);
         commit(controller, Change::Recovery(RecoveryChange::ConfirmAccess { access, by })).await?;
         Ok(self.suspended())
     }
 
     fn suspended(&self) -> v1::SuspendedAccess {
-        let AccessList { users, tokens, directories } = self.controller.state().suspended_access();
+        let AccessList { users, tokens, directories, certificates } =
+            self.controller.state().suspended_access();
         v1::SuspendedAccess {
             users: Vec::from_iter(users),
             tokens: Vec::from_iter(tokens),
             directories: Vec::from_iter(directories),
+            certificates: Vec::from_iter(certificates),
         }
     }
 }

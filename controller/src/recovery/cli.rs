@@ -15,12 +15,17 @@ use super::offline::Plan;
 
 const BACKUP_BYTES_MAX: u64 = 1 << 30;
 const KEY_VARIABLE: &str = "BELLWETHER_RECOVERY_KEY";
+/// `bell cluster restore` passes the identity of its context here. An older controller would reject an option.
+const IDENTITY_VARIABLE: &str = "BELLWETHER_CONTEXT_IDENTITY";
 
 #[derive(Args)]
 pub struct Recover {
     /// The data directory of the controller.
     #[arg(long)]
     data_dir: PathBuf,
+    /// Your administrator identity, which stays valid. All other certificates are suspended.
+    #[arg(long, value_name = "DIR")]
+    keep_identity: Option<PathBuf>,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -57,7 +62,15 @@ impl Recover {
         self.confirm_and_carry_out(Plan::of_survivor(&self.data_dir)?)
     }
 
-    fn confirm_and_carry_out(&self, plan: Plan) -> anyhow::Result<()> {
+    fn confirm_and_carry_out(&self, mut plan: Plan) -> anyhow::Result<()> {
+        if let Some(dir) = &self.keep_identity {
+            plan.keep_identity(dir)?;
+        } else if let Some(dir) = std::env::var_os(IDENTITY_VARIABLE)
+            && let Err(error) = plan.keep_identity(Path::new(&dir))
+        {
+            // The context may be a login, or belong to another cluster.
+            writeln!(std::io::stderr(), "The identity of your context is not kept: {error:#}")?;
+        }
         writeln!(std::io::stderr(), "{}", describe(&plan))?;
         if !self.yes {
             confirm()?;
@@ -111,10 +124,18 @@ fn describe(plan: &Plan) -> String {
     let as_of =
         i64::try_from(plan.as_of_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     let access = if plan.state.version >= bellwether_core::version::ADOPTION {
-        "users, API tokens and directories are suspended until you confirm them.\nAdministrator certificates stay \
-         valid, even if they were revoked since; `bellwether-controller admin-identity` issues one"
+        let way_in = match &plan.kept_certificate {
+            Some(kept) => format!("Only your certificate, of {}, stays valid", Escaped(&kept.name)),
+            None => {
+                "For that, issue an identity afterwards with `bellwether-controller admin-identity`"
+                    .to_owned()
+            }
+        };
+        format!(
+            "users, API tokens, directories and certificates are suspended until you confirm them.\n{way_in}"
+        )
     } else {
-        "users, tokens and certificates that were revoked may be valid again"
+        "users, tokens and certificates that were revoked may be valid again".to_owned()
     };
     format!(
         "Cluster:      {} (nodes: {}, VMs: {})\n\

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use bellwether_core::access::auth::CertificateId;
 use bellwether_core::command::Change;
 use bellwether_core::recovery::term_after;
 use bellwether_core::{Command, Member, State, version};
@@ -13,6 +14,7 @@ use bellwether_member::{
     KnownController, MemberConfig, MemberRole, Ports, check_data_dir_free, check_place,
     open_member, restore_controller,
 };
+use bellwether_pki::{IdentityFiles, Role};
 use bellwether_raft::{DATABASE_FILE, OfflineDatabase, SoleVoter, StoreError, create_database};
 use bellwether_types::NodeId;
 
@@ -20,6 +22,7 @@ use super::file::Contents;
 use super::shut_out;
 use crate::base::leadership::controller_node;
 use crate::config::{CONFIG_FILE, ControllerConfig};
+use crate::forward::presented_certificate;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,6 +35,8 @@ pub struct Plan {
     pub as_of_ms: u64,
     term: u64,
     pub index: u64,
+    /// The administrator certificate that the recovery does not suspend.
+    pub kept_certificate: Option<CertificateId>,
     source: Source,
 }
 
@@ -78,6 +83,7 @@ impl Plan {
             as_of_ms: state.events.back().map_or(0, |event| event.at),
             term: database.term,
             index: database.last_index,
+            kept_certificate: None,
             source: Source::Survivor(Box::new(database)),
             member,
             state,
@@ -126,6 +132,7 @@ impl Plan {
             as_of_ms: contents.created_at_ms,
             term: contents.term,
             index: contents.index,
+            kept_certificate: None,
             source: Source::Backup(contents),
             member,
             state,
@@ -149,6 +156,26 @@ impl Plan {
         let change = Change::RaiseVersion { to, supported_by };
         let _unchanged_if_it_is_as_high = self.state.apply(Command { at: self.as_of_ms, change });
         self
+    }
+
+    /// Exempts the administrator identity in `dir` from the suspension of access.
+    pub fn keep_identity(&mut self, dir: &Path) -> anyhow::Result<()> {
+        let files = IdentityFiles::load(dir)?;
+        ensure!(
+            files.role() == Role::Admin && files.cluster() == self.member.cluster_id,
+            "{} is not the identity of an administrator of this cluster",
+            dir.display()
+        );
+        let own = presented_certificate(files.identity().name.clone(), files.certificate())
+            .with_context(|| format!("cannot read the certificate in {}", dir.display()))?;
+        ensure!(
+            self.state.auth.revoked_ms(&own.name, own.not_before_ms).is_none(),
+            "the certificate in {} has been revoked",
+            dir.display()
+        );
+        self.kept_certificate =
+            Some(CertificateId { name: own.name, not_before_ms: own.not_before_ms });
+        Ok(())
     }
 
     /// The controllers that the recovery removes.
@@ -180,13 +207,18 @@ impl Plan {
 
     /// Carries out the recovery. Returns the path at which the old database is kept, if there was one.
     pub fn carry_out(self) -> anyhow::Result<Option<PathBuf>> {
-        let Self { data_dir, member, mut state, term, index, source, .. } = self;
+        let Self { data_dir, member, mut state, term, index, source, kept_certificate, .. } = self;
         let now = SystemTime::UNIX_EPOCH.elapsed().map_err(|_| anyhow!("the clock is not set"))?;
         let (id, term) = (member.id.0, term_after(term, now.as_secs()));
         let (name, address) = (member.name.clone(), member.address.to_string());
         let sole = Member { id, name, address, ports: member.ports };
         let voter = SoleVoter { id, node: controller_node(&sole), term, index: index + 1 };
         state.begin_recovery(u64::try_from(now.as_millis())?, sole, term);
+        if let Some(certificate) = kept_certificate
+            && state.version >= version::ADOPTION
+        {
+            state.recovery.suspended.confirm_certificate(certificate);
+        }
         match source {
             Source::Survivor(database) => {
                 let kept = data_dir.join(format!("{DATABASE_FILE}.before-{}", now.as_millis()));

@@ -1,22 +1,27 @@
 //! Suspends the access that a recovered state grants, because any of it may have been revoked in the lost part of the log.
 //!
-//! Administrator certificates stay valid, so that the administrator who recovers can confirm the rest.
+//! That includes every administrator certificate from before the recovery, even one that the state has never seen. The
+//! administrator who recovers keeps their own, or issues a new one.
 
 use std::collections::BTreeSet;
 
 use bellwether_types::text::excerpt;
 
-use crate::access::auth::directory_of;
+use crate::access::auth::{CertificateId, directory_of};
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
 
-/// Local users, API tokens and directories, by name.
+/// How long before it is issued a certificate becomes valid; see `Validity::days` of the PKI.
+const BACKDATING_MS: u64 = 24 * 3_600_000;
+
+/// Local users, API tokens, directories and the holders of administrator certificates, by name.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct AccessList {
     pub users: BTreeSet<String>,
     pub tokens: BTreeSet<String>,
     pub directories: BTreeSet<String>,
+    pub certificates: BTreeSet<String>,
 }
 
 /// The access that no administrator has confirmed since a recovery.
@@ -26,26 +31,52 @@ pub struct SuspendedAccess {
     /// The hashes of the tokens' secrets. A name would also match a new token that replaces an expired one.
     pub token_keys: BTreeSet<String>,
     pub directories: BTreeSet<String>,
+    /// The suspended certificates that the state knows, and that can therefore be confirmed.
+    pub certificates: Vec<CertificateId>,
+    /// Any certificate whose validity starts before this time is suspended too, unless it is confirmed.
+    pub certificates_before_ms: Option<u64>,
+    pub confirmed_certificates: Vec<CertificateId>,
 }
 
 impl SuspendedAccess {
     pub fn count(&self) -> usize {
-        self.users.len() + self.token_keys.len() + self.directories.len()
+        self.users.len() + self.token_keys.len() + self.directories.len() + self.certificates.len()
+    }
+
+    /// Admits a certificate and its renewals again.
+    pub fn confirm_certificate(&mut self, certificate: CertificateId) {
+        self.certificates.retain(|it| *it != certificate);
+        if !self.confirmed_certificates.contains(&certificate) {
+            self.confirmed_certificates.push(certificate);
+        }
     }
 }
 
 impl State {
-    /// Ends all sessions, and suspends all users, API tokens and directories.
+    /// Ends all sessions, and suspends all users, API tokens, directories and administrator certificates.
     pub(super) fn suspend_access(&mut self, at: u64) {
         self.auth.sessions.clear();
+        let mut certificates = Vec::new();
+        for known in self.auth.certificates.values() {
+            let id = CertificateId { name: known.name.clone(), not_before_ms: known.not_before_ms };
+            if !certificates.contains(&id) {
+                certificates.push(id);
+            }
+        }
+        // The times in a certificate are whole seconds, and one that is issued right after the recovery must work.
+        let second_ms = at - at % 1000;
         self.recovery.suspended = SuspendedAccess {
             users: self.auth.users.keys().cloned().collect(),
             token_keys: self.auth.tokens.keys().cloned().collect(),
             directories: self.directories.all.keys().cloned().collect(),
+            certificates,
+            certificates_before_ms: Some(second_ms.saturating_sub(BACKDATING_MS)),
+            confirmed_certificates: Vec::new(),
         };
+        self.forget_deleted_access();
         if self.recovery.suspended.count() > 0 {
-            let text = "recovery: users, API tokens and directories are suspended; revoke what was revoked since the \
-                        recorded state, then run `bell cluster confirm-access`";
+            let text = "recovery: users, API tokens, directories and certificates are suspended; revoke what was \
+                        revoked since the recorded state, then run `bell cluster confirm-access`";
             self.event(at, Level::Warn, EventSubject::default(), text);
         }
     }
@@ -57,6 +88,7 @@ impl State {
             users: suspended.users.clone(),
             tokens: tokens.map(|token| token.name.clone()).collect(),
             directories: suspended.directories.clone(),
+            certificates: suspended.certificates.iter().map(|it| it.name.clone()).collect(),
         }
     }
 
@@ -78,6 +110,20 @@ impl State {
             self.directories.get(name)?;
             suspended.directories.remove(name);
         }
+        for name in &access.certificates {
+            if !self.auth.certificates.values().any(|it| it.name == *name) {
+                return Err(Rejection::not_found(format!(
+                    "the cluster knows no certificate of `{}`; issue a new one with `bellwether-controller \
+                     admin-identity`",
+                    excerpt(name)
+                )));
+            }
+            for certificate in &self.recovery.suspended.certificates {
+                if certificate.name == *name {
+                    suspended.confirm_certificate(certificate.clone());
+                }
+            }
+        }
         let left = suspended.count();
         if left == before {
             return Ok(Outcome::Unchanged);
@@ -85,18 +131,40 @@ impl State {
         self.recovery.suspended = suspended;
         let confirmed = before - left;
         let text = format!(
-            "{by} confirmed {confirmed} of the users, API tokens and directories that the recovery had suspended; \
-             still suspended: {left}"
+            "{by} confirmed {confirmed} of the users, API tokens, directories and certificates that the recovery had \
+             suspended; still suspended: {left}"
         );
         self.done(at, text)
     }
 
-    /// Ends the suspension of whatever was deleted, so that its name can be used again.
+    /// Ends the suspension of whatever was deleted or revoked, so that its name can be used again.
     pub(crate) fn forget_deleted_access(&mut self) {
         let (auth, suspended) = (&self.auth, &mut self.recovery.suspended);
         suspended.users.retain(|name| auth.users.contains_key(name));
         suspended.token_keys.retain(|key| auth.tokens.contains_key(key));
         suspended.directories.retain(|name| self.directories.contains(name));
+        suspended.certificates.retain(|it| auth.revoked_ms(&it.name, it.not_before_ms).is_none());
+    }
+
+    /// Refuses an administrator certificate from before a recovery, unless it has been confirmed.
+    pub fn check_certificate_confirmed(
+        &self,
+        name: &str,
+        not_before_ms: u64,
+    ) -> Result<(), Rejection> {
+        let suspended = &self.recovery.suspended;
+        let is_this = |it: &CertificateId| it.name == name && it.not_before_ms == not_before_ms;
+        if suspended.certificates.iter().any(is_this) {
+            return Err(refusal("certificate", name));
+        }
+        let is_older = suspended.certificates_before_ms.is_some_and(|it| not_before_ms < it);
+        if is_older && !suspended.confirmed_certificates.iter().any(is_this) {
+            return Err(Rejection::denied(format!(
+                "this certificate of {name} is older than the recovery of the cluster, which has no record of it; root \
+                 on a controller host can issue a new one with `bellwether-controller admin-identity`"
+            )));
+        }
+        Ok(())
     }
 
     /// Refuses a suspended local user, or the `USER@DIRECTORY` of a suspended directory.

@@ -44,10 +44,13 @@ impl State {
         self.notifications.lost_controllers.clear();
         self.auth.web_urls.retain(|id, _| *id == sole.id);
         let suspends = self.version >= crate::version::ADOPTION;
-        let revoked = if suspends { "certificates" } else { "users, tokens and certificates" };
+        let revoked = if suspends {
+            ""
+        } else {
+            ": users, tokens and certificates that were revoked may be valid again"
+        };
         let text = format!(
-            "the cluster is recovering, with {} as its only controller. Recent changes may be lost: {revoked} that \
-             were revoked may be valid again",
+            "the cluster is recovering, with {} as its only controller. Recent changes may be lost{revoked}",
             sole.name
         );
         let raft_of = |it: &Member| {

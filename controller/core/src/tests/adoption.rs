@@ -7,7 +7,9 @@ use bellwether_types::{TaskId, VmId};
 
 use super::model::Model;
 use super::recovery::Case;
-use crate::access::auth::{ApiToken, AuthChange, LoginMethod, PasswordHash, PasswordProof};
+use crate::access::auth::{
+    AdminCertificate, ApiToken, AuthChange, CertificateId, LoginMethod, PasswordHash, PasswordProof,
+};
 use crate::backup::{BackupChange, Repository, Restoring};
 use crate::command::Change;
 use crate::recovery::{AccessList, Fill, FoundCopy, FoundFile, FoundTestVm, Moved, RecoveryChange};
@@ -243,4 +245,37 @@ fn users_and_tokens_are_suspended_until_they_are_confirmed() {
     model.apply(Change::Auth(AuthChange::DeleteUser { name: "bob".into() }));
     create_user(&mut model, "bob");
     assert!(logs_in(&mut model, "bob"), "a new user is not the suspended one");
+}
+
+#[test]
+fn certificates_from_before_the_recovery_admit_nobody_until_they_are_confirmed() {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    let Case { mut model, .. } = case_after(|model, _| {
+        model.now = 10 * DAY_MS + 500;
+        // The clock of the host that issued Eve's certificate was ahead.
+        for (name, not_before_ms) in [("ann", DAY_MS), ("eve", 20 * DAY_MS)] {
+            let known = AdminCertificate {
+                name: name.into(),
+                not_before_ms,
+                ..AdminCertificate::default()
+            };
+            model.state.auth.certificates.insert(name.into(), known);
+        }
+    });
+    let admits = |model: &Model, name: &str, day: u64| {
+        model.state.check_certificate_confirmed(name, day * DAY_MS).is_ok()
+    };
+    assert!(!admits(&model, "ann", 1) && !admits(&model, "eve", 20) && !admits(&model, "bob", 2));
+    assert!(admits(&model, "bob", 9), "it was issued in the second of the recovery, and backdated");
+
+    let kept = CertificateId { name: "bob".into(), not_before_ms: 2 * DAY_MS };
+    model.state.recovery.suspended.confirm_certificate(kept);
+    assert!(admits(&model, "bob", 2));
+
+    let access = AccessList { certificates: ["ann".to_owned()].into(), ..AccessList::default() };
+    let change = RecoveryChange::ConfirmAccess { access, by: "bob".into() };
+    assert_eq!(model.apply(Change::Recovery(change)), Outcome::Done);
+    assert!(admits(&model, "ann", 1) && !admits(&model, "eve", 20));
+    assert!(!admits(&model, "ann", 2), "the state has never seen this one");
+    assert!(model.state.suspended_access().certificates.iter().eq(["eve"]));
 }

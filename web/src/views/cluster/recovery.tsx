@@ -79,7 +79,7 @@ function RecoveryKey({ replace }: { replace: boolean }) {
   );
 }
 
-/** The users, API tokens and directories that a recovery has suspended. */
+/** The users, API tokens, directories and certificates that a recovery has suspended. */
 export function SuspendedAccess() {
   const query = useQuery(() => ok(api.GET('/cluster/suspended-access')));
   return (
@@ -92,6 +92,7 @@ export function SuspendedAccess() {
                 suspended.users.length > 0 && ['Users', suspended.users.join(', ')],
                 suspended.tokens.length > 0 && ['API tokens', suspended.tokens.join(', ')],
                 suspended.directories.length > 0 && ['Directories', suspended.directories.join(', ')],
+                suspended.certificates.length > 0 && ['Certificates', suspended.certificates.join(', ')],
               ]}
             />
             <div class="row">
@@ -104,11 +105,12 @@ export function SuspendedAccess() {
   );
 }
 
-function ConfirmAccess({ suspended: { users, tokens, directories } }: { suspended: Schema<'SuspendedAccess'> }) {
-  const confirm = () => api.POST('/cluster/confirm-access', { body: { users, tokens, directories } });
+function ConfirmAccess({ suspended }: { suspended: Schema<'SuspendedAccess'> }) {
+  const { users, tokens, directories, certificates } = suspended;
+  const confirm = () => api.POST('/cluster/confirm-access', { body: { users, tokens, directories, certificates } });
   return (
     <Confirm title="Confirm the suspended access" action="Confirm" onSubmit={confirm}>
-      First delete the users and tokens, and revoke the roles, that must not work again.
+      First delete the users and tokens, and revoke the roles and certificates, that must not work again.
     </Confirm>
   );
 }
