@@ -215,7 +215,9 @@ enumeration!(FaultTolerance { Off, SlowDown, Drop });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });
 message!(Quarantine => Quarantine { allow });
-message!(DiskCheckpoint => DiskCheckpoint { name, at, by, copies, secure_firmware });
+message!(DiskCheckpoint => DiskCheckpoint {
+    name, at, by, copies, secure_firmware, is_adopted, may_be_unfinished,
+});
 message!(Edit => Edit {
     set_tags, remove_tags, description, set_values, remove_values, heartbeat_restart_s, cpu_weight, cpu_limit_percent,
     monitor, fault_tolerance,

@@ -111,6 +111,7 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
             slot: copy.slot,
             bytes: copy.bytes,
             at: copy.created_at_ms,
+            may_be_unfinished: copy.may_be_unfinished,
         });
     }
     for v1::RecordedFill { disk, repository_id, backup, file } in read.fills.iter().cloned() {

@@ -174,6 +174,6 @@ pub fn describe(
             shown.bytes += status.bytes;
             shown.thin |= !status.full;
         }
-        shown.invalid = state.why_invalid(vm, &shown.name).cloned().unwrap_or_default();
+        shown.invalid = state.why_invalid(vm, &shown.name).unwrap_or_default().to_owned();
     }
 }

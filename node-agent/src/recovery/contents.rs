@@ -77,8 +77,8 @@ fn thin_copies(
     Ok(copies)
 }
 
-/// Leaves out a checkpoint that may be unfinished. Its copies have their final names and sizes from the start, and a
-/// revert to them would fill the disks with zeros.
+/// Only the mark shows that a checkpoint is finished. Its copies have their final names and sizes from the start, and a
+/// revert to unfinished ones would fill the disks with zeros.
 fn full_copies(
     directory: &Path,
     vm: VmId,
@@ -86,9 +86,8 @@ fn full_copies(
 ) -> Result<Vec<v1::SurveyedCopy>, StorageError> {
     let mut copies = Vec::new();
     let names = names_if_present(directory)?;
-    if !names.iter().any(|name| directory.join(name) == completion_mark(directory)) {
-        return Ok(copies);
-    }
+    let may_be_unfinished =
+        !names.iter().any(|name| directory.join(name) == completion_mark(directory));
     for name in names {
         let Some((slot, rest)) = name.strip_prefix("disk-").and_then(|it| it.split_once('.'))
         else {
@@ -97,7 +96,7 @@ fn full_copies(
         let is_disk = rest == "raw" || rest.ends_with(".luks") && is_encrypted(&name);
         if is_disk && let Ok(slot) = slot.parse() {
             let copy = describe(&directory.join(&name), vm, task)?;
-            copies.push(v1::SurveyedCopy { slot: Some(slot), ..copy });
+            copies.push(v1::SurveyedCopy { slot: Some(slot), may_be_unfinished, ..copy });
         }
     }
     Ok(copies)
@@ -174,8 +173,11 @@ mod tests {
         let thin = bellwether_types::thin::directory(storage, vm).join("disk-s1a-0.raw");
         ThinCopy::create(&thin, &whole, &File::open(&whole).unwrap()).unwrap();
         let disks = Vec::from_iter(listed.into_iter().map(|it| it.path));
-        assert_eq!(copies(storage, &disks).unwrap().len(), 1, "the full copy is unfinished");
+        let unfinished =
+            || copies(storage, &disks).unwrap().iter().filter(|it| it.may_be_unfinished).count();
+        assert_eq!(unfinished(), 1);
         fs::write(completion_mark(&full), "").unwrap();
+        assert_eq!(unfinished(), 0);
         let mut found = copies(storage, &disks).unwrap();
         found.sort_by(|a, b| a.path.cmp(&b.path));
         let found = Vec::from_iter(found.into_iter().map(|it| (it.checkpoint, it.disk, it.slot)));

@@ -74,7 +74,7 @@ impl AgentService {
     }
 }
 
-/// A failure does not fail the checkpoint: without the mark, a recovery lists it instead of adopting it.
+/// A failure does not fail the checkpoint: without the mark, a recovery adopts it as invalid.
 async fn mark_complete(mark: PathBuf) {
     let write = tokio::task::spawn_blocking(move || std::fs::write(mark, ""));
     let written = tokio::time::timeout(MARK_MAX, write).await;

@@ -62,6 +62,8 @@ pub struct FoundCopy {
     pub bytes: u64,
     /// When the checkpoint was taken, by the storage's clock.
     pub at: u64,
+    /// See [`DiskCheckpoint::may_be_unfinished`].
+    pub may_be_unfinished: bool,
 }
 
 impl State {
@@ -198,8 +200,15 @@ impl State {
             by: "recovery".into(),
             copies: copies.iter().map(|it| (disk_of(vm, it), it.path.clone())).collect(),
             secure_firmware: ext.keeps_firmware.then_some(ext.secure_boot),
+            is_adopted: true,
+            may_be_unfinished: copies.iter().any(|it| it.may_be_unfinished),
         };
-        let disks = in_words(&adopted.copies.keys().cloned().collect());
+        let use_of_it = if adopted.may_be_unfinished {
+            "but may be unfinished, so it can only be deleted".to_owned()
+        } else {
+            let disks = in_words(&adopted.copies.keys().cloned().collect());
+            format!("and reverts these disks: {disks}")
+        };
         for copy in copies {
             let volume = found_volume(VolumeKind::Snapshot, &vm_name, DEFAULT_STORAGE, copy.bytes);
             self.put_volume(copy.path.clone(), Volume { created_at: at, ..volume });
@@ -213,7 +222,7 @@ impl State {
         }
         let text = format!(
             "recovery: VM {vm_name} has a checkpoint that was not recorded. It is adopted as {name}, without memory, \
-             and reverts these disks: {disks}"
+             {use_of_it}"
         );
         self.event(at, Level::Warn, EventSubject::vm(id), text);
     }

@@ -131,7 +131,7 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
     adoption
 }
 
-/// The directories of the unknown checkpoints in which the survey found no usable copy.
+/// The directories of the unknown checkpoints in which the survey found no copy.
 fn unfinished_checkpoints(state: &State, survey: &Survey) -> BTreeSet<String> {
     let mut unfinished = survey.storage.checkpoints.clone();
     for copy in &survey.storage.contents.copies {

@@ -13,7 +13,7 @@ use crate::access::auth::{
 use crate::backup::{BackupChange, Repository, Restoring};
 use crate::command::Change;
 use crate::recovery::{AccessList, Fill, FoundCopy, FoundFile, FoundTestVm, Moved, RecoveryChange};
-use crate::state::Index;
+use crate::state::{Desired, Index, Place};
 use crate::storage::catalog::{CatalogChange, Volume, VolumeKind, VolumeState};
 use crate::storage::disk_move::Relocation;
 use crate::vm::profile::ProfileChange;
@@ -161,6 +161,7 @@ fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
         slot: None,
         bytes: 512,
         at: 5,
+        may_be_unfinished: false,
     });
     case.settle();
     let state = &case.model.state;
@@ -172,6 +173,52 @@ fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
     assert_eq!(case.model.apply(Change::Profile { vm, change }), Outcome::Done);
     assert_eq!(case.model.state.catalog.volumes[&path].state, VolumeState::Deleting);
     assert_eq!(case.model.state.unknown_checkpoints(vm).count(), 0);
+}
+
+/// Recovers a VM with a copy of `DISK` at `path` in the checkpoint 77, and stops the VM.
+fn case_with_copy(path: impl FnOnce(VmId) -> String, may_be_unfinished: bool) -> Case {
+    let mut case = case_after(|_, _| {});
+    let vm = case.vm;
+    finds(&mut case, DISK, &[DISK]);
+    case.survey.storage.checkpoints.insert((vm, TaskId(77)));
+    case.survey.storage.contents.copies.push(FoundCopy {
+        vm,
+        checkpoint: "77".into(),
+        path: path(vm),
+        disks: vec![DISK.into()],
+        slot: None,
+        bytes: 512,
+        at: 5,
+        may_be_unfinished,
+    });
+    case.settle();
+    let stopped = case.model.state.vms.get_mut(&vm).unwrap();
+    (stopped.place, stopped.desired) = (Place::Stopped, Desired::Stopped);
+    case.model.state.index = Index::of(&case.model.state);
+    case
+}
+
+#[test]
+fn an_adopted_checkpoint_does_not_revert_only_some_disks() {
+    let case = case_with_copy(|vm| format!("/s/state/{vm}.thin/disk-77-0.raw"), false);
+    let state = &case.model.state;
+    let mut vm = state.vms[&case.vm].clone();
+    assert_eq!(state.check_revertible(&vm, "recovered-77"), Ok(()));
+    vm.spec.disks.push(DiskSpec::raw("/s/second.raw"));
+    let refusal = state.check_revertible(&vm, "recovered-77").unwrap_err();
+    assert!(refusal.text.contains("has no copy of /s/second.raw"), "{refusal:?}");
+}
+
+#[test]
+fn an_unfinished_checkpoint_can_only_be_deleted() {
+    let path = |vm: VmId| format!("/s/state/{vm}.checkpoint.77/disk-0.raw");
+    let Case { mut model, vm, .. } = case_with_copy(path, true);
+    let refusal = model.state.check_revertible(&model.state.vms[&vm], "recovered-77").unwrap_err();
+    assert!(refusal.text.contains("is invalid"), "{refusal:?}");
+    let change = ProfileChange::DeleteCheckpoint { name: "recovered-77".into() };
+    assert_eq!(model.apply(Change::Profile { vm, change }), Outcome::Done);
+    assert_eq!(model.state.catalog.volumes[&path(vm)].state, VolumeState::Deleting);
+    assert_eq!(model.state.unknown_checkpoints(vm).count(), 0);
 }
 
 #[test]

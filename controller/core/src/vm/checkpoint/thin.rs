@@ -110,12 +110,15 @@ impl State {
     }
 
     /// Why a checkpoint cannot be restored any more.
-    pub fn why_invalid<'a>(&self, vm: &'a Vm, checkpoint: &str) -> Option<&'a String> {
+    pub fn why_invalid<'a>(&self, vm: &'a Vm, checkpoint: &str) -> Option<&'a str> {
+        if vm.profile.checkpoint(checkpoint).is_some_and(|it| it.may_be_unfinished) {
+            return Some("a recovery found no proof that it was finished");
+        }
         if vm.profile.invalid_copies.is_empty() {
             return None;
         }
         let mut copies = self.thin_copies(vm).into_iter().filter(|it| it.checkpoint == checkpoint);
-        copies.find_map(|it| vm.profile.invalid_copies.get(&it.path))
+        copies.find_map(|it| vm.profile.invalid_copies.get(&it.path)).map(String::as_str)
     }
 
     /// A revert to a checkpoint that has become invalid can never finish, so another, or a backup, may replace it.

@@ -242,18 +242,30 @@ impl State {
         }
         let has =
             |path: &str| vm.spec.disks.iter().any(|it| it.path == Path::new(path) && !it.read_only);
+        let is_new = |disk: &&DiskSpec| {
+            let is_copied = checkpoint.copies.keys().any(|it| disk.path == Path::new(it));
+            is_hard_disk(disk) && !disk.read_only && !is_copied
+        };
+        let new_disk = vm.spec.disks.iter().find(is_new);
         let Some((path, _)) = self.revert_copies(vm, name).into_iter().find(|(it, _)| !has(it))
         else {
+            // An interrupted checkpoint has copies of only some disks, and a revert to it would mix two moments.
+            if checkpoint.is_adopted
+                && let Some(new) = new_disk
+            {
+                return Err(Rejection::conflict(format!(
+                    "checkpoint {name} was found by a recovery, has no copy of {0}, and may be unfinished; only if that \
+                     disk was added later, remove it for the revert with `bell vm disk remove {1} {0}`",
+                    new.path.display(),
+                    vm.spec.name
+                )));
+            }
             return Ok(());
         };
         let (vm_name, volume) = (&vm.spec.name, self.volume_at(Path::new(&path)));
         let disk =
             volume.map_or(format!("path={path},format=raw"), |it| format!("name={}", it.name));
-        let is_new = |disk: &&DiskSpec| {
-            let is_copied = checkpoint.copies.keys().any(|it| disk.path == Path::new(it));
-            is_hard_disk(disk) && !disk.read_only && !is_copied
-        };
-        let removal = vm.spec.disks.iter().find(is_new).map(|new| {
+        let removal = new_disk.map(|new| {
             let path = new.path.display();
             format!(", and if {path} has replaced it, remove that with `bell vm disk remove {vm_name} {path}`")
         });

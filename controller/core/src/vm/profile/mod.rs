@@ -105,6 +105,10 @@ pub struct DiskCheckpoint {
     pub copies: BTreeMap<String, String>,
     /// If the copy of the NVRAM disk holds a kept firmware: whether that one is for Secure Boot.
     pub secure_firmware: Option<bool>,
+    /// A recovery found it on the storage, so nothing records which disks it should have.
+    pub is_adopted: bool,
+    /// Its copies may lack data. It was adopted only so that it can be deleted.
+    pub may_be_unfinished: bool,
 }
 
 /// Changes to the parts of a profile that depend on nothing else in the cluster.
