@@ -9,7 +9,6 @@
 mod access;
 mod backups;
 pub mod cli;
-mod contents;
 pub mod disk;
 mod file;
 mod move_mark;

@@ -16,9 +16,9 @@ use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmState};
 use futures::{StreamExt, stream};
 use tonic::{Code, Status};
 
-use super::contents::{add_records, disk_paths, list_files};
 use crate::base::agents::{storage, within};
 use crate::base::controller::Controller;
+use crate::storage::contents::{add_records, disk_paths, list_files, parse};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -142,8 +142,4 @@ fn claim(read: v1::SurveyedClaim) -> Result<(VmId, ClaimSeen), Status> {
         }),
     };
     Ok((parse(&read.vm_id)?, seen))
-}
-
-pub(super) fn parse<T: std::str::FromStr>(id: &str) -> Result<T, Status> {
-    id.parse().map_err(|_| Status::internal("an agent's survey has an ID that is not a UUID"))
 }

@@ -3,6 +3,7 @@
 pub mod ceph;
 pub mod checks;
 pub mod clean_up;
+pub mod contents;
 pub mod fill_records;
 pub mod keys;
 pub mod move_default;

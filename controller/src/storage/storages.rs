@@ -11,6 +11,7 @@ use bellwether_types::size::is_full;
 use futures::future::join_all;
 use tonic::Status;
 
+use super::contents::{adopt_storage, survey_new_storage};
 use crate::base::agents::within;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
@@ -104,7 +105,19 @@ impl AdminApi {
                 check.node, worker.node, check.problem
             )));
         }
+        // List it first, while no task can write there.
+        let found = survey_new_storage(&self.controller, &name, &storage).await?;
         files::change(&self.controller, CatalogChange::AddStorage { name, storage }).await?;
+        if let Some(contents) = found {
+            adopt_storage(&self.controller, &contents).await.map_err(|status| {
+                let text = format!(
+                    "the storage was added, but its files may not be adopted: {}; if `bell disk list` lacks them, \
+                     remove the storage and add it again",
+                    status.message()
+                );
+                Status::new(status.code(), text)
+            })?;
+        }
         Ok(checked)
     }
 

@@ -93,6 +93,8 @@ fn all_recovery_points_of_the_golden_format_1_replica_are_readable() {
     let points = Points { record: directory.read().unwrap(), directory, is_taken_over: false };
     assert_eq!(points.record.generation, 2);
     assert!(points.record.is_pending(4));
+    let written = crate::replica_files(&golden, "golden").unwrap();
+    assert!(matches!(written.as_slice(), [disk] if disk.ends_with("/disk")), "{written:?}");
     assert!(points.record.files.values().map(|it| it.token.as_str()).eq(["token-4"]));
     let listed = points.list().unwrap();
     let listed: Vec<_> = listed.iter().map(|it| (it.number, it.at_ms, it.kind.as_str())).collect();

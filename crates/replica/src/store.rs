@@ -38,6 +38,21 @@ pub fn directory(storage: &Path, id: &str) -> Result<PathBuf> {
     Directory::new(storage, id).map(|it| it.path)
 }
 
+/// The files that a replication writes at this site, and that may therefore be between two recovery points. It is empty
+/// while this site is the owner. `storage` is the default storage.
+pub fn replica_files(storage: &Path, id: &str) -> Result<Vec<String>> {
+    let record = Directory::new(storage, id)?.read()?;
+    let mut paths = Vec::new();
+    if !record.is_owner || record.is_reverting {
+        for (path, file) in record.files {
+            if !file.is_original {
+                paths.push(path);
+            }
+        }
+    }
+    Ok(paths)
+}
+
 pub fn parse_vm(id: &str) -> Result<VmId> {
     let vm = id.parse().ok().filter(|vm: &VmId| vm.to_string() == id);
     vm.ok_or_else(|| Error::Invalid(format!("`{}` is not a VM's ID", excerpt(id))))

@@ -41,6 +41,21 @@ pub fn files(storage: &Path) -> Result<v1::FileSurvey, StorageError> {
     Ok(v1::FileSurvey { files })
 }
 
+/// The files of all replicas. A replica that cannot be read must not block the recovery, so its directory stands in.
+pub fn replica_files(storage: &Path) -> Result<Vec<String>, StorageError> {
+    let (directory, mut paths) = (storage.join("replicas"), Vec::new());
+    for id in names_if_present(&directory)? {
+        match bellwether_replica::replica_files(storage, &id) {
+            Ok(files) => paths.extend(files),
+            Err(error) => {
+                tracing::warn!(replication = id, %error, "cannot read the record of a replica");
+                paths.push(directory.join(&id).display().to_string());
+            }
+        }
+    }
+    Ok(paths)
+}
+
 /// The disks' copies in the checkpoints below `state`. A thin copy stores only a hash of its disk's path, which is
 /// looked up among `disks`.
 pub fn copies(storage: &Path, disks: &[String]) -> Result<Vec<v1::SurveyedCopy>, StorageError> {

@@ -71,6 +71,7 @@ pub fn of_storage(
         fills,
         test_vms,
         copies,
+        replica_files: contents::replica_files(storage)?,
     })
 }
 

@@ -9,7 +9,7 @@ use super::contents::{FileName, found_volume, in_words, task_of_copy};
 use crate::apply::EventSubject;
 use crate::backup::Restoring;
 use crate::command::Outcome;
-use crate::state::{Index, Level, State, Vm};
+use crate::state::{Desired, Index, Level, Place, State, Vm};
 use crate::storage::catalog::{
     DEFAULT_STORAGE, NAME_LEN_MAX, Volume, VolumeKind, VolumeState, check_name,
 };
@@ -30,6 +30,8 @@ pub struct Adoption {
     pub notes: Vec<String>,
     /// The adopted VMs that exist only for a test. Their tasks are gone, so the leader deletes them.
     pub test_vms: Vec<FoundTestVm>,
+    /// The files of the replicas that the state does not know. They may be between two recovery points.
+    pub replica_files: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -88,8 +90,14 @@ impl State {
     }
 
     pub(super) fn adopt(&mut self, at: u64, adoption: Adoption) {
-        let Adoption { volumes, missing, unfed, copies, notes, test_vms } = adoption;
+        let Adoption { mut volumes, missing, unfed, copies, notes, test_vms, mut replica_files } =
+            adoption;
         self.forget_missing(at, &missing);
+        // A replica's record can lag behind a switchover to this site. A VM that runs on a file owns it.
+        replica_files
+            .retain(|path| !self.users_of(path).any(|vm| matches!(vm.place, Place::Runner(_))));
+        volumes.retain(|path, _| !replica_files.contains(path));
+        self.set_replica_files_aside(at, &replica_files);
         self.adopt_found_volumes(at, volumes);
         let mut checkpoints: BTreeMap<(VmId, String), Vec<FoundCopy>> = BTreeMap::new();
         for copy in copies {
@@ -127,10 +135,7 @@ impl State {
             if is_used {
                 continue;
             }
-            // This releases the volume's share of its pool's quota.
-            self.edit_volume(path, |volume| volume.state = VolumeState::Deleting);
-            self.catalog.quarantined.remove(path);
-            let Some(volume) = self.catalog.volumes.remove(path) else { continue };
+            let Some(volume) = self.forget_volume_at(path) else { continue };
             if volume.kind.is_named() {
                 forgotten.insert(format!("{} {}", volume.kind.as_str(), volume.name));
             }
@@ -140,6 +145,38 @@ impl State {
             let text = format!("recovery: these were deleted since the recorded state: {list}");
             self.event(at, Level::Warn, EventSubject::default(), text);
         }
+    }
+
+    /// Keeps the files of unknown replicas from passing for good disks, and halts the VMs that would start from them.
+    fn set_replica_files_aside(&mut self, at: u64, paths: &BTreeSet<String>) {
+        for path in paths {
+            let users = Vec::from_iter(self.users_of(path).map(|vm| vm.id));
+            if users.is_empty() {
+                self.forget_volume_at(path);
+            }
+            for id in users {
+                self.change_and_settle(at, Some(id), |state| {
+                    state.vms.entry(id).and_modify(|vm| halt_on_replica(vm, path));
+                    Ok(Outcome::Done)
+                });
+            }
+        }
+        if !paths.is_empty() {
+            let text = format!(
+                "recovery: these files belong to replicas that were not recorded, may be inconsistent, and are left \
+                 alone; replicate their VMs again from the other site: {}",
+                in_words(paths)
+            );
+            self.event(at, Level::Error, EventSubject::default(), text);
+        }
+    }
+
+    /// Removes a volume from the catalog, and leaves its file alone.
+    fn forget_volume_at(&mut self, path: &str) -> Option<Volume> {
+        // This releases the volume's share of its pool's quota.
+        self.edit_volume(path, |volume| volume.state = VolumeState::Deleting);
+        self.catalog.quarantined.remove(path);
+        self.catalog.volumes.remove(path)
     }
 
     fn adopt_found_volumes(&mut self, at: u64, volumes: BTreeMap<String, Volume>) {
@@ -290,6 +327,18 @@ impl State {
     pub(crate) fn unfed_disk_of(&self, image: &str) -> Option<&String> {
         let mut unfed = self.recovery.unfed.iter();
         unfed.find(|(_, it)| it.repository_id.is_none() && it.file == image).map(|(path, _)| path)
+    }
+}
+
+/// Leaves it to an operator to start a VM that has moved to another site since the recorded state.
+fn halt_on_replica(vm: &mut Vm, path: &str) {
+    vm.halted = Some(format!(
+        "VM {0} has moved to another site, and its disk {path} has become a replica that may be inconsistent; run the \
+         VM there or restore a backup, and start it here only as a last resort",
+        vm.spec.name
+    ));
+    if vm.place == Place::Stopped {
+        vm.desired = Desired::Stopped;
     }
 }
 

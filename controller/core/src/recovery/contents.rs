@@ -37,6 +37,8 @@ pub struct Contents {
     /// The source of every disk that was ever filled while its VM ran, by the disk's path.
     pub fills: BTreeMap<String, Fill>,
     pub test_vms: Vec<FoundTestVm>,
+    /// The files that the storage records as replicas of another site's VMs.
+    pub replica_files: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
@@ -120,14 +122,16 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
         &unfinished_checkpoints(state, survey),
     );
     compare_volumes(state, contents, &mut adoption);
-    adoption.note(
-        "these encrypted files need a newer recovery key, which `bell cluster recovery-key --replace --from-file \
-         FILE` adds",
-        &contents.locked,
-    );
-    for (storage, why) in &contents.unlisted {
-        adoption.notes.push(format!("the files on storage {storage} were not compared: {why}"));
-    }
+    adoption
+}
+
+/// Returns the files to adopt from a storage that is added after a recovery. `contents` lists only that storage.
+pub fn adoption_of_added_storage(state: &State, contents: &Contents) -> Adoption {
+    let mut adoption = Adoption::default();
+    compare_volumes(state, contents, &mut adoption);
+    // The listing is from before the storage was added. Tasks may have begun to create files since.
+    adoption.missing.clear();
+    adoption.replica_files.retain(|path| contents.files.values().any(|it| it.contains_key(path)));
     adoption
 }
 
@@ -150,6 +154,13 @@ fn unfinished_checkpoints(state: &State, survey: &Survey) -> BTreeSet<String> {
 fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) {
     let (mut others, mut sourceless) = (BTreeSet::new(), BTreeSet::new());
     let marked = BTreeSet::from_iter(state.restoring().flat_map(|(_, mark)| mark.files.keys()));
+    for path in &contents.replica_files {
+        let is_recorded = state.replica_with(|file| file.path == *path).is_some()
+            || state.users_of(path).any(|vm| state.replication_of(vm.id).is_some());
+        if !is_recorded {
+            adoption.replica_files.insert(path.clone());
+        }
+    }
     for (storage, files) in &contents.files {
         for (path, file) in files {
             if file.is_incomplete && !marked.contains(path) {
@@ -181,6 +192,14 @@ fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) 
         "these disks are incomplete and their source is unknown, so restore or create their VMs again",
         &sourceless,
     );
+    adoption.note(
+        "these encrypted files need a newer recovery key, which `bell cluster recovery-key --replace --from-file \
+         FILE` adds",
+        &contents.locked,
+    );
+    for (storage, why) in &contents.unlisted {
+        adoption.notes.push(format!("the files on storage {storage} were not compared: {why}"));
+    }
 }
 
 pub(super) fn found_volume(kind: VolumeKind, name: &str, storage: &str, bytes: u64) -> Volume {

@@ -30,7 +30,7 @@ use crate::storage::disk_move::DiskMove;
 
 pub use access::{AccessList, SuspendedAccess};
 pub use adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
-pub use contents::{Contents, FoundFile};
+pub use contents::{Contents, FoundFile, adoption_of_added_storage};
 pub use reconstruct::reconcile;
 pub use survey::{
     ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, is_overdue,

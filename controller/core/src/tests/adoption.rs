@@ -12,9 +12,12 @@ use crate::access::auth::{
 };
 use crate::backup::{BackupChange, Repository, Restoring};
 use crate::command::Change;
-use crate::recovery::{AccessList, Fill, FoundCopy, FoundFile, FoundTestVm, Moved, RecoveryChange};
+use crate::recovery::{
+    AccessList, Contents, Fill, FoundCopy, FoundFile, FoundTestVm, Moved, RecoveryChange,
+    adoption_of_added_storage,
+};
 use crate::state::{Desired, Index, Place};
-use crate::storage::catalog::{CatalogChange, Volume, VolumeKind, VolumeState};
+use crate::storage::catalog::{CatalogChange, Storage, Volume, VolumeKind, VolumeState};
 use crate::storage::disk_move::Relocation;
 use crate::vm::profile::ProfileChange;
 use crate::{Outcome, version};
@@ -243,6 +246,49 @@ fn a_test_vm_that_only_the_storage_knows_is_marked_for_deletion() {
     case.settle();
     let task_of = |vm: VmId| case.model.state.vms[&vm].profile.test_task.as_deref();
     assert_eq!((task_of(test), task_of(case.vm)), (Some("1a2b"), None));
+}
+
+#[test]
+fn the_files_of_an_unknown_replica_do_not_become_disks() {
+    let known = "/s/disks/db-0000000e.raw";
+    let mut case = case_after(|model, _| add_volume(model, VolumeKind::Disk, "db", known));
+    finds(&mut case, DISK, &[DISK, ENCRYPTED, known]);
+    case.survey.storage.contents.replica_files = [DISK, ENCRYPTED, known].map(String::from).into();
+    case.settle();
+    assert!(case.model.state.catalog.volumes.keys().eq([DISK]), "a VM runs on this one");
+    assert!(has_event(&case, &format!("from the other site: {known}, {ENCRYPTED}")));
+}
+
+#[test]
+fn a_vm_whose_disk_has_become_a_replica_is_halted() {
+    let mut case = case_after(|model, vm| {
+        model.state.vms.get_mut(&vm).unwrap().spec.disks = vec![DiskSpec::raw(DISK)];
+    });
+    let recorded = case.recorded.clone();
+    case.node(&recorded);
+    case.survey.storage.contents.replica_files.insert(DISK.into());
+    case.settle();
+    let halted = case.model.state.vms[&case.vm].halted.as_deref().unwrap();
+    assert!(halted.contains("has become a replica"), "{halted}");
+}
+
+#[test]
+fn the_files_of_a_storage_are_adopted_when_it_is_added_again() {
+    let mut case = case_after(|_, _| {});
+    finds(&mut case, DISK, &[DISK]);
+    case.settle();
+    let storage = Storage { path: "/fast".into(), marker: String::new() };
+    let add = CatalogChange::AddStorage { name: "fast".into(), storage };
+    assert_eq!(case.model.apply(Change::Catalog(add)), Outcome::Done);
+    let (disk, other) = ("/fast/disks/db-0000000e.raw", "/fast/disks/mine.raw");
+    let mut contents = Contents::default();
+    let files = [disk, other].map(|path| (path.to_owned(), FoundFile::default()));
+    contents.files.insert("fast".into(), files.into());
+    let adoption = adoption_of_added_storage(&case.model.state, &contents);
+    assert_eq!(case.model.apply(Change::Recovery(RecoveryChange::Adopt(adoption))), Outcome::Done);
+    let volumes = &case.model.state.catalog.volumes;
+    assert!(volumes[disk].storage == "fast" && volumes.contains_key(DISK));
+    assert!(has_event(&case, other));
 }
 
 fn create_user(model: &mut Model, name: &str) {

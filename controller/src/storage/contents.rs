@@ -1,23 +1,28 @@
-//! Has the nodes list the files on all storages, for a recovery.
+//! Has the nodes list the files on all storages, for a recovery and for a storage that is added after one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use bellwether_core::recovery::{Contents, Fill, FoundCopy, FoundFile, FoundTestVm, NodeSurvey};
+use bellwether_core::command::Change;
+use bellwether_core::recovery::{
+    Adoption, Contents, Fill, FoundCopy, FoundFile, FoundTestVm, NodeSurvey, RecoveryChange,
+    adoption_of_added_storage,
+};
 use bellwether_core::storage::catalog::Storage;
+use bellwether_core::version;
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::survey::parse;
+use super::keys;
 use crate::base::agents::{on_any_node, within};
+use crate::base::commit::commit;
 use crate::base::controller::Controller;
 use crate::base::files::storage_ref;
 use crate::base::lock;
-use crate::storage::keys;
 
 /// How long one storage may hold the recovery up.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,6 +54,50 @@ pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Conte
         }
     }
     Ok(contents)
+}
+
+/// Lists a storage that is about to be added. After a recovery, it may be one that the lost controllers had used.
+/// `None` if the cluster has never been recovered.
+pub async fn survey_new_storage(
+    controller: &Controller,
+    name: &str,
+    storage: &Storage,
+) -> Result<Option<Contents>, Status> {
+    let request = {
+        let state = controller.state();
+        if state.recovery.term == 0 || state.version < version::ADOPTION {
+            return Ok(None);
+        }
+        v1::SurveyRequest { storage: crate::base::agents::storage(&state), disks: Vec::new() }
+    };
+    let mut contents = Contents::default();
+    match list(controller, storage).await {
+        Ok(Listing { files, locked }) => {
+            contents.files.insert(name.to_owned(), files);
+            contents.locked.extend(locked);
+        }
+        Err(status) if status.code() == Code::Unimplemented => {
+            contents.unlisted.insert(name.to_owned(), status.message().to_owned());
+        }
+        Err(status) => return Err(status),
+    }
+    if contents.files.values().any(|files| !files.is_empty()) {
+        let read = on_any_node(controller, |mut agent| {
+            let request = within(LIST_TIMEOUT, request.clone());
+            async move { agent.survey_storage(request).await }
+        });
+        add_records(&mut contents, &read.await?)?;
+    }
+    Ok(Some(contents))
+}
+
+/// Adopts the files that [`survey_new_storage`] has found, once their storage has been added.
+pub async fn adopt_storage(controller: &Controller, contents: &Contents) -> Result<(), Status> {
+    let adoption = adoption_of_added_storage(&controller.state(), contents);
+    if adoption != Adoption::default() {
+        commit(controller, Change::Recovery(RecoveryChange::Adopt(adoption))).await?;
+    }
+    Ok(())
 }
 
 async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Status> {
@@ -100,7 +149,7 @@ pub fn disk_paths(
     Vec::from_iter(paths)
 }
 
-/// Adds the checkpoints, the sources of incomplete disks and the test VMs, which the default storage records.
+/// Adds the checkpoints, the sources of incomplete disks, the test VMs and the replicas, which the default storage records.
 pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<(), Status> {
     for copy in &read.copies {
         contents.copies.push(FoundCopy {
@@ -117,12 +166,17 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
     for v1::RecordedFill { disk, repository_id, backup, file } in read.fills.iter().cloned() {
         contents.fills.insert(disk, Fill { repository_id, backup, file });
     }
+    contents.replica_files.extend(read.replica_files.iter().cloned());
     for test in &read.test_vms {
         contents
             .test_vms
             .push(FoundTestVm { vm: parse(&test.vm_id)?, task_suffix: test.task_suffix.clone() });
     }
     Ok(())
+}
+
+pub fn parse<T: std::str::FromStr>(id: &str) -> Result<T, Status> {
+    id.parse().map_err(|_| Status::internal("an agent's survey has an ID that is not a UUID"))
 }
 
 #[cfg(test)]
