@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use bellwether_core::Actor;
 use bellwether_core::access::auth::Rights;
+use bellwether_types::hex;
 use tonic::Status;
+use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::time::ASN1Time;
 
 /// The proof of identity that came with a request.
 #[derive(Clone, PartialEq, Eq)]
@@ -37,6 +40,18 @@ pub struct Certificate {
     /// The start and the end of its validity, in Unix milliseconds.
     pub not_before_ms: u64,
     pub not_after_ms: u64,
+}
+
+/// Reads the serial number and the validity from a certificate.
+pub fn presented_certificate(name: String, der: &[u8]) -> Option<Certificate> {
+    let (_, parsed) = X509Certificate::from_der(der).ok()?;
+    let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
+    Some(Certificate {
+        name,
+        serial: hex::encode(&parsed.serial.to_bytes_be()),
+        not_before_ms: ms(parsed.validity().not_before),
+        not_after_ms: ms(parsed.validity().not_after),
+    })
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -31,7 +31,7 @@ use crate::base::controller::Controller;
 use crate::base::links::Use;
 use crate::identity;
 
-pub use origin::{Origin, presented_certificate};
+pub use origin::Origin;
 
 /// For this long after a quorum has confirmed this leader, unauthenticated requests cannot trigger another
 /// confirmation.

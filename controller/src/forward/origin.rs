@@ -11,14 +11,11 @@ use bellwether_gateway::WebClient;
 use bellwether_member::not_started;
 use bellwether_pki::{ConnectInfo, Identity, Role};
 use bellwether_types::MemberRole;
-use bellwether_types::hex;
 use http::{HeaderMap, HeaderValue, Request};
 use tonic::Status;
 use tonic::body::Body;
-use x509_parser::prelude::{FromDer, X509Certificate};
-use x509_parser::time::ASN1Time;
 
-use crate::base::caller::{Certificate, Credential};
+use crate::base::caller::{Certificate, Credential, presented_certificate};
 use crate::base::controller::Controller;
 
 /// The header that identifies the client of a forwarded request. Its value is the URI in the client's certificate, or
@@ -138,18 +135,6 @@ fn vouched_certificate(name: String, details: Option<&str>) -> Option<Certificat
     let serial = words.next()?.to_owned();
     let (not_before_ms, not_after_ms) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
     Some(Certificate { name, serial, not_before_ms, not_after_ms })
-}
-
-/// Reads the serial number and the validity from a certificate.
-pub fn presented_certificate(name: String, der: &[u8]) -> Option<Certificate> {
-    let (_, parsed) = X509Certificate::from_der(der).ok()?;
-    let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
-    Some(Certificate {
-        name,
-        serial: hex::encode(&parsed.serial.to_bytes_be()),
-        not_before_ms: ms(parsed.validity().not_before),
-        not_after_ms: ms(parsed.validity().not_after),
-    })
 }
 
 fn bearer(headers: &HeaderMap) -> Credential {

@@ -20,9 +20,9 @@ use bellwether_types::NodeId;
 
 use super::file::Contents;
 use super::shut_out;
+use crate::base::caller::presented_certificate;
 use crate::base::leadership::controller_node;
 use crate::config::{CONFIG_FILE, ControllerConfig};
-use crate::forward::presented_certificate;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
