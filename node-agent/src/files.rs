@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::storages::Storage;
 use self::threads::{Lane, Threads};
-use crate::keys::Keys;
+use crate::keys::{Keys, share_key_file};
 use crate::node::Node;
 use crate::recovery::relocation;
 
@@ -203,6 +203,9 @@ impl HostFiles for FilesService {
         let (read, keys) = (source.clone(), Arc::clone(&self.keys));
         let key_from = parse_optional_path(&key_from)?.or_else(|| source.clone());
         let create = move |target: &Target, _: Report| {
+            if let Some(source) = &source {
+                share_key_file(target.path(), source)?;
+            }
             key_from.as_deref().map(|path| keys.load(path)).transpose()?;
             keys.provide(target, key_from.as_deref())?;
             let (bytes, path) = (

@@ -125,3 +125,42 @@ impl Keys {
         })?
     }
 }
+
+/// Gives a checkpoint's copy the key file of the disk that it is about to revert. A VMM writes none beside its copies.
+/// It does nothing unless `copy` exists, has the same key as `disk`, and lacks a key file.
+pub fn share_key_file(disk: &Path, copy: &Path) -> Result<()> {
+    if KeyId::of(copy).is_none() || KeyId::of(copy) != KeyId::of(disk) {
+        return Ok(());
+    }
+    let share = || {
+        fs::refresh_name(copy);
+        if !fs::exists(copy)? || !key_file::read(copy)?.is_empty() {
+            return Ok(());
+        }
+        if key_file::read(disk)?.is_empty() {
+            return Ok(());
+        }
+        // `disk` may be a temporary name. The header of the file with the final name shows whether the keys match.
+        key_file::copy(&key_path(disk).with_extension(""), copy)
+    };
+    share().context("store the key of", copy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_without_a_key_file_gets_that_of_its_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |stem: &str, key: u64| dir.path().join(KeyId::new(key).name(stem));
+        let (disk, copy, other) = (path("web", 1), path("disk-0", 1), path("disk-1", 2));
+        key_file::create(&disk, b"wrapped").unwrap();
+        for file in [&copy, &other] {
+            std::fs::write(file, "").unwrap();
+            share_key_file(&disk.with_added_extension("revert"), file).unwrap();
+        }
+        assert_eq!(key_file::read(&copy).unwrap(), b"wrapped");
+        assert!(key_file::read(&other).unwrap().is_empty());
+    }
+}

@@ -253,9 +253,25 @@ async fn a_restored_configuration_follows_the_storage() -> Result<()> {
     site.bell("cluster confirm-access --token ci").await?;
     ensure!(rest.get("/api/v1/vms").await?.status == 200);
 
+    site.bell("vm checkpoint create new --full").await?;
     restore_site(&mut site, "during", RECOVERY_KEY).await?;
+    reverts_to_adopted(&site, "new").await?;
     site.bell("vm checkpoint create new").await?;
     site.finish().await
+}
+
+/// Reverts a VM to its only checkpoint, which is full and encrypted, and which a recovery has adopted.
+async fn reverts_to_adopted(site: &Site, vm: &str) -> Result<()> {
+    let checkpoints = site.cluster.admin().vm(vm).await?.checkpoints;
+    let name = &checkpoints.first().context("the checkpoint is in no list")?.name;
+    let disk = Subject::restored(site, vm).await?.disk;
+    site.bell(&format!("vm stop {vm} --yes")).await?;
+    let expected = read_disk(&disk)?.split_off(JOURNAL_BYTES);
+    let file = File::options().write(true).open(&disk)?;
+    file.write_all_at(&[7; 512], file.metadata()?.len() - 512)?;
+    drop(file);
+    site.bell(&format!("vm checkpoint restore {vm} {name} --yes")).await?;
+    same_bytes(&read_disk(&disk)?[JOURNAL_BYTES..], &expected)
 }
 
 /// The mark of a move whose node or leader was gone when it was aborted would refuse every recovery.
