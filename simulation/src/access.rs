@@ -15,6 +15,7 @@ use bellwether_core::command::Change;
 use bellwether_core::notifications::{
     Channel, EventFilter, NotificationChange, TargetSettings, WebhookSettings,
 };
+use bellwether_core::recovery::RecoveryChange;
 use bellwether_core::state::Level;
 use bellwether_core::{HardwareChange, State};
 use bellwether_types::VmPatch;
@@ -73,6 +74,35 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
     }
 }
 
+/// Creates a user before a recovery. Afterwards the user tries to log in, and is confirmed at some point.
+pub fn request_around_recovery(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
+    if !state.auth.users.contains_key(USER) {
+        return Some(("create-user", Change::Auth(create_user(rng))));
+    }
+    if state.recovery.suspended.count() == 0 {
+        return None;
+    }
+    if rng.permille(700) {
+        let key = format!("{:064x}", rng.next());
+        return Some(("login", Change::Auth(log_in(state, key)?)));
+    }
+    let change =
+        RecoveryChange::ConfirmAccess { access: state.suspended_access(), by: "admin".into() };
+    Some(("confirm-access", Change::Recovery(change)))
+}
+
+fn create_user(rng: &mut Rng) -> AuthChange {
+    let (salt, hash) = (rng.next().to_le_bytes().to_vec(), Secret(vec![1; 32]));
+    let password = PasswordHash { memory_kib: 8, passes: 1, salt, hash };
+    AuthChange::CreateUser { name: USER.into(), description: String::new(), password, grant: None }
+}
+
+fn log_in(state: &State, key: String) -> Option<AuthChange> {
+    let salt = state.auth.users.get(USER)?.password.salt.clone();
+    let (proof, method) = (Some(PasswordProof { salt, totp_step: None }), LoginMethod::Local);
+    Some(AuthChange::OpenSession { key, user: USER.into(), method, groups: Vec::new(), proof })
+}
+
 fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
     let name = TARGET.to_owned();
     if state.notifications.targets.contains_key(TARGET) {
@@ -106,12 +136,7 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
     let subject = if is_group { GROUP } else { USER }.to_owned();
     let grant = Grant { is_group, subject, role: role.clone(), pool: pool.clone() };
     Some(match rng.below(12) {
-        0 | 1 => {
-            let (salt, hash) = (rng.next().to_le_bytes().to_vec(), Secret(vec![1; 32]));
-            let password = PasswordHash { memory_kib: 8, passes: 1, salt, hash };
-            let description = String::new();
-            ("create-user", AuthChange::CreateUser { name, description, password, grant: None })
-        }
+        0 | 1 => ("create-user", create_user(rng)),
         2 => ("delete-user", AuthChange::DeleteUser { name }),
         3 => {
             let permissions = [Permission::VmPower.name().to_owned()].into();
@@ -124,15 +149,7 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
             let grants = Vec::from_iter(state.auth.grants.iter());
             ("revoke", AuthChange::RemoveGrant((*rng.pick(&grants)?).clone()))
         }
-        8 => {
-            let salt = state.auth.users.get(USER)?.password.salt.clone();
-            let (proof, method) =
-                (Some(PasswordProof { salt, totp_step: None }), LoginMethod::Local);
-            (
-                "login",
-                AuthChange::OpenSession { key, user: name, method, groups: Vec::new(), proof },
-            )
-        }
+        8 => ("login", log_in(state, key)?),
         9 => {
             let (user, groups) = (format!("{USER}@{DIRECTORY}"), vec![GROUP.to_owned()]);
             let is_logged_in = state.auth.sessions.values().any(|it| it.user == user);
@@ -165,6 +182,9 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
 /// Checks the invariants across one committed command.
 pub fn check(before: &State, after: &State) -> Result<(), String> {
     check_references(after)?;
+    if after.auth.sessions.values().any(|it| after.check_user_confirmed(&it.user).is_err()) {
+        return Err("a user whom a recovery has suspended has a session".into());
+    }
     let mut head = before.audit.log.head();
     for entry in after.audit.log.after(head.0) {
         entry.verify(Some(head)).map_err(|broken| broken.to_string())?;

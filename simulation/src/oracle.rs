@@ -201,6 +201,11 @@ impl Oracle {
         if let Err(broken) = crate::availability::check(&self.reference, change, it.after) {
             self.fail(format!("4: {broken}"));
         }
+        if let Some(Change::Recovery(RecoveryChange::Adopt(found))) = change {
+            let is_adopted =
+                found.volumes.keys().all(|path| it.after.catalog.volumes.contains_key(path));
+            self.check(is_adopted, || format!("2: a recovery has left out a volume of {found:?}"));
+        }
         match change {
             Some(Change::Recovery(RecoveryChange::Settle(verdict))) => {
                 if *it.outcome == Outcome::Done {

@@ -14,7 +14,16 @@ fn under_any_faults_a_recovery_keeps_the_invariants() {
         assert_eq!(result.verdict, RunResult::Held, "replay: cargo xtask sim --recover {seed}");
         coverage.merge(&result.coverage);
     }
-    for point in ["as recorded", "running", "revoked", "stopped", "late node", "lost leader"] {
+    for point in [
+        "as recorded",
+        "running",
+        "revoked",
+        "stopped",
+        "late node",
+        "lost leader",
+        "adoption",
+        "confirm-access",
+    ] {
         assert!(coverage.count("recovery", point) > 0, "no run reached `{point}`");
     }
 }

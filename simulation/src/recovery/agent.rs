@@ -2,13 +2,19 @@
 
 use bellwether_claim::record;
 use bellwether_core::Runner;
-use bellwether_core::recovery::{ClaimSeen, Claimed, Incarnation, NodeSurvey, StorageSurvey};
+use bellwether_core::recovery::{
+    ClaimSeen, Claimed, FoundFile, Incarnation, NodeSurvey, StorageSurvey,
+};
 use bellwether_types::VmId;
 
 use crate::agent::Agent;
 use crate::kernel::SECOND;
+use crate::provisioning::VOLUME_BYTES;
 use crate::storage::Server;
 use crate::wire::{Code, Response, Status};
+
+/// A disk that stands for those which were created in the lost part of the log.
+const UNRECORDED_DISK: &str = "/s/disks/unrecorded-0000000a.raw";
 
 #[derive(Clone, Copy, Debug)]
 pub enum Call {
@@ -115,5 +121,9 @@ fn survey_storage(server: &Server) -> StorageSurvey {
         Some((vm, seen))
     });
     let state_files = server.states.keys().map(Into::into).collect();
-    StorageSurvey { claims: claims.collect(), state_files, ..StorageSurvey::default() }
+    let mut survey =
+        StorageSurvey { claims: claims.collect(), state_files, ..StorageSurvey::default() };
+    let file = FoundFile { bytes: VOLUME_BYTES, is_incomplete: false };
+    survey.contents.files.insert("default".into(), [(UNRECORDED_DISK.to_owned(), file)].into());
+    survey
 }

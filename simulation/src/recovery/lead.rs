@@ -102,6 +102,9 @@ impl Recoverer {
                 };
                 self.world.hit("recovery", found);
             }
+            if matches!(change, Change::Recovery(RecoveryChange::Adopt(_))) {
+                self.world.hit("recovery", "adoption");
+            }
             self.leader.propose(change).await.ok()?;
         }
         Some(())

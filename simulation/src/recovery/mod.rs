@@ -18,10 +18,10 @@ use bellwether_types::{Epoch, NodeId, Ports, VmId};
 use crate::kernel::{HostId, MS};
 use crate::raft::{Applied, Image};
 use crate::rng::Rng;
-use crate::run::{Run, run_in};
+use crate::run::{Run, run_in, spawn_admin};
 use crate::scenario::{Event, Fault, Request, Scenario, Timed};
 use crate::world::{Shared, World};
-use crate::{controller, faults};
+use crate::{access, controller, faults, provisioning};
 
 /// The timing of a quorum loss. Times are relative to the scenario's time zero.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,6 +110,9 @@ pub fn run(scenario: &Scenario, loss: QuorumLoss) -> Run {
             world.kernel.at(world.opened_at.get() + at_ms * MS, move |_| work(&there));
         };
         let end_ms = scenario.heal_at_ms.max(loss.others_return_at_ms) + 20_000;
+        let (until_ms, request) =
+            (world.opened_at.get() / MS + end_ms, access::request_around_recovery);
+        spawn_admin(world, provisioning::send(Rc::clone(world), until_ms, "recovery", request));
         at(loss.log_until_ms, Box::new(move |world| cut_log(world, loss)));
         at(loss.lost_at_ms, Box::new(|world| lose(world, vec![1, 2, 3])));
         at(loss.others_return_at_ms + 1, Box::new(restart_lost_controllers));
