@@ -111,7 +111,9 @@ impl State {
             suspended.directories.remove(name);
         }
         for name in &access.certificates {
-            if !self.auth.certificates.values().any(|it| it.name == *name) {
+            let is_known = suspended.certificates.iter().any(|it| it.name == *name)
+                || self.auth.certificates.values().any(|it| it.name == *name);
+            if !is_known {
                 return Err(Rejection::not_found(format!(
                     "the cluster knows no certificate of `{}`; issue a new one with `bellwether-controller \
                      admin-identity`",
