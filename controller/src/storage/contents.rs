@@ -149,7 +149,7 @@ pub fn disk_paths(
     Vec::from_iter(paths)
 }
 
-/// Adds the checkpoints, the sources of incomplete disks, the test VMs and the replicas, which the default storage records.
+/// Adds what the default storage records: checkpoints, the sources of incomplete disks, test VMs and replicas.
 pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<(), Status> {
     for copy in &read.copies {
         contents.copies.push(FoundCopy {
