@@ -278,9 +278,6 @@ impl Cluster {
         let dir = &self.identity;
         IdentityFiles::load(dir).with_context(|| format!("load {}", dir.display()))
     }
-    pub fn admin_identity_dir(&self) -> &Path {
-        &self.identity
-    }
     pub fn binaries(&self) -> &Binaries {
         &self.binaries
     }

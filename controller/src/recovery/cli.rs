@@ -10,20 +10,18 @@ use bellwether_types::text::Escaped;
 use clap::Args;
 use serde_json::json;
 
-use super::file;
 use super::offline::Plan;
+use super::{context, file};
 
 const BACKUP_BYTES_MAX: u64 = 1 << 30;
 const KEY_VARIABLE: &str = "BELLWETHER_RECOVERY_KEY";
-/// `bell cluster restore` passes the identity of its context here. An older controller would reject an option.
-const IDENTITY_VARIABLE: &str = "BELLWETHER_CONTEXT_IDENTITY";
 
 #[derive(Args)]
 pub struct Recover {
     /// The data directory of the controller.
     #[arg(long)]
     data_dir: PathBuf,
-    /// Your administrator identity, which stays valid. All other certificates are suspended.
+    /// The only administrator identity that is not suspended [default: that of your current `bell` context].
     #[arg(long, value_name = "DIR")]
     keep_identity: Option<PathBuf>,
     /// Do not ask for confirmation.
@@ -65,10 +63,8 @@ impl Recover {
     fn confirm_and_carry_out(&self, mut plan: Plan) -> anyhow::Result<()> {
         if let Some(dir) = &self.keep_identity {
             plan.keep_identity(dir)?;
-        } else if let Some(dir) = std::env::var_os(IDENTITY_VARIABLE)
-            && let Err(error) = plan.keep_identity(Path::new(&dir))
-        {
-            // The context may be a login, or belong to another cluster.
+        } else if let Err(error) = context::identity().and_then(|dir| plan.keep_identity(&dir)) {
+            // This host may have no context, or one that is a login or belongs to another cluster.
             writeln!(std::io::stderr(), "The identity of your context is not kept: {error:#}")?;
         }
         writeln!(std::io::stderr(), "{}", describe(&plan))?;
@@ -125,7 +121,10 @@ fn describe(plan: &Plan) -> String {
         i64::try_from(plan.as_of_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     let access = if plan.state.version >= bellwether_core::version::ADOPTION {
         let way_in = match &plan.kept_certificate {
-            Some(kept) => format!("Only your certificate, of {}, stays valid", Escaped(&kept.name)),
+            Some(kept) => format!(
+                "Only your certificate, of {}, stays valid; if it was revoked since, revoke it again",
+                Escaped(&kept.name)
+            ),
             None => {
                 "For that, issue an identity afterwards with `bellwether-controller admin-identity`"
                     .to_owned()

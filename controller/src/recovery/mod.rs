@@ -9,6 +9,7 @@
 mod access;
 mod backups;
 pub mod cli;
+mod context;
 pub mod disk;
 mod file;
 mod move_mark;

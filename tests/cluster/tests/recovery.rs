@@ -15,7 +15,7 @@ const SOON: Duration = Duration::from_secs(40);
 async fn recover(cluster: &Cluster, options: &[&str]) -> Result<Option<String>> {
     let mut command = Command::new(&cluster.binaries().controller);
     command.arg("recover").arg("--data-dir").arg(cluster.nodes()[0].controller_dir());
-    command.arg("--keep-identity").arg(cluster.admin_identity_dir());
+    command.env("BELLWETHER_CONFIG", cluster.bell().config());
     let output = command.args(options).stdin(std::process::Stdio::null()).output().await?;
     Ok((!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned()))
 }
