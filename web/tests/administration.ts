@@ -84,8 +84,10 @@ export function administer(page: Page, vm: string): void {
     await page.locator('main .badge.tone-ok').waitFor();
     await open(page, '/backups/repositories', 'Actions for nas', 'Prune…');
     await field(page, 'Keep last').fill('1');
+    await field(page, 'Release pins of').fill('gone');
     await button(page, 'Preview').click();
     await page.getByText('This deletes 1 backup').waitFor();
+    await page.getByText('It also releases the pins').waitFor();
     await button(page, 'Prune').click();
     await page.getByText(/^Freed /).waitFor();
     await open(page, '/vms/big/protection', 'Restore');

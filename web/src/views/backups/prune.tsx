@@ -12,7 +12,11 @@ type Result = Schema<'BackupProgress'>;
 /** Asks for a retention, and then for a confirmation of what it would delete. */
 export function Prune({ repository }: { repository: string }) {
   const keep = useForm({ last: 0, hourly: 0, daily: 0, weekly: 0, monthly: 0 });
-  const { values, bind } = useForm({ vm: '', time_zone: Intl.DateTimeFormat().resolvedOptions().timeZone });
+  const { values, bind } = useForm({
+    vm: '',
+    time_zone: Intl.DateTimeFormat().resolvedOptions().timeZone,
+    release_pins_of: '',
+  });
   const [title, body] = [`Prune ${repository}`, { repository, keep: keep.values, ...values }];
   const prune = () =>
     backupWork(title, '/backups/prune', body, ({ freed_bytes, notes }: Result) => {
@@ -26,6 +30,9 @@ export function Prune({ repository }: { repository: string }) {
         <p>
           This deletes {plural(Math.max(backup_count, backups.length), 'backup')} permanently, and frees unused space.
         </p>
+        {values.release_pins_of && (
+          <p>It also releases the pins of that cluster. If it still runs, its instant restores can lose their data.</p>
+        )}
         {backups.length > 0 && (
           <Table
             label="Backups to delete"
@@ -52,6 +59,12 @@ export function Prune({ repository }: { repository: string }) {
         <TextField label="VM" placeholder="All VMs" {...bind('vm')} />
         <TimeZoneField {...bind('time_zone')} />
       </div>
+      <TextField
+        label="Release pins of"
+        placeholder="No cluster"
+        hint="The ID of another cluster that is gone for good."
+        {...bind('release_pins_of')}
+      />
     </FormDialog>
   );
 }

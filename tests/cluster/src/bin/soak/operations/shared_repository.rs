@@ -1,6 +1,6 @@
 //! The other site's cluster uses a site's repository too.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::faults::FEEDING;
 
 use super::readiness::{self, Protection};
@@ -8,13 +8,14 @@ use super::{Need, Operation};
 use crate::choice::require;
 use crate::driver::{Scope, Soak};
 use crate::model::Vm;
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 
 const SCOPE: Scope = Scope::BothSites;
 
 pub const OPERATIONS: &[Operation] = &[
     operation!("a key change by another cluster", 1, change_key, Need::Release(V0_3)),
     operation!("a prune in another cluster's restore", 1, prune, Need::Release(V0_3)),
+    operation!("backup prune --release-pins-of", 1, release_pins, Need::Release(V0_4)),
 ];
 
 /// Adds the repository of a VM's site to the other site, as `shared`.
@@ -64,4 +65,12 @@ async fn prune(soak: &mut Soak) -> Result<()> {
     soak.command(other, "backup repo remove shared").await?;
     soak.model.sites[site].backups.retain(|it| it.id != backup.id);
     readiness::delete_probe(soak, other).await
+}
+
+/// Releases the pins of the other cluster, which is restoring nothing. No backup may disappear.
+async fn release_pins(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(|_| true)?;
+    let status = soak.query(vm.other_site(), "cluster status").await?;
+    let id = status["cluster_id"].as_str().context("the status has no cluster ID")?;
+    soak.step(vm.site, format!("backup prune --release-pins-of {id}")).changes_nothing().await
 }
