@@ -26,6 +26,7 @@ impl State {
             self.forget_deleted_access();
         }
         self.resume_fills(at);
+        self.forget_released_replica_disks();
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome
     }

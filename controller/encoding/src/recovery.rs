@@ -10,7 +10,7 @@ use crate::{Convert, DecodeError, pb};
 
 message!(Recovery => RecoveryState {
     key, backup_at, backup_error, term, began_at, is_under_way, members_below, unsurveyed, spared,
-    kept_checkpoints, summary, lost, former_keys, suspended, unfed,
+    kept_checkpoints, summary, lost, former_keys, suspended, unfed, replica_disks,
 });
 message!(SuspendedAccess => SuspendedAccess {
     users, token_keys, directories, certificates, certificates_before_ms, confirmed_certificates,

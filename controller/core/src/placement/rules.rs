@@ -250,6 +250,7 @@ impl State {
         self.check_not_shut_down(vm, request.kind)?;
         if matches!(request.kind, TaskKind::Start | TaskKind::Restore) {
             vm.check_not_reverting()?;
+            self.check_no_replica_disk(vm)?;
         }
         match request.kind {
             TaskKind::Start | TaskKind::Restore if is_by_operator => {

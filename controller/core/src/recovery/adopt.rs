@@ -8,11 +8,12 @@ use bellwether_types::{TaskId, VmId};
 use super::contents::{FileName, found_volume, in_words, task_of_copy};
 use crate::apply::EventSubject;
 use crate::backup::Restoring;
-use crate::command::Outcome;
+use crate::command::{Outcome, Rejection};
 use crate::state::{Desired, Index, Level, Place, State, Vm};
 use crate::storage::catalog::{
     DEFAULT_STORAGE, NAME_LEN_MAX, Volume, VolumeKind, VolumeState, check_name,
 };
+use crate::vm::hardware::drives::is_hard_disk;
 use crate::vm::profile::DiskCheckpoint;
 
 /// How the storages differ from the state. Applying it twice changes no more than applying it once.
@@ -153,6 +154,8 @@ impl State {
             let users = Vec::from_iter(self.users_of(path).map(|vm| vm.id));
             if users.is_empty() {
                 self.forget_volume_at(path);
+            } else {
+                self.recovery.replica_disks.insert(path.clone());
             }
             for id in users {
                 self.change_and_settle(at, Some(id), |state| {
@@ -169,6 +172,23 @@ impl State {
             );
             self.event(at, Level::Error, EventSubject::default(), text);
         }
+    }
+
+    /// Refuses to start a VM from a replica, because the other site may be running it.
+    pub(crate) fn check_no_replica_disk(&self, vm: &Vm) -> Result<(), Rejection> {
+        match self.recovery.replica_disks.iter().find(|path| has_hard_disk(vm, path)) {
+            Some(path) => Err(Rejection::conflict(replica_refusal(vm, path))),
+            None => Ok(()),
+        }
+    }
+
+    /// Lifts that refusal for a disk that an operator has removed, or on which a returning node runs the VM.
+    pub(crate) fn forget_released_replica_disks(&mut self) {
+        let mut disks = std::mem::take(&mut self.recovery.replica_disks);
+        disks.retain(|path| {
+            self.users_of(path).any(|vm| has_hard_disk(vm, path) && vm.place.runner().is_none())
+        });
+        self.recovery.replica_disks = disks;
     }
 
     /// Removes a volume from the catalog, and leaves its file alone.
@@ -330,13 +350,22 @@ impl State {
     }
 }
 
-/// Leaves it to an operator to start a VM that has moved to another site since the recorded state.
-fn halt_on_replica(vm: &mut Vm, path: &str) {
-    vm.halted = Some(format!(
+fn has_hard_disk(vm: &Vm, path: &str) -> bool {
+    vm.spec.disks.iter().any(|disk| disk.path == Path::new(path) && is_hard_disk(disk))
+}
+
+fn replica_refusal(vm: &Vm, path: &str) -> String {
+    format!(
         "VM {0} has moved to another site, and its disk {path} has become a replica that may be inconsistent; run the \
-         VM there or restore a backup, and start it here only as a last resort",
+         VM there or restore a backup, and only if both are lost, run `bell vm disk remove {0} {path}` and add the disk \
+         again",
         vm.spec.name
-    ));
+    )
+}
+
+/// Halts a VM that has moved to another site since the recorded state.
+fn halt_on_replica(vm: &mut Vm, path: &str) {
+    vm.halted = Some(replica_refusal(vm, path));
     if vm.place == Place::Stopped {
         vm.desired = Desired::Stopped;
     }

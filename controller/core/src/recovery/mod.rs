@@ -80,6 +80,8 @@ pub struct Recovery {
     pub suspended: SuspendedAccess,
     /// The incomplete disks that a recovery found, and that still lack a VM or their source, by path.
     pub unfed: BTreeMap<String, Fill>,
+    /// The disks that a recovery found to be replicas of another site's VMs, by path. Their VMs cannot start.
+    pub replica_disks: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Debug)]

@@ -19,8 +19,9 @@ use crate::recovery::{
 use crate::state::{Desired, Index, Place};
 use crate::storage::catalog::{CatalogChange, Storage, Volume, VolumeKind, VolumeState};
 use crate::storage::disk_move::Relocation;
+use crate::tasks::task::TaskRequest;
 use crate::vm::profile::ProfileChange;
-use crate::{Outcome, version};
+use crate::{Outcome, TaskKind, version};
 
 const DISK: &str = "/s/disks/web-0000000a.raw";
 const ENCRYPTED: &str = "/s/disks/web-0000000b.00000000000000ff.luks";
@@ -260,7 +261,7 @@ fn the_files_of_an_unknown_replica_do_not_become_disks() {
 }
 
 #[test]
-fn a_vm_whose_disk_has_become_a_replica_is_halted() {
+fn a_vm_whose_disk_has_become_a_replica_cannot_start_until_the_disk_is_removed() {
     let mut case = case_after(|model, vm| {
         model.state.vms.get_mut(&vm).unwrap().spec.disks = vec![DiskSpec::raw(DISK)];
     });
@@ -270,6 +271,18 @@ fn a_vm_whose_disk_has_become_a_replica_is_halted() {
     case.settle();
     let halted = case.model.state.vms[&case.vm].halted.as_deref().unwrap();
     assert!(halted.contains("has become a replica"), "{halted}");
+
+    let Case { mut model, vm, .. } = case;
+    // A stop ends the halt, but must not allow a start.
+    let _ = model.begin(vm, TaskKind::Stop);
+    let start = TaskRequest { vm, kind: TaskKind::Start, node: None, by: "admin".into() };
+    let refusal = model.state.check_begin(&start).unwrap_err();
+    assert!(refusal.text.contains("has become a replica"), "{}", refusal.text);
+
+    model.state.vms.get_mut(&vm).unwrap().spec.disks.clear();
+    model.state.index = Index::of(&model.state);
+    let _ = model.begin(vm, TaskKind::Stop);
+    assert!(model.state.recovery.replica_disks.is_empty());
 }
 
 #[test]
