@@ -3,7 +3,6 @@
 #
 #   ceph.sh run DIR SOCKET MAC       start them, and join the storage network at SOCKET; prints the hosts' key
 #   ceph.sh kill DIR osd|mds|mon     kill an OSD, the active MDS or the leading monitor
-#   ceph.sh kill DIR host            silence all three, as the loss of their host would
 #   ceph.sh freeze DIR               stop all daemons
 #   ceph.sh thaw DIR                 let them continue
 #   ceph.sh heal DIR                 thaw, start those that were killed, and wait for them
@@ -43,7 +42,7 @@ add_monitors() {
 is_whole() {
     local status
     status=$(timeout 20 ceph status) &&
-        [[ $status == *'quorum a,b,c'* && $status == *'3 osds: 3 up'* && $status == *'1/1 daemons up, 1 '*standby* ]]
+        [[ $status == *'quorum a,b,c'* && $status == *'3 osds: 3 up'* && $status == *'1/1 daemons up, 1 standby'* ]]
 }
 
 await_whole() {
@@ -104,16 +103,10 @@ run)
     ;;
 answer) answer ;;
 kill)
-    kinds=$3 signal=KILL pids=()
-    # A killed daemon refuses connections, which Ceph notices at once. Those of a lost host are only silent.
-    [ "$3" != host ] || kinds='osd mds mon' signal=STOP
-    for kind in $kinds; do
-        daemon=$(victim "$kind")
-        pid=$(pid_of "$daemon") || { echo "no such daemon is running: $kind" >&2; exit 1; }
-        pids+=("$pid")
-        echo "$daemon"
-    done
-    kill "-$signal" "${pids[@]}"
+    daemon=$(victim "$3")
+    pid=$(pid_of "$daemon") || { echo "no such daemon is running: $3" >&2; exit 1; }
+    kill -KILL "$pid"
+    echo "$daemon"
     ;;
 freeze) signal_all STOP ;;
 thaw) signal_all CONT ;;

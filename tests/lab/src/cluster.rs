@@ -7,6 +7,7 @@ use base64::Engine as _;
 use bellwether_test_support::wait::retry_every;
 use serde_json::Value;
 
+use crate::ceph::Storage;
 use crate::lab::{Lab, STORAGE};
 use crate::scenario::{VmForm, WatchdogWay};
 use crate::supply::SwitchMode;
@@ -15,6 +16,8 @@ pub(crate) const DATA: &str = "/var/lib/bellwether";
 /// The path of the shared storage on the storage host. The nodes mount it at `STORAGE_PATH`.
 const EXPORT: &str = "/export";
 pub(crate) const STORAGE_PATH: &str = "/srv/bellwether";
+/// Where `bell setup --ceph-disk` puts the default storage.
+const MANAGED_CEPH_PATH: &str = "/var/lib/bellwether/cephfs/default";
 /// The name of a storage that a scenario may add, and of its directory in the export.
 const SECOND: &str = "second";
 /// The path at which the nodes see the second storage. It is a symlink into the export, because one storage's path
@@ -23,6 +26,19 @@ const SECOND_PATH: &str = "/srv/second";
 /// The timeout for one administrative command. TLS is slow under emulation, and starting a VM can take a minute on
 /// hosts that run the debug build.
 pub(crate) const COMMAND: Duration = Duration::from_secs(150);
+
+/// The path of the cluster's default storage on the nodes.
+pub(crate) fn default_storage(lab: &Lab) -> &'static str {
+    match lab.storage() {
+        Storage::Nfs | Storage::Ceph => STORAGE_PATH,
+        Storage::Own => MANAGED_CEPH_PATH,
+    }
+}
+
+/// The path of a test guest's disk on the nodes.
+fn disk_path(lab: &Lab, name: &str) -> String {
+    format!("{}/{name}.raw", default_storage(lab))
+}
 
 pub fn await_online(lab: &mut Lab, count: usize, limit: Duration) -> Result<()> {
     let from = any_well(lab)?;
@@ -251,7 +267,7 @@ pub fn lun_refuses(lab: &Lab, name: &str, host: &str) -> Result<()> {
 }
 
 fn create_disk(lab: &Lab, from: &str, name: &str) -> Result<String> {
-    let disk = format!("{STORAGE_PATH}/{name}.raw");
+    let disk = disk_path(lab, name);
     let size = (JOURNAL_SECTORS * 512).to_string();
     lab.exec_ok(from, &["truncate", "-s", &size, &disk], COMMAND)?;
     Ok(disk)
@@ -271,7 +287,7 @@ pub fn create_vm(lab: &mut Lab, name: &str, form: VmForm) -> Result<String> {
         _ => ("tick_ms=200 mem_mib=8 journal_ms=250", "0"),
     };
     let cmdline = format!("{load} dirty_mib_s=1 verify_mib_s=1 journal_sectors={JOURNAL_SECTORS}");
-    let kernel = format!("{STORAGE_PATH}/guest.elf");
+    let kernel = format!("{}/guest.elf", default_storage(lab));
     let disk = format!("path={disk},format=raw");
     let words = [
         "vm",
@@ -333,11 +349,16 @@ fn exported_disk(lab: &mut Lab, name: &str) -> Result<String> {
     Ok(path.replace(STORAGE_PATH, EXPORT).replace(SECOND_PATH, &format!("{EXPORT}/{SECOND}")))
 }
 
-/// Reads the journal that a VM's test guest writes to its disk. The read runs on the storage host.
+/// Reads the journal that a VM's test guest writes to its disk. The read runs on the storage host, except on managed
+/// Ceph, which only the nodes mount.
 pub fn read_journal(lab: &mut Lab, name: &str) -> Result<Vec<u8>> {
     let bytes = JOURNAL_SECTORS * 512;
-    let read = format!("head -c {bytes} {} | base64 -w0", exported_disk(lab, name)?);
-    let text = lab.exec_ok(STORAGE, &["sh", "-c", &read], COMMAND)?;
+    let (host, disk) = match lab.storage() {
+        Storage::Nfs | Storage::Ceph => (STORAGE.to_owned(), exported_disk(lab, name)?),
+        Storage::Own => (any_well(lab)?, disk_path(lab, name)),
+    };
+    let read = format!("head -c {bytes} {disk} | base64 -w0");
+    let text = lab.exec_ok(&host, &["sh", "-c", &read], COMMAND)?;
     let sectors = base64::engine::general_purpose::STANDARD.decode(text.trim());
     let sectors = sectors.context("read the disk")?;
     ensure!(sectors.len() as u64 == bytes, "the disk of {name} shrank to {} bytes", sectors.len());
@@ -365,7 +386,7 @@ fn delete_vm(lab: &mut Lab, name: &str, has_files: bool) -> Result<()> {
     let mut words = vec!["vm", "delete", name, "--yes"];
     words.extend(has_files.then_some("--delete-disks"));
     bell(lab, &from, &words)?;
-    lab.exec_ok(&from, &["rm", "-f", &format!("{STORAGE_PATH}/{name}.raw")], COMMAND).map(drop)
+    lab.exec_ok(&from, &["rm", "-f", &disk_path(lab, name)], COMMAND).map(drop)
 }
 
 /// Retries `probe` until it returns a value. An error counts as "not yet", because most queries fail for a while when

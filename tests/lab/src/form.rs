@@ -6,7 +6,8 @@ use anyhow::{Context, Result};
 
 use crate::ceph::Storage;
 use crate::cluster::{
-    COMMAND, DATA, STORAGE_PATH, await_fencing, await_online, bell, bell_within, retry,
+    COMMAND, DATA, STORAGE_PATH, await_fencing, await_online, bell, bell_within, default_storage,
+    retry,
 };
 use crate::lab::Lab;
 use crate::releases;
@@ -15,6 +16,8 @@ use crate::releases;
 const MOUNT: Duration = Duration::from_secs(120);
 /// The timeout for `bell setup` and `bell join`, which start two services and wait for both.
 const SETUP: Duration = Duration::from_secs(420);
+/// The same on managed Ceph, whose daemons are emulated too.
+const CEPH_SETUP: Duration = Duration::from_secs(1260);
 /// The number of hosts that become controllers by default. `bell join` makes further hosts controllers only on request.
 const DEFAULT_CONTROLLERS: usize = 3;
 
@@ -23,7 +26,14 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     let nodes = lab.nodes();
     let (first, others) = nodes.split_first().context("a lab without nodes")?;
     let is_released = releases::begin_with_released(lab)?;
-    prepare_storage(lab, &nodes)?;
+    await_mounts(lab, &nodes)?;
+    let is_on_managed_ceph = lab.storage() == Storage::Own;
+    if is_on_managed_ceph {
+        // The monitors' clocks must agree, and that of an idle host is set more exactly than at its boot.
+        for node in &nodes {
+            lab.set_clock(node)?;
+        }
+    }
     if is_released {
         form_by_role(lab, first, &nodes)?
     } else {
@@ -32,23 +42,24 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     bell(lab, first, &["context", "refresh"])?;
     hand_out_identity(lab, first, others)?;
     await_online(lab, nodes.len(), Duration::from_secs(120))?;
+    // Every node can read the guests' kernel there.
+    lab.exec_ok(first, &["cp", "/usr/share/lab/guest.elf", default_storage(lab)], COMMAND)?;
     if is_released || others.is_empty() {
         return Ok(());
     }
     // Wait until the nodes have probed which fencing the storage supports. A VM that starts before its node's probe is
     // fenced only by locks.
-    nodes.iter().try_for_each(|node| await_fencing(lab, node, &["ownership", "eviction"], COMMAND))
+    let limit = if is_on_managed_ceph { CEPH_SETUP } else { COMMAND };
+    nodes.iter().try_for_each(|node| await_fencing(lab, node, &["ownership", "eviction"], limit))
 }
 
-/// Waits for the mounts, and copies the guests' kernel to the storage, where every node can read it.
-fn prepare_storage(lab: &Lab, nodes: &[String]) -> Result<()> {
+fn await_mounts(lab: &Lab, nodes: &[String]) -> Result<()> {
     for node in nodes {
         retry(&format!("{node} to mount the storage"), MOUNT, || {
             lab.exec_ok(node, &["mountpoint", "-q", STORAGE_PATH], COMMAND).map(Some)
         })?;
     }
-    let from = "/usr/share/lab/guest.elf";
-    lab.exec_ok(&nodes[0], &["cp", from, STORAGE_PATH], COMMAND).map(drop)
+    Ok(())
 }
 
 /// Forms the cluster with `bell setup` and `bell join`. The addresses are passed explicitly, because the hosts have no
@@ -56,19 +67,31 @@ fn prepare_storage(lab: &Lab, nodes: &[String]) -> Result<()> {
 fn form_by_host(lab: &Lab, first: &str, others: &[String], with_network: bool) -> Result<()> {
     let own = address(first)?;
     let disk = (lab.storage() == Storage::Own).then_some(["--ceph-disk", "/dev/loop0"]);
-    let limit = if disk.is_some() { 3 * SETUP } else { SETUP };
     let mut setup = vec!["setup", "--address", &own];
     setup.extend(disk.unwrap_or(["--storage", STORAGE_PATH]));
     setup.extend((!with_network).then_some("--no-network"));
-    bell_within(lab, first, &setup, limit)?;
+    set_up_host(lab, first, &setup)?;
     lab.note(&format!("{first} is set up"));
     for (members, node) in (1..).zip(others) {
         let (token, own) = (bell(lab, first, &["cluster", "join-token"])?, address(node)?);
         let mut join = vec!["join", token.trim(), "--address", &own];
         join.extend(disk.into_iter().flatten());
         join.extend((members >= DEFAULT_CONTROLLERS).then_some("--controller"));
-        bell_within(lab, node, &join, limit)?;
+        set_up_host(lab, node, &join)?;
         lab.note(&format!("{node} has joined"));
+    }
+    Ok(())
+}
+
+/// Runs `bell setup` or `bell join`.
+fn set_up_host(lab: &Lab, node: &str, words: &[&str]) -> Result<()> {
+    if lab.storage() != Storage::Own {
+        return bell_within(lab, node, words, SETUP).map(drop);
+    }
+    // Ceph's start can starve an emulated host, and the manual says to repeat the command.
+    if let Err(error) = bell_within(lab, node, words, CEPH_SETUP) {
+        lab.note(&format!("repeating the setup of {node}: {error:#}"));
+        bell_within(lab, node, words, CEPH_SETUP)?;
     }
     Ok(())
 }

@@ -94,8 +94,11 @@ impl Lab {
             let mut node = Spec::of(Role::Node, &format!("node{index}"), index);
             if plan.storage == Storage::Own {
                 (node.memory_mib, node.disk_mib) = (4096, 8192);
-                // In real time, Ceph and a guest overload one emulated CPU.
-                node.clock = Clock::Instructions;
+                // In real time, Ceph and a guest can overload one emulated CPU. But hosts that count instructions
+                // drift apart by minutes, and monitors need clocks that agree.
+                if plan.nodes == 1 {
+                    node.clock = Clock::Instructions;
+                }
             }
             lab.add(plan, node)?;
         }

@@ -89,7 +89,7 @@ const PARTS: &[Part] = &[
     Part("lab-ceph", Lab, Xtask(&["lab run --storage ceph power-loss freeze-and-thaw both-networks-cut storage-frozen handover"])),
     Part("lab-ceph-migrations", Lab, Xtask(&["lab run --storage ceph migrate-and-takeovers migrate-and-outages"])),
     Part("lab-ceph-daemons", Lab, Xtask(&["lab run --storage ceph ceph-daemons disk-move"])),
-    Part("lab-ceph-host-lost", Lab, Xtask(&["lab run --storage ceph ceph-host-lost"])),
+    Part("lab-ceph-host-lost", Lab, Xtask(&["lab run --storage own ceph-host-lost"])),
     Part("lab-ceph-encrypted", Lab, Xtask(&["lab run --storage ceph encrypted"])),
     Part("lab-own-disks", Lab, Xtask(&["lab run --storage own --nodes 1 own-disks"])),
     Part("lab-13-own-disks", Lab, Xtask(&["lab --hosts debian-13 run --storage own --nodes 1 own-disks"])),
@@ -286,7 +286,8 @@ mod tests {
         rests
             .flat_map(|rest| {
                 rest.trim_start_matches("--storage ceph ")
-                    .trim_start_matches("--storage own --nodes 1 ")
+                    .trim_start_matches("--storage own ")
+                    .trim_start_matches("--nodes 1 ")
                     .split(' ')
             })
             .collect()

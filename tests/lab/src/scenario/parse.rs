@@ -348,7 +348,7 @@ impl Step {
             ["fill", "storage"] => Self::FillStorage,
             ["free", "storage"] => Self::FreeStorage,
             ["restart", "nfs"] => Self::RestartNfs,
-            ["kill", "ceph", daemon @ ("osd" | "mds" | "mon" | "host")] => {
+            ["kill", "ceph", daemon @ ("osd" | "mds" | "mon")] => {
                 Self::KillCeph { daemon: host(daemon) }
             }
             ["managed", "ceph"] => Self::ManagedCeph,
