@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bellwether_ceph::host::MONITOR_PORTS;
 use bellwether_ceph::{Context, Error, Result};
-use bellwether_types::ceph::{DEFAULT_DIR, SHARED_MOUNT_USER, STORAGE, host_name, host_user};
+use bellwether_types::NodeId;
+use bellwether_types::ceph::{DEFAULT_DIR, SHARED_MOUNT_USER, STORAGE, host_user, node_of};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Signal;
@@ -49,6 +50,22 @@ fn find_mount(path: &str) -> Result<Option<Mount>> {
         }
     }
     Ok(None)
+}
+
+/// The node whose key a mount by the kernel's client uses, or `None` for the shared key.
+fn key_owner(options: &str) -> Option<NodeId> {
+    options.split(',').find_map(|it| it.strip_prefix("name=")).and_then(node_of)
+}
+
+/// Refuses the mount of a host that has joined again without a reboot. It works only until its tickets expire.
+fn check_key_owner(options: &str, node: NodeId) -> Result<()> {
+    match key_owner(options) {
+        Some(owner) if owner != node => Err(Error(format!(
+            "Ceph is still mounted as {}, from before this host joined again; reboot the host",
+            host_user(owner)
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses a mount point whose contents the mount would hide.
@@ -121,8 +138,8 @@ impl Managed {
         if let Some(found) = find_mount(path)?
             && found.kind == "ceph"
         {
-            let own = format!("name={}", host_name(self.node.id));
-            return Ok(found.options.split(',').all(|it| it != own));
+            check_key_owner(&found.options, self.node.id)?;
+            return Ok(key_owner(&found.options).is_none());
         }
         Ok(self.find(SHARED_MOUNT_USER).await?.is_some())
     }
@@ -201,5 +218,20 @@ impl Managed {
         let address =
             self.known().sessions.get(&id).map(|it| format!("{it} {}", self.node.boot_id));
         address.map_or(Ok(()), |it| self.dir.write(CLIENT_FILE, it.as_bytes(), 0o600).map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_with_the_key_of_a_former_node_is_refused() {
+        let options = |name: &str| format!("rw,nosuid,name={name},secret=<hidden>,acl");
+        assert_eq!(key_owner(&options("bellwether")), None);
+        assert_eq!(key_owner(&options("bw5")), Some(NodeId(5)));
+        for (name, is_usable) in [("bellwether", true), ("bw5", true), ("bw4", false)] {
+            assert_eq!(check_key_owner(&options(name), NodeId(5)).is_ok(), is_usable, "{name}");
+        }
     }
 }
