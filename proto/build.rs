@@ -63,6 +63,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "MirrorJob",
         "ReceiveJob",
         "CephConfig",
+        "CephCommand",
+        "CephOutput",
         "DiskKey",
         "MigrationTarget",
         "CreateRecoveryKeyRequest",

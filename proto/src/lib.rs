@@ -46,5 +46,6 @@ macro_rules! debug_without_secrets {
 }
 
 debug_without_secrets!(EditRepositoryRequest, InstallIdentityRequest);
+debug_without_secrets!(CephCommand, CephOutput);
 debug_without_secrets!(RepositorySecrets, MemorySealed, MirrorJob, ReceiveJob);
 debug_without_secrets!(CreateRecoveryKeyRequest, DiskKey, MigrationTarget);
