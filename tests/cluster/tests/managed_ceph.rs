@@ -8,6 +8,9 @@ use bellwether_cluster_tests::ceph_hosts::{CEPH, DISK, Hosts, SETUP, STORAGE, ev
 use bellwether_cluster_tests::{Cases, Watch};
 use serde_json::Value;
 
+/// The first controller's settings. They keep the cluster at a version in which all hosts share Ceph's keys.
+const VERSION_PIN: &str = "/srv/bw/controller/controller.toml";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn with_servers_three_hosts_survive_each_fault() -> Result<()> {
     let (hosts, mut cases) = (Hosts::boot("")?, Cases::new());
@@ -55,11 +58,15 @@ async fn with_servers_an_existing_cluster_leaves_its_storage() -> Result<()> {
     let hosts = Hosts::boot("")?;
     let old = hosts.dir.join("nas");
     std::fs::create_dir(&old)?;
+    let init = "bell cluster init --data-dir /srv/bw/controller --name n1 --address 10.81.0.1";
+    hosts.on(1, &format!("{init} --storage {}", old.display()))?;
+    hosts.on(1, &format!("echo 'max_cluster_version = 3' >{VERSION_PIN}"))?;
     hosts.on(1, &format!("{SETUP} --storage {}", old.display()))?;
     (2..=3).try_for_each(|host| hosts.join(host, ""))?;
     let guests = [hosts.guest("one", 2).await?, hosts.guest("other", 1).await?];
     unharmed(&guests, adds_ceph(&hosts)).await?;
     hosts.bell("vm stop --yes one other")?;
+    drops_the_shared_key(&hosts).await?;
     let (inside, leave) = (
         old.join("backups").display().to_string(),
         format!("bell storage move default --to {STORAGE}"),
@@ -110,6 +117,9 @@ async fn adds_ceph(hosts: &Hosts) -> Result<()> {
     hosts.bell("storage ceph add-disk n1 /dev/sdb --path /srv/bw/cephfs --network 10.82.0.0/24")?;
     let moved = hosts.on(1, "bell vm disk move one --all --to ceph 2>&1")?;
     ensure!(moved.contains("loses all data"), "{moved}");
+    ensure!(ceph_users(hosts)? == "admin bellwether");
+    // The next crash raises the version, so the hosts get their own keys while a guest uses an old mount.
+    hosts.on(1, &format!("rm {VERSION_PIN}"))?;
     for disk in ["n2 /dev/sdb", "n3 /dev/sdb", "n3 /dev/sdc"] {
         with_a_crash(hosts, &format!("add-disk {disk}")).await?;
     }
@@ -121,6 +131,30 @@ async fn adds_ceph(hosts: &Hosts) -> Result<()> {
     with_a_crash(hosts, "replace-disk n3 /dev/sdb --with /dev/sdc").await?;
 
     ensure!(has(&hosts.bell("event list")?, "removal of /dev/sdc on n3"));
+    hosts.whole(3).await
+}
+
+/// The names of Ceph's clients, without those that Ceph creates itself.
+fn ceph_users(hosts: &Hosts) -> Result<String> {
+    let names = "sed -n 's/^client[.]//p' | grep -v ^bootstrap- | sort | xargs";
+    hosts.on(1, &format!("{CEPH} auth ls | {names}"))
+}
+
+async fn drops_the_shared_key(hosts: &Hosts) -> Result<()> {
+    let has_users = |wanted: &str| -> Result<()> {
+        let users = ceph_users(hosts)?;
+        ensure!(users == wanted, "{users}");
+        Ok(())
+    };
+    eventually("a key for each host", || has_users("admin bellwether bw1 bw2 bw3")).await?;
+    let admin_key = || hosts.on(3, &format!("{CEPH} auth get-key client.admin"));
+    let old_key = admin_key()?;
+    for verb in ["off", "boot"] {
+        (1..=3).try_for_each(|host| hosts.act(verb, host))?;
+    }
+    eventually("the shared key to be revoked", || has_users("admin bw1 bw2 bw3")).await?;
+    let new_key = eventually("the administrator's new key", admin_key).await?;
+    ensure!(new_key != old_key, "the administrator's key has not changed");
     hosts.whole(3).await
 }
 
