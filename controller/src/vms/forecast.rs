@@ -73,7 +73,10 @@ impl AdminApi {
         let controller = Arc::clone(&self.controller);
         // Use a blocking thread, because a forecast for a large cluster makes many placement decisions.
         let work = move || {
-            let mut predicted = match scenario.clone() {
+            let mut state = State::clone(&state);
+            let survey = &controller.part::<readiness::Readiness>().survey;
+            lock(survey).note_full_storages(&mut state, &scenario, &full);
+            let predicted = match scenario {
                 Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
                     without_quorum(&state, &lost)
                 }
@@ -82,8 +85,6 @@ impl AdminApi {
                     forecast(&state, &timing, &pace, scenario, now)
                 }
             };
-            let survey = &controller.part::<readiness::Readiness>().survey;
-            lock(survey).note_full_storages(&state, &scenario, &full, &mut predicted);
             to_message(&state, predicted, quorum)
         };
         tokio::task::spawn_blocking(work)

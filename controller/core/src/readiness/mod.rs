@@ -103,6 +103,9 @@ pub struct Readiness {
     pub announced: Shared<BTreeSet<(VmId, Protection)>>,
     /// Whether a failed readiness test rules a node out. True only in a forecast's copy of the state, and not stored.
     pub are_findings_certain: bool,
+    /// The VMs that no node can take because their storage is full, with the cause and the remedy. Filled only in a
+    /// forecast's copy of the state, and not stored.
+    pub on_full_storage: Shared<BTreeMap<VmId, String>>,
 }
 
 impl Readiness {

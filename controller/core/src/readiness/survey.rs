@@ -10,11 +10,10 @@ use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
 use super::{BATCH_MAX, Finding, Host, ReadinessChange, Status};
 use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
-use crate::placement::forecast::{Forecast, Scenario, Stuck};
+use crate::placement::forecast::{NEW_VM, Scenario};
 use crate::placement::planner::{PlacementRequest, Planner, urgency};
 use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::storage::catalog::DEFAULT_STORAGE;
-use crate::tasks::task::TaskKind;
 use crate::version;
 
 const RETEST_MS_MIN: u64 = 20_000;
@@ -203,39 +202,30 @@ impl Survey {
         is_due.then_some(ReadinessChange::NoteFindings { findings })
     }
 
-    /// Corrects a forecast, which knows only the findings: a VM whose storage is full neither starts nor migrates.
+    /// Prepares a copy of the state for a forecast, in which a VM whose storage is full neither starts nor migrates.
     /// `full` has the names of the full storages, for the VMs that have no test, such as a new one.
     pub fn note_full_storages(
         &self,
-        state: &State,
+        copy: &mut State,
         scenario: &Scenario,
         full: &BTreeSet<String>,
-        forecast: &mut Forecast,
     ) {
-        for moved in std::mem::take(&mut forecast.moves) {
-            let why = match (state.find_vm(&moved.vm), scenario) {
-                (Some(vm), _) => match self.known.get(&vm.id) {
-                    Some((_, Some(ProbeResult::StorageFull(why)))) => Some(why.clone()),
-                    _ => full_storage(state, &vm.spec, full),
-                },
-                (None, Scenario::AddVm(new)) => full_storage(state, &new.0, full),
-                (None, _) => None,
+        let mut blocked = BTreeMap::new();
+        for vm in copy.vms.values() {
+            let why = match self.known.get(&vm.id) {
+                Some((_, Some(ProbeResult::StorageFull(why)))) => Some(why.clone()),
+                _ => full_storage(copy, &vm.spec, full),
             };
-            let Some(reason) = why else {
-                forecast.moves.push(moved);
-                continue;
-            };
-            // A failed migration leaves the guest at its source, which matters only if that is to be emptied.
-            let keeps_running = moved.kind == TaskKind::Migrate;
-            let is_drained = match scenario {
-                Scenario::Drain(nodes) => moved.from.is_some_and(|it| nodes.contains(&it)),
-                Scenario::NodesDown(_) | Scenario::AddVm(_) => false,
-            };
-            let is_listed = forecast.stuck.iter().any(|it| it.vm == moved.vm);
-            if !is_listed && (is_drained || !keeps_running) {
-                forecast.stuck.push(Stuck { vm: moved.vm, reason, before: false, keeps_running });
+            if let Some(why) = why {
+                blocked.insert(vm.id, why);
             }
         }
+        if let Scenario::AddVm(new) = scenario
+            && let Some(why) = full_storage(copy, &new.0, full)
+        {
+            blocked.insert(NEW_VM, why);
+        }
+        copy.readiness.on_full_storage = blocked.into();
     }
 
     /// A counter that rises whenever a plan or a result changes.

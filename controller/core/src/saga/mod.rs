@@ -347,6 +347,10 @@ pub(crate) fn is_known(state: &State, task: &Task, vm: &Vm, reason: &str) -> boo
 
 /// The choice for a failover of a VM that has a standby. Its capacity is reserved already.
 pub(crate) fn chosen_standby(state: &State, vm: &Vm) -> Option<StepEvent> {
+    // Only in a forecast: a takeover writes the VM's claim, like any other start.
+    if state.readiness.on_full_storage.contains_key(&vm.id) {
+        return None;
+    }
     let standby =
         vm.successor().filter(|_| state.barred_in(vm, Some(TaskKind::Failover)).is_none())?;
     Some(StepEvent::Chosen { node: standby.vmm.node })

@@ -71,6 +71,18 @@ impl Tested {
         forecast(&self.model.state, &Timing::default(), &Pace::default(), lost, self.model.now)
     }
 
+    /// Forecasts a scenario in which a full storage stops the only move.
+    fn blocked(&self, scenario: Scenario, full: &[&str]) -> Forecast {
+        let mut state = self.model.state.clone();
+        let full = full.iter().map(|name| (*name).to_owned()).collect();
+        self.survey.note_full_storages(&mut state, &scenario, &full);
+        let result =
+            forecast(&state, &Timing::default(), &Pace::default(), scenario, self.model.now);
+        assert!(result.moves.is_empty() && result.stuck.len() == 1, "{result:?}");
+        assert!(result.nodes.iter().all(|node| node.after.vms <= node.before.vms), "{result:?}");
+        result
+    }
+
     fn set(&mut self, vm: VmId, patch: VmPatch) {
         self.model.apply(Change::SetVm { vm, patch });
     }
@@ -109,10 +121,8 @@ fn a_full_storage_is_not_ready_and_rules_out_no_node() {
     let results = [(visit.probes[0], ProbeResult::StorageFull("it is full".into()))].into();
     assert_eq!(it.survey.record(state, visit, &results), None);
     it.assert_not_ready(it.vm, "it is full");
-    let mut result = it.what_if();
-    let lost = Scenario::NodesDown([it.home].into());
-    it.survey.note_full_storages(&it.model.state, &lost, &[].into(), &mut result);
-    assert!(result.moves.is_empty() && result.stuck[0].reason == "it is full", "{result:?}");
+    let result = it.blocked(Scenario::NodesDown([it.home].into()), &[]);
+    assert!(result.stuck[0].reason.contains("it is full"), "{result:?}");
 }
 
 #[test]
@@ -120,18 +130,17 @@ fn a_full_storage_stops_a_drain_and_a_new_vm_in_the_forecast() {
     let it = Tested::new();
     let (state, now) = (&it.model.state, it.model.now);
     let stuck = |scenario: Scenario| {
-        let mut result =
-            forecast(state, &Timing::default(), &Pace::default(), scenario.clone(), now);
-        it.survey.note_full_storages(state, &scenario, &[].into(), &mut result);
+        let result = forecast(state, &Timing::default(), &Pace::default(), scenario.clone(), now);
         assert!(result.moves.len() == 1 && result.stuck.is_empty(), "{result:?}");
-        it.survey.note_full_storages(state, &scenario, &["default".into()].into(), &mut result);
-        assert!(
-            result.moves.is_empty() && result.stuck[0].reason.contains("is full"),
-            "{result:?}"
-        );
+        let mut result = it.blocked(scenario, &["default"]);
+        assert!(result.stuck[0].reason.contains("is full"), "{result:?}");
         result.stuck.remove(0)
     };
-    assert!(stuck(Scenario::Drain([it.home].into())).keeps_running);
+    let staying = stuck(Scenario::Drain([it.home].into()));
+    assert!(
+        staying.keeps_running && staying.reason.starts_with("keeps running on "),
+        "{staying:?}"
+    );
     let mut spec = state.vms[&it.vm].spec.clone();
     spec.name = "new".into();
     spec.disks.clear();

@@ -27,6 +27,9 @@ pub use self::migration::{MigrationCost, Plan, migration};
 pub use self::pace::Pace;
 pub use bellwether_converge::DirtyRate;
 
+/// The ID of the VM that [`Scenario::AddVm`] creates.
+pub(crate) const NEW_VM: VmId = VmId::MIN;
+
 /// The hypothetical event to forecast.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Scenario {

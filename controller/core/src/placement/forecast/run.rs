@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_converge::{Estimate, RoundDecision};
-use bellwether_types::{Arbiter, FenceProof, NodeId, StateFileRef, TaskId, VmId, VmState};
+use bellwether_types::{Arbiter, FenceProof, NodeId, StateFileRef, TaskId, VmState};
 
-use super::{Move, Pace, Scenario, copy};
+use super::{Move, NEW_VM, Pace, Scenario, copy};
 use crate::command::{Change, Command, Outcome};
 use crate::config::Timing;
 use crate::observe::{NodeReport, Observed, VmReport};
@@ -85,7 +85,7 @@ impl<'a> Run<'a> {
             }
             Scenario::AddVm(new) => {
                 let (spec, rules, affinity) = *new;
-                let vm = VmId::MIN;
+                let vm = NEW_VM;
                 self.accept(Change::Provision {
                     id: vm,
                     spec,

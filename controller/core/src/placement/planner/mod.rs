@@ -181,6 +181,8 @@ struct Demand<'a> {
     /// The nodes on which the VM failed its readiness test.
     findings: Option<&'a BTreeMap<NodeId, String>>,
     are_findings_certain: bool,
+    /// In a forecast: why the VM's storage cannot be written.
+    full_storage: Option<&'a String>,
     /// For a standby: the position of its primary's node.
     primary: Option<Position>,
 }
@@ -436,6 +438,7 @@ impl<'a> Planner<'a> {
             primary: None,
             findings: self.state.readiness.findings.get(&vm.id),
             are_findings_certain: self.are_findings_certain,
+            full_storage: self.state.readiness.on_full_storage.get(&vm.id),
         }
     }
 
@@ -513,7 +516,7 @@ impl<'a> Candidate<'a> {
         if demand.needs_address_filter && !node.capabilities.contains(ADDRESS_FILTER) {
             return Err(Reason::TooOld { capability: ADDRESS_FILTER.to_owned() });
         }
-        let finding = demand.findings.and_then(|it| it.get(&node.id));
+        let finding = demand.findings.and_then(|it| it.get(&node.id)).or(demand.full_storage);
         let is_optional = request.task.is_none() && request.leaving.is_some();
         if let Some(why) = finding.filter(|_| is_optional || demand.are_findings_certain) {
             return Err(Reason::FailedTest { why: why.clone() });
