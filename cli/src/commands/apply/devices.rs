@@ -87,7 +87,7 @@ pub struct Removal {
 pub struct Devices {
     pub descriptions: Vec<String>,
     pub add_disks: Vec<DiskArg>,
-    set_disks: Vec<v1::Disk>,
+    pub set_disks: Vec<v1::Disk>,
     grow_disks: Vec<v1::ResizeVolumeRequest>,
     /// For the existing disks that the VM gets. These grow only once it has them: the cluster may refuse a disk as
     /// another VM's, and a growth cannot be undone.
@@ -116,6 +116,12 @@ impl Devices {
 
     pub fn removing(removals: Vec<Removal>) -> Self {
         Self { removals, ..Self::default() }
+    }
+
+    /// Whether these changes leave the VM only reading a disk that it keeps.
+    pub fn makes_read_only(&self, device: &Device) -> bool {
+        let Device::Disk(path) = device else { return false };
+        self.set_disks.iter().any(|disk| disk.path == *path && disk.read_only)
     }
 
     /// The changes that leave a VM without any devices.

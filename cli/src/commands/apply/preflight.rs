@@ -62,7 +62,7 @@ fn check_claims(steps: &[Step], vms: &[v1::Vm]) -> Result<(), Failure> {
 }
 
 /// Whether a VM with this specification keeps another VM from getting the device.
-fn holds(claim: &Claim, vm: &v1::Vm, spec: &v1::VmSpec) -> bool {
+pub fn holds(claim: &Claim, vm: &v1::Vm, spec: &v1::VmSpec) -> bool {
     match &claim.device {
         Device::Disk(path) => {
             spec.disks.iter().any(|it| it.path == *path && !(it.read_only && claim.is_read_only))
@@ -74,7 +74,7 @@ fn holds(claim: &Claim, vm: &v1::Vm, spec: &v1::VmSpec) -> bool {
 /// Fails if `vm` would still have the device after its steps.
 fn check_released(claim: &Claim, vm: &v1::Vm, steps: &[Step]) -> Result<(), Failure> {
     let Some(spec) = &vm.spec else { return Ok(()) };
-    let (has_now, has_next) = (holds(claim, vm, spec), holds(claim, vm, &next_spec(vm)));
+    let (has_now, mut has_next) = (holds(claim, vm, spec), holds(claim, vm, &next_spec(vm)));
     if !has_now && !has_next {
         return Ok(());
     }
@@ -82,6 +82,12 @@ fn check_released(claim: &Claim, vm: &v1::Vm, steps: &[Step]) -> Result<(), Fail
     for step in steps.iter().filter(|step| step.vm_id.as_ref() == Some(&vm.id)) {
         if matches!(step.work, Work::DeleteVm) {
             return Ok(());
+        }
+        if let Work::ChangeVm(change) = &step.work
+            && claim.is_read_only
+            && change.devices.makes_read_only(&claim.device)
+        {
+            has_next = false;
         }
         is_off |= matches!(step.work, Work::ShutDownVm);
         releases |= step.ties.releases.iter().any(|it| it.device == claim.device);
@@ -159,6 +165,7 @@ async fn check_pool(cluster: &Cluster, draft: &Draft) -> Result<(), Failure> {
 mod tests {
     use super::super::devices::Removal;
     use super::super::handover::Ties;
+    use super::super::step::VmChange;
     use super::*;
 
     fn disk() -> Device {
@@ -201,6 +208,19 @@ mod tests {
         assert!(refusal(&steps, &[holder("saved", "")]).contains("until it is stopped"));
         steps.push(step("old", Work::ShutDownVm, Ties::default()));
         check_claims(&steps, &[holder("running", "sata")]).unwrap();
+    }
+
+    #[test]
+    fn a_disk_can_be_shared_by_the_file_that_makes_it_read_only() {
+        let mut change = VmChange::default();
+        let read_only = v1::Disk { path: "/x".into(), read_only: true, ..Default::default() };
+        change.devices.set_disks.push(read_only);
+        let mut steps =
+            [step("old", Work::ChangeVm(change.into()), Ties::default()), take("new", true)];
+        check_claims(&steps, &[holder("stopped", "")]).unwrap();
+        assert!(refusal(&steps, &[holder("running", "")]).contains("until it is stopped"));
+        steps[1] = take("new", false);
+        assert!(refusal(&steps, &[holder("stopped", "")]).contains("belongs to VM old"));
     }
 
     #[test]
