@@ -1,7 +1,15 @@
 //! Orders the steps so that a VM releases a disk or a MAC address before another VM takes it.
 
+use std::ops::RangeInclusive;
+
+use bellwether_proto::v1;
+
 use super::devices::{Claim, Devices, Removal};
+use super::preflight::holds;
 use super::step::{Step, VmChange, Work};
+use super::vms::next_spec;
+use crate::client::Cluster;
+use crate::commands::vm;
 use crate::exit::{Exit, Failure};
 
 /// The dependencies between a step that creates, changes or deletes a VM and the steps of other VMs.
@@ -82,9 +90,79 @@ fn split_off_releases(giver: &mut Step) -> Step {
     if let Work::ChangeVm(change) = &mut giver.work {
         change.devices.removals.clear();
     }
+    let ties = Ties { releases: releases.clone(), ..Ties::default() };
     let change = VmChange { devices: Devices::removing(releases), ..VmChange::default() };
     let step = Step::new("change", "VM", &giver.name, Work::ChangeVm(change.into()));
-    step.on_vm(giver.vm_id.clone()).with(details).disruptive_if(true)
+    step.on_vm(giver.vm_id.clone()).with(details).tied(ties).disruptive_if(true)
+}
+
+/// A device that passes from one VM to another.
+pub struct Handover {
+    claim: Claim,
+    giver: String,
+    taker: String,
+    /// The positions of the steps that release and take the device.
+    steps: RangeInclusive<usize>,
+}
+
+/// The handovers among steps that are in order.
+pub fn list(steps: &[Step]) -> Vec<Handover> {
+    let mut handovers = Vec::new();
+    for (taken_at, taker) in steps.iter().enumerate() {
+        for claim in &taker.ties.takes {
+            for (released_at, giver) in steps[..taken_at].iter().enumerate() {
+                if giver.ties.releases.iter().any(|it| it.device == claim.device) {
+                    handovers.push(Handover {
+                        claim: claim.clone(),
+                        giver: giver.name.clone(),
+                        taker: taker.name.clone(),
+                        steps: released_at..=taken_at,
+                    });
+                }
+            }
+        }
+    }
+    handovers
+}
+
+/// Says which devices no VM has, after the step at `failed_at` has failed. They are not put back, because their VM may
+/// be deleted, and the next run needs them free.
+pub async fn unfinished(
+    cluster: &Cluster,
+    handovers: &[Handover],
+    failed_at: usize,
+) -> Vec<String> {
+    if !handovers.iter().any(|it| it.steps.contains(&failed_at)) {
+        return Vec::new();
+    }
+    // A step can fail before or after it has changed its VM, so only the cluster knows.
+    let vms = vm::list::find(cluster, &v1::FindVmsRequest::default()).await.ok();
+    describe_unfinished(handovers, failed_at, vms.as_deref())
+}
+
+/// `vms` is `None` if the cluster did not answer.
+fn describe_unfinished(
+    handovers: &[Handover],
+    failed_at: usize,
+    vms: Option<&[v1::Vm]>,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Handover { claim, giver, taker, steps } in handovers {
+        // A VM that only reads the disk has it too.
+        let claim = Claim { is_read_only: false, ..claim.clone() };
+        let has_it = |vm: &v1::Vm| {
+            holds(&claim, vm, &next_spec(vm))
+                || vm.spec.as_ref().is_some_and(|spec| holds(&claim, vm, spec))
+        };
+        if !steps.contains(&failed_at) || vms.is_some_and(|vms| vms.iter().any(has_it)) {
+            continue;
+        }
+        let (label, is) = (&claim.label, if vms.is_some() { "is" } else { "may be" });
+        lines.push(format!(
+            "{label} {is} with neither VM {giver} nor VM {taker}; applying the file again gives it to VM {taker}"
+        ));
+    }
+    lines
 }
 
 #[cfg(test)]
@@ -142,6 +220,22 @@ mod tests {
         };
         assert_eq!(titles(exchange(false)), "change b detach x, change a, change b");
         assert_eq!(order(exchange(true)).err().unwrap().exit, Exit::Conflict);
+    }
+
+    #[test]
+    fn a_failure_names_the_disks_that_no_vm_has() {
+        let exchange = order(vec![change("a", "x", "y"), change("b", "y", "x")]).unwrap();
+        let handovers = list(&exchange);
+        let disks = vec![v1::Disk { path: "x".into(), ..Default::default() }];
+        let spec = Some(v1::VmSpec { disks, ..Default::default() });
+        let vms = [v1::Vm { spec, ..Default::default() }];
+        // VM a has released y, and then the change of VM b fails.
+        let lines = describe_unfinished(&handovers, 1, Some(&vms));
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("y is with neither VM a nor VM b"), "{lines:?}");
+        let lines = describe_unfinished(&handovers, 2, None);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("x may be with neither VM b nor VM a"), "{lines:?}");
     }
 
     #[test]

@@ -51,18 +51,20 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
         let question = "The changes marked with ! delete or stop something. Continue?";
         session.confirm(args.yes, &command, question, "`--dry-run` only shows the changes")?;
     }
-    let count = steps.len();
+    let (count, handovers) = (steps.len(), handover::list(&steps));
     for (done, step) in steps.into_iter().enumerate() {
         let carried_out = async {
             session.signals.check()?;
             session.output.note(&format!("[{}/{count}] {}", done + 1, step.title()));
             step.carry_out(session, &cluster).await
         };
-        carried_out.await.map_err(|failure| {
-            failure.details([format!(
+        if let Err(failure) = carried_out.await {
+            let progress = format!(
                 "{done} of {count} changes were made; applying the file again makes the rest"
-            )])
-        })?;
+            );
+            let unfinished = handover::unfinished(&cluster, &handovers, done).await;
+            return Err(failure.details([progress]).details(unfinished));
+        }
     }
     let plural = if count == 1 { "" } else { "s" };
     session.output.result(&json, || format!("Made {count} change{plural}."))
