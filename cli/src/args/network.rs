@@ -101,7 +101,7 @@ pub struct NetworkCreateArgs {
     /// The MTU of the VMs, 1280 to 9000 [default: the largest that the links between the nodes carry]
     #[arg(long, value_name = "BYTES", conflicts_with = "bridge", value_parser = value_parser!(u32).range(1280..=9000))]
     pub mtu: Option<u32>,
-    /// Let each NIC send only from its own IPv4 address; see `bell network filter-addresses`
+    /// Let each NIC send only from its own IPv4 address, and no IPv6; see `bell network filter-addresses`
     #[arg(long, conflicts_with = "bridge")]
     pub filter_addresses: bool,
 }

@@ -9,8 +9,9 @@ use clap::Args;
 /// Make this host a working one-node cluster
 ///
 /// Creates the cluster with this host as its controller and its node, starts the services, and creates the network
-/// `default`, which gives VMs addresses and NAT. It also creates your administrator identity and a context for
-/// the cluster. Run it as root, unless you give --dir.
+/// `default`, which gives VMs addresses and NAT. Its address filter lets a VM send only from its own IPv4 address, and
+/// no IPv6. Setup also creates your administrator identity and a context for the cluster.
+/// Run it as root, unless you give --dir.
 ///
 /// All preconditions are checked first. If the command fails or is interrupted, it removes what it created. On a
 /// host that is already set up, it only checks the host and starts its services.

@@ -125,7 +125,7 @@ async fn filter_addresses(
     let (name, count) = (&network.name, network.address_exceptions.len());
     let text = if network.filter_addresses {
         format!(
-            "The VMs of network {name} send only from their own IPv4 addresses. Exceptions: {count}."
+            "The VMs of network {name} send only from their own IPv4 addresses, and no IPv6. Exceptions: {count}."
         )
     } else {
         format!("The VMs of network {name} can send from any address.")

@@ -14,7 +14,7 @@ export const KINDS: Record<string, { label: string; text: string }> = {
   bridge: { label: 'Bridge', text: 'An existing bridge of the nodes, which connects VMs to your own network.' },
 };
 
-const FILTER_HINT = 'A VM can send only from the address that DHCP gives it. Routers need an exception.';
+const FILTER_HINT = 'A VM can send only from the address that DHCP gives it, and no IPv6. Routers need an exception.';
 const DEFAULT_KIND = 'nat' as Network['kind'];
 const DEFAULT_PROTOCOL = 'tcp' as 'tcp' | 'udp';
 
