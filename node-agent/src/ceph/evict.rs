@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use bellwether_agent_core::quiet::{EvictionWatch, Silence};
 use bellwether_broker::fs::{self, Open};
-use bellwether_claim::claim_path;
 use bellwether_claim::ownership::write_like_a_holder;
+use bellwether_claim::{claim_path, record};
 use bellwether_proto::v1;
+use bellwether_types::NodeId;
 
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -82,8 +83,8 @@ impl Ceph {
         let prepare = prepare.fuse();
         tokio::pin!(prepare);
         let mut prepared = None;
-        if let Some(files) = files {
-            let mut watch = Watch::new(self, &places, files, quiet_ms);
+        if let (Some(files), Some(watched)) = (files, &request.watch) {
+            let mut watch = Watch::new(self, &places, NodeId(watched.node), files, quiet_ms);
             // Keep watching the lost node until the `ceph` processes have connected, so that the eviction never relies
             // on an old observation of its silence.
             loop {
@@ -168,9 +169,16 @@ fn watched_files(storage: &Path, watch: &v1::EvictionWatch) -> Result<Vec<PathBu
     Ok(files)
 }
 
+/// Whether `content` is a claim that a successor on another node has written. A claim on NFS is taken over before the
+/// eviction frees the disks on Ceph. Each attempt rewrites it, which must not count as a sign of life of `watched`.
+fn is_claimed_elsewhere(content: &[u8], watched: NodeId) -> bool {
+    record::current(content).is_some_and(|(slot, _)| slot.claimed && slot.record.node != watched)
+}
+
 struct Watch<'a> {
     ceph: &'a Ceph,
     places: &'a Places,
+    node: NodeId,
     files: Vec<PathBuf>,
     quiet: EvictionWatch,
     interval: Duration,
@@ -179,10 +187,16 @@ struct Watch<'a> {
 }
 
 impl<'a> Watch<'a> {
-    fn new(ceph: &'a Ceph, places: &'a Places, files: Vec<PathBuf>, quiet_ms: u64) -> Self {
+    fn new(
+        ceph: &'a Ceph,
+        places: &'a Places,
+        node: NodeId,
+        files: Vec<PathBuf>,
+        quiet_ms: u64,
+    ) -> Self {
         let (quiet, begun) = (EvictionWatch::new(quiet_ms), Instant::now());
         let interval = Duration::from_millis(quiet_ms) / ROUNDS;
-        Self { ceph, places, files, quiet, interval, begun, next_round: begun }
+        Self { ceph, places, node, files, quiet, interval, begun, next_round: begun }
     }
 
     fn now_ms(&self) -> u64 {
@@ -219,12 +233,42 @@ impl<'a> Watch<'a> {
         written.map_err(|error| format!("this node cannot write to the storage: {error}"))?;
         let now_ms = self.now_ms();
         for (file, content) in contents.into_iter().enumerate() {
-            if let Some(content) = content {
-                self.quiet.saw(file, content?, now_ms);
+            if let Some(content) = content.transpose()?
+                && !is_claimed_elsewhere(&content, self.node)
+            {
+                self.quiet.saw(file, content, now_ms);
             }
         }
         self.next_round = Instant::now().max(begun + self.interval);
         let begun_ms = u64::try_from((begun - self.begun).as_millis()).unwrap_or(u64::MAX);
         Ok(self.quiet.judge(begun_ms, now_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_claim::ClaimRecord;
+    use bellwether_types::{BootId, Epoch, VmId};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn a_successors_write_to_a_claim_is_no_sign_of_life_of_the_lost_node() {
+        let holder = ClaimRecord {
+            vm_id: VmId::from_uuid(Uuid::from_u128(5)),
+            epoch: Epoch(4),
+            node: NodeId(2),
+            boot_id: BootId::from_uuid(Uuid::from_u128(6)),
+            nonce: 7,
+        };
+        let mut file = record::unclaimed_file(&holder);
+        let (slot, index) = record::current(&file).unwrap();
+        let (slot, index) = slot.succeed(index, holder);
+        let start = usize::try_from(record::SLOT_OFFSETS[index]).unwrap();
+        file[start..start + record::SLOT].copy_from_slice(&slot.encode());
+        assert!(is_claimed_elsewhere(&file, NodeId(1)));
+        assert!(!is_claimed_elsewhere(&file, NodeId(2)));
+        assert!(!is_claimed_elsewhere(b"a heartbeat", NodeId(1)));
     }
 }
