@@ -181,7 +181,11 @@ impl Locks {
     ) -> Result<Self, LockError> {
         let previous_epoch = claim.as_ref().and_then(Claim::previous_epoch).map(|it| it.0);
         let predecessor = claim.as_ref().and_then(Claim::predecessor);
-        let fencing = claim.as_ref().map(Claim::fencing);
+        let fencing = claim.as_ref().map(|claim| match claim.fencing() {
+            // The leader must tell this VMM from one whose disks on NFS are locked whole.
+            FencingMethod::Eviction if DiskLock::has_locked_as_owner() => FencingMethod::Ownership,
+            of_claim => of_claim,
+        });
         let (gate, status_cache) = (Arc::clone(&machine.gate), Arc::clone(host.status_cache));
         let watch = |claim| WatchedClaim::start(claim, claimant.lease, gate, status_cache);
         let claim = claim.map(watch).transpose().map_err(LockError::Watch)?;

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use bellwether_broker::fs::{self, Open};
-use bellwether_broker::is_runner;
+use bellwether_broker::{is_runner, jailer_serves};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::held::HeldLock;
@@ -83,6 +83,11 @@ impl DiskLock {
     /// no effect once this process has held the claim or a disk under an owner.
     pub fn forget_owners() -> io::Result<()> {
         if is_runner() { ask(&Request::ForgetOwners, None) } else { Ok(()) }
+    }
+
+    /// Whether this process has locked a disk that is fenced by ownership. False if its jailer cannot tell.
+    pub fn has_locked_as_owner() -> bool {
+        is_runner() && jailer_serves(6) && ask(&Request::HasLockedAsOwner, None).unwrap_or(false)
     }
 
     /// Whether a disk's I/O error means that the storage will never accept this runner again. That is so if the file

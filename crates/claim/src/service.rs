@@ -48,6 +48,8 @@ pub enum Request {
     // The position of a variant is part of the protocol, so new ones come last.
     Standby,
     ForgetOwners,
+    // Since protocol version 6.
+    HasLockedAsOwner,
 }
 
 /// The jailer's reply. Only the variant's content is sent, without the enum tag. The caller knows which variant answers
@@ -123,6 +125,7 @@ impl Serve for LockService {
                 self.forget_owners(runner)?;
                 Reply::Done
             }
+            Request::HasLockedAsOwner => Reply::Is(self.disks.has_locked_as_owner()),
             Request::ServerLease { mount } => Reply::Lease(server_lease(mount)),
             Request::OpenDisk { path, read_only, flags } => {
                 let file = self.open_disk((grants, runner), &path, read_only, flags)?;

@@ -191,9 +191,13 @@ pub fn waiting_for_lease<'a>(state: &'a State, observed: &Observed, node: NodeId
 
 /// Whether a VMM keeps any of its locks when its node is shut out of each storage by that storage's method.
 fn keeps_locks(observed: &Observed, node: NodeId, vm: &Vm) -> bool {
-    // The VMM reports only the method of its claim.
-    observed.fencing.method_of(node, vm.id) == FencingMethod::Locks
-        || !storages_of_disks(observed, node, vm).all(StorageMethod::shuts_out)
+    match observed.fencing.method_of(node, vm.id) {
+        FencingMethod::Ownership => {
+            !storages_of_disks(observed, node, vm).all(StorageMethod::shuts_out)
+        }
+        // Any other VMM has locked its files whole, even on a storage that has since passed the probe.
+        _ => !is_freed_by_eviction(observed, node, vm),
+    }
 }
 
 /// Whether an eviction alone frees all the locks of a VMM.

@@ -115,7 +115,9 @@ fn each_storage_of_a_vm_is_fenced_by_its_own_method() {
             });
             model.observed.fencing.record_report(node, storages.into(), [(vm, of_claim)].into());
             let waiting = waiting_for_lease(&model.state, &model.observed, node);
-            assert_eq!(waiting.len(), usize::from(of_disk == Locks));
+            // A VMM that reports `eviction` has locked its disks on NFS whole.
+            let is_locked_whole = of_claim == Eviction && of_disk == Ownership;
+            assert_eq!(waiting.len(), usize::from(of_disk == Locks || is_locked_whole));
             assert_eq!(
                 is_freed_by_eviction(&model.observed, node, &model.state.vms[&vm]),
                 of_claim == Eviction && of_disk == Eviction,

@@ -55,9 +55,13 @@ impl Disks {
     /// Lets the writable disks be opened under a new owner. They cannot be locked until then. Does nothing once a disk
     /// has been locked under an owner, because a runner that was shut out would otherwise get its disks back.
     pub fn forget_owners(&self) {
-        if !self.has_locked_as_owner.load(Ordering::SeqCst) {
+        if !self.has_locked_as_owner() {
             lock(&self.opened).retain(|(_, read_only), _| *read_only);
         }
+    }
+
+    pub fn has_locked_as_owner(&self) -> bool {
+        self.has_locked_as_owner.load(Ordering::SeqCst)
     }
 
     /// Opens a granted disk. A file on one of `storages` is opened under the uid that owns the file, for fencing by

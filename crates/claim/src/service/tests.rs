@@ -260,6 +260,8 @@ fn with_the_claim_on_ceph_a_successor_takes_only_the_disks_of_its_own_vm() {
     let (_, old_disk) = old.run(&storage);
     assert_eq!(fs::metadata(&storage.claim).unwrap().uid(), 0, "the claim is locked whole");
     assert_eq!(held_by(5), disks);
+    assert!(old.ask::<bool>(Request::HasLockedAsOwner, None).unwrap());
+    assert!(!next.ask::<bool>(Request::HasLockedAsOwner, None).unwrap());
     assert!(held_by(6).is_empty());
     assert_eq!(ownership::observe_free_claim(&storage.claim).unwrap(), None);
 
