@@ -44,7 +44,11 @@ fn recorded(file: BorrowedFd) -> io::Result<Option<u64>> {
 
 /// Durably records the length that a file has or is about to get, if Ceph could extend it.
 pub(super) fn record(file: BorrowedFd, bytes: u64) -> io::Result<()> {
-    if !needs_record(file, bytes)? || recorded(file)? == Some(bytes) {
+    if needs_record(file, bytes)? { write_record(file, bytes) } else { Ok(()) }
+}
+
+fn write_record(file: BorrowedFd, bytes: u64) -> io::Result<()> {
+    if recorded(file)? == Some(bytes) {
         return Ok(());
     }
     fsetxattr(file, LENGTH_NAME, bytes.to_string().as_bytes(), XattrFlags::empty())?;
@@ -54,10 +58,10 @@ pub(super) fn record(file: BorrowedFd, bytes: u64) -> io::Result<()> {
 
 /// Cuts off the zeros that Ceph has added, or else records the present length. Returns whether the length changed.
 pub(super) fn restore(file: BorrowedFd) -> io::Result<bool> {
-    let bytes = bytes_of(file)?;
-    if !needs_record(file, bytes)? {
-        return Ok(false);
-    }
+    if needs_record(file, bytes_of(file)?)? { cut_or_record(file) } else { Ok(false) }
+}
+
+fn cut_or_record(file: BorrowedFd) -> io::Result<bool> {
     if let Some(true_bytes) = recorded(file)?
         && was_extended(file, true_bytes)?
     {
@@ -66,7 +70,7 @@ pub(super) fn restore(file: BorrowedFd) -> io::Result<bool> {
         await_mds(file)?;
         return Ok(true);
     }
-    record(file, bytes)?;
+    write_record(file, bytes_of(file)?)?;
     Ok(false)
 }
 
@@ -109,6 +113,33 @@ mod tests {
         assert!(!is_extended(EXTENDED_BYTES), "that is its true length");
         file.write_all_at(&[1], EXTENDED_BYTES - 1).unwrap();
         assert!(!is_extended(true_bytes), "it has data there");
+    }
+
+    #[test]
+    fn the_recorded_length_is_restored_unless_the_file_was_grown() {
+        let named = tempfile::NamedTempFile::new().unwrap();
+        let (file, fd) = (named.as_file(), named.as_fd());
+        if recorded(fd).is_err_and(|it| it.raw_os_error() == Some(libc::EOPNOTSUPP)) {
+            return;
+        }
+        let true_bytes = EXTENDED_BYTES - (1 << 20);
+        file.write_all_at(&[1], true_bytes - 1).unwrap();
+        assert!(!cut_or_record(fd).unwrap());
+        file.set_len(EXTENDED_BYTES).unwrap();
+        assert!(cut_or_record(fd).unwrap());
+        assert_eq!(bytes_of(fd).unwrap(), true_bytes);
+
+        // A resize to the very length that Ceph would give.
+        write_record(fd, EXTENDED_BYTES).unwrap();
+        file.set_len(EXTENDED_BYTES).unwrap();
+        assert!(!cut_or_record(fd).unwrap());
+
+        // A guest has written to the extension under an older VMM.
+        write_record(fd, true_bytes).unwrap();
+        file.write_all_at(&[1], true_bytes).unwrap();
+        assert!(!cut_or_record(fd).unwrap());
+        assert_eq!(bytes_of(fd).unwrap(), EXTENDED_BYTES);
+        assert_eq!(recorded(fd).unwrap(), Some(EXTENDED_BYTES));
     }
 
     #[test]
