@@ -50,6 +50,8 @@ impl ThinDisk {
     /// Takes a checkpoint, and returns the length of the disk's file. A repeated call keeps the first copy.
     pub fn take(&self, copy: &Path) -> Result<u64> {
         self.run("take a checkpoint of", 0, &|_| Ok(()), |_| {
+            // Otherwise the next VMM would cut off Ceph's zeros, and that change would invalidate the copy.
+            fs::restore_len(&self.file)?;
             self.copies.load(&self.file)?;
             if !thin::list(fs::parent(copy))?.iter().any(|it| it == copy) {
                 thin::remove(copy)?;
