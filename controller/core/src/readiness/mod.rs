@@ -103,9 +103,18 @@ pub struct Readiness {
     pub announced: Shared<BTreeSet<(VmId, Protection)>>,
     /// Whether a failed readiness test rules a node out. True only in a forecast's copy of the state, and not stored.
     pub are_findings_certain: bool,
-    /// The VMs that no node can take because their storage is full, with the cause and the remedy. Filled only in a
-    /// forecast's copy of the state, and not stored.
-    pub on_full_storage: Shared<BTreeMap<VmId, String>>,
+    /// The VMs that no node can start because their storage is full. Filled only in a forecast's copy of the state,
+    /// and not stored.
+    pub on_full_storage: Shared<BTreeMap<VmId, FullStorage>>,
+}
+
+/// What a full storage means for one VM.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FullStorage {
+    /// The cause and the remedy.
+    pub why: String,
+    /// Whether the VM can still migrate, because that needs no free space on the full storage.
+    pub can_migrate: bool,
 }
 
 impl Readiness {

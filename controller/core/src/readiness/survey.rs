@@ -7,11 +7,12 @@ use bellwether_types::text::shorten;
 use bellwether_types::vm::Spec;
 use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
 
-use super::{BATCH_MAX, Finding, Host, ReadinessChange, Status};
+use super::{BATCH_MAX, Finding, FullStorage, Host, ReadinessChange, Status};
 use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
 use crate::placement::forecast::{NEW_VM, Scenario};
 use crate::placement::planner::{PlacementRequest, Planner, urgency};
+use crate::saga::direct::Via;
 use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::storage::catalog::DEFAULT_STORAGE;
 use crate::version;
@@ -202,7 +203,7 @@ impl Survey {
         is_due.then_some(ReadinessChange::NoteFindings { findings })
     }
 
-    /// Prepares a copy of the state for a forecast, in which a VM whose storage is full neither starts nor migrates.
+    /// Prepares a copy of the state for a forecast, in which a VM whose storage is full does not start.
     /// `full` has the names of the full storages, for the VMs that have no test, such as a new one.
     pub fn note_full_storages(
         &self,
@@ -217,13 +218,14 @@ impl Survey {
                 _ => full_storage(copy, &vm.spec, full),
             };
             if let Some(why) = why {
-                blocked.insert(vm.id, why);
+                let can_migrate = can_migrate_when_full(copy, vm, full);
+                blocked.insert(vm.id, FullStorage { why, can_migrate });
             }
         }
         if let Scenario::AddVm(new) = scenario
             && let Some(why) = full_storage(copy, &new.0, full)
         {
-            blocked.insert(NEW_VM, why);
+            blocked.insert(NEW_VM, FullStorage { why, can_migrate: false });
         }
         copy.readiness.on_full_storage = blocked.into();
     }
@@ -315,6 +317,23 @@ fn full_storage(state: &State, spec: &Spec, full: &BTreeSet<String>) -> Option<S
         }
     }
     None
+}
+
+/// Whether a VM can migrate although one of its storages is full. A migration overwrites the claim in place, and needs
+/// free space only for a state file on the default storage.
+fn can_migrate_when_full(state: &State, vm: &Vm, full: &BTreeSet<String>) -> bool {
+    // A full Ceph takes no write at all. The state does not say which storages are on a Ceph that is not managed.
+    let has_external_ceph = state.ceph.is_none() && !state.ceph_clients.is_empty();
+    if has_external_ceph || state.full_ceph(vm).is_some() {
+        return false;
+    }
+    match state.default_via(vm) {
+        Via::Network => true,
+        // If only the VM's test found a full storage, that may be the default one.
+        Via::Storage => {
+            !full.contains(DEFAULT_STORAGE) && full_storage(state, &vm.spec, full).is_some()
+        }
+    }
 }
 
 fn retest_ms(vms: usize) -> u64 {

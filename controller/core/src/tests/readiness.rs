@@ -1,9 +1,10 @@
 //! The conditions under which a VM is ready to fail over, and how the planner and the forecast use the findings.
 
-use bellwether_types::{Arbiter, NodeId, RestartLimit, RestartPolicy, VmId, VmPatch};
+use bellwether_types::{Arbiter, NodeId, PreCopy, RestartLimit, RestartPolicy, VmId, VmPatch};
 
 use super::fence::{BOUND, running};
 use super::model::Model;
+use crate::access::auth::Secret;
 use crate::command::Change;
 use crate::fencing::power::FenceDeviceStatus;
 use crate::members::voters::Quorum;
@@ -11,6 +12,8 @@ use crate::placement::forecast::{Forecast, Pace, Scenario, forecast};
 use crate::readiness::{
     Host, NodeLossPlan, Probe, ProbeResult, Protection, ReadinessChange, Status, Survey,
 };
+use crate::saga::direct::Via;
+use crate::storage::ceph::{CephCondition, ManagedChange};
 use crate::{TaskKind, Timing, version};
 
 const NO_DISK: &str = "its disk does not exist";
@@ -146,6 +149,39 @@ fn a_full_storage_stops_a_drain_and_a_new_vm_in_the_forecast() {
     spec.disks.clear();
     let new = Box::new((spec, Default::default(), Default::default()));
     assert!(!stuck(Scenario::AddVm(new)).keeps_running);
+}
+
+#[test]
+fn a_full_storage_stops_no_migration_over_the_network_in_the_forecast() {
+    let mut it = Tested::new();
+    it.model.state.policy.migrate_via = Via::Network;
+    let drain = Scenario::Drain([it.home].into());
+    let mut state = it.model.state.clone();
+    it.survey.note_full_storages(&mut state, &drain, &["default".to_owned()].into());
+    let result =
+        forecast(&state, &Timing::default(), &Pace::default(), drain.clone(), it.model.now);
+    assert!(result.moves.len() == 1 && result.stuck.is_empty(), "{result:?}");
+    it.blocked(Scenario::NodesDown([it.home].into()), &["default"]);
+
+    it.set(it.vm, VmPatch { pre_copy: Some(PreCopy::Never), ..VmPatch::default() });
+    it.blocked(drain, &["default"]);
+}
+
+#[test]
+fn a_full_ceph_stops_a_migration_over_the_network_in_the_forecast() {
+    let mut it = Tested::new();
+    it.model.state.policy.migrate_via = Via::Network;
+    it.model.apply(Change::ManagedCeph(ManagedChange::Create {
+        fsid: "f".into(),
+        keys: Secret(vec![0; 48]),
+        path: "/".into(),
+        network: None,
+    }));
+    let state = &mut it.model.state;
+    state.ceph.as_mut().unwrap().health.condition = CephCondition::Full;
+    let drain = Scenario::Drain([it.home].into());
+    it.survey.note_full_storages(state, &drain, &["default".to_owned()].into());
+    assert!(!state.readiness.on_full_storage[&it.vm].can_migrate);
 }
 
 #[test]

@@ -37,6 +37,7 @@ use self::spread::Spread;
 use self::together::{AffinityPeers, Fit};
 use super::cpu::Need;
 use super::topology::Position;
+use crate::readiness::FullStorage;
 use crate::standby;
 use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
 use crate::tasks::task::{Task, TaskKind};
@@ -182,7 +183,7 @@ struct Demand<'a> {
     findings: Option<&'a BTreeMap<NodeId, String>>,
     are_findings_certain: bool,
     /// In a forecast: why the VM's storage cannot be written.
-    full_storage: Option<&'a String>,
+    full_storage: Option<&'a FullStorage>,
     /// For a standby: the position of its primary's node.
     primary: Option<Position>,
 }
@@ -516,7 +517,11 @@ impl<'a> Candidate<'a> {
         if demand.needs_address_filter && !node.capabilities.contains(ADDRESS_FILTER) {
             return Err(Reason::TooOld { capability: ADDRESS_FILTER.to_owned() });
         }
-        let finding = demand.findings.and_then(|it| it.get(&node.id)).or(demand.full_storage);
+        let full_storage = match demand.full_storage {
+            Some(full) if !full.can_migrate || request.leaving.is_none() => Some(&full.why),
+            _ => None,
+        };
+        let finding = demand.findings.and_then(|it| it.get(&node.id)).or(full_storage);
         let is_optional = request.task.is_none() && request.leaving.is_some();
         if let Some(why) = finding.filter(|_| is_optional || demand.are_findings_certain) {
             return Err(Reason::FailedTest { why: why.clone() });
