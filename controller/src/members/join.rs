@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use bellwether_core::command::{Change, Redemption};
 use bellwether_core::members::JoinAttempt;
+use bellwether_core::storage::ceph::keys::check_joining_agent;
 use bellwether_core::{Outcome, version};
 use bellwether_member::{CERTIFICATE_DAYS, check_name, not_started};
 use bellwether_pki::{ConnectInfo, Identity, IdentityFiles, JoinSecret, Validity, VerifiedCsr};
@@ -139,6 +140,9 @@ impl JoinApi {
         }
         if role == MemberRole::Controller {
             self.check_version(message)?;
+        } else {
+            check_joining_agent(&self.controller.state(), name, message.max_cluster_version)
+                .map_err(|refused| rejected(&refused))?;
         }
         // A host token admits both the agent and the controller of one host. The agent sends a *host secret*, which
         // keeps the token valid for a controller that sends the same one. An agent of an earlier release sends none,

@@ -419,3 +419,17 @@ fn the_shared_key_of_an_upgraded_cluster_is_revoked_when_no_mount_needs_it() {
     it.seen.quorum.remove(&NODES[2]);
     assert_eq!(it.key_changes(&reports, users), KeyChanges::default());
 }
+
+#[test]
+fn an_agent_that_needs_the_shared_keys_cannot_join() {
+    use crate::version::{CEPH_HOST_KEYS, MANAGED_CEPH as OLD};
+    let mut state = Cluster::with_host_keys().model.state;
+    let refused = keys::check_joining_agent(&state, "n4", OLD).unwrap_err().text;
+    assert!(refused.starts_with("n4 is too old") && refused.contains("upgrade it"), "{refused}");
+    assert!(keys::check_joining_agent(&state, "n4", CEPH_HOST_KEYS).is_ok());
+    state.version = OLD;
+    assert!(keys::check_joining_agent(&state, "n4", OLD).is_ok(), "the keys are still shared");
+    state.version = CEPH_HOST_KEYS;
+    state.ceph = None;
+    assert!(keys::check_joining_agent(&state, "n4", OLD).is_ok());
+}

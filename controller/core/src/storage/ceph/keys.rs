@@ -12,6 +12,7 @@ use bellwether_types::{MemberRole, NodeId};
 
 use super::ManagedCeph;
 use super::snapshot::{Reports, Snapshot};
+use crate::command::Rejection;
 use crate::state::State;
 use crate::version;
 
@@ -28,6 +29,19 @@ pub fn needs_shared_keys(state: &State, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|it| {
         it.capabilities.contains(MANAGED_CEPH) && !it.capabilities.contains(CEPH_HOST_KEY)
     })
+}
+
+/// Refuses a joining agent that cannot use a key of its own. It would need the shared keys, which may be revoked
+/// already, and no key is revoked while it is a node. `supported` is the highest cluster version of its release.
+pub fn check_joining_agent(state: &State, name: &str, supported: u32) -> Result<(), Rejection> {
+    let has_host_keys = state.ceph.is_some() && state.version >= version::CEPH_HOST_KEYS;
+    if !has_host_keys || supported >= version::CEPH_HOST_KEYS {
+        return Ok(());
+    }
+    Err(Rejection::conflict(format!(
+        "{name} is too old for this cluster's managed Ceph, in which each host has its own key; upgrade it to \
+         release 0.4 or later, and join with the same token"
+    )))
 }
 
 /// Keys are added through the agent of any monitor, so all of those must be able to.
