@@ -17,7 +17,9 @@ message!(SuspendedAccess => SuspendedAccess {
 });
 message!(AccessList => AccessList { users, tokens, directories, certificates });
 message!(Fill => DiskFill { repository_id, backup, file });
-message!(Adoption => Adoption { volumes, missing, unfed, copies, notes, test_vms, replica_files });
+message!(Adoption => Adoption {
+    volumes, missing, unfed, copies, notes, test_vms, replica_files, doubtful_disks,
+});
 message!(FoundTestVm => FoundTestVm { vm, task_suffix });
 message!(FoundCopy => FoundCopy { vm, checkpoint, path, disks, slot, bytes, at, may_be_unfinished });
 pair!((u64, String) => LostController { id, address });

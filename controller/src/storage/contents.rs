@@ -167,6 +167,7 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
         contents.fills.insert(disk, Fill { repository_id, backup, file });
     }
     contents.replica_files.extend(read.replica_files.iter().cloned());
+    contents.unreadable_replicas.extend(read.unreadable_replicas.iter().cloned());
     for test in &read.test_vms {
         contents
             .test_vms

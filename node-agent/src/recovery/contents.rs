@@ -41,19 +41,31 @@ pub fn files(storage: &Path) -> Result<v1::FileSurvey, StorageError> {
     Ok(v1::FileSurvey { files })
 }
 
-/// The files of all replicas. A replica that cannot be read must not block the recovery, so its directory stands in.
-pub fn replica_files(storage: &Path) -> Result<Vec<String>, StorageError> {
-    let (directory, mut paths) = (storage.join("replicas"), Vec::new());
-    for id in names_if_present(&directory)? {
+#[derive(Default)]
+pub struct Replicas {
+    pub files: Vec<String>,
+    /// The IDs of those whose record cannot be read.
+    pub unreadable: Vec<String>,
+}
+
+/// The files of all replicas. A replica that cannot be read must not block the recovery.
+pub fn replicas(storage: &Path) -> Result<Replicas, StorageError> {
+    let mut replicas = Replicas::default();
+    for id in names_if_present(&storage.join("replicas"))? {
+        // A stray file is no replica, and must not put any disk in doubt.
+        let Ok(directory) = bellwether_replica::directory(storage, &id) else { continue };
+        if directory.is_file() {
+            continue;
+        }
         match bellwether_replica::replica_files(storage, &id) {
-            Ok(files) => paths.extend(files),
+            Ok(files) => replicas.files.extend(files),
             Err(error) => {
                 tracing::warn!(replication = id, %error, "cannot read the record of a replica");
-                paths.push(directory.join(&id).display().to_string());
+                replicas.unreadable.push(id);
             }
         }
     }
-    Ok(paths)
+    Ok(replicas)
 }
 
 /// The disks' copies in the checkpoints below `state`. A thin copy stores only a hash of its disk's path, which is
@@ -167,6 +179,21 @@ mod tests {
 
     use super::*;
     use crate::storage::checkpoint_dir;
+
+    #[test]
+    fn survey_names_a_replica_with_a_damaged_record_and_ignores_stray_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path().join("replicas");
+        for name in ["damaged", "new", ".snapshot"] {
+            fs::create_dir_all(directory.join(name)).unwrap();
+        }
+        for name in ["damaged/record.0", "damaged/record.1", "notes"] {
+            fs::write(directory.join(name), [1; 4096]).unwrap();
+        }
+        let found = replicas(dir.path()).unwrap();
+        assert_eq!(found.unreadable, ["damaged"]);
+        assert!(found.files.is_empty());
+    }
 
     #[test]
     fn survey_lists_incomplete_disks_and_finds_the_disk_of_each_copy() {

@@ -64,6 +64,7 @@ pub fn of_storage(
     }
     disks.extend(moves.iter().map(|it| it.from.clone()));
     let copies = contents::copies(storage, &disks)?;
+    let replicas = contents::replicas(storage)?;
     Ok(v1::StorageSurvey {
         claims,
         state_names: names_in(&state_dir(storage))?,
@@ -71,7 +72,8 @@ pub fn of_storage(
         fills,
         test_vms,
         copies,
-        replica_files: contents::replica_files(storage)?,
+        replica_files: replicas.files,
+        unreadable_replicas: replicas.unreadable,
     })
 }
 

@@ -33,6 +33,8 @@ pub struct Adoption {
     pub test_vms: Vec<FoundTestVm>,
     /// The files of the replicas that the state does not know. They may be between two recovery points.
     pub replica_files: BTreeSet<String>,
+    /// The disks that may belong to a replica whose record is unreadable.
+    pub doubtful_disks: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -91,9 +93,19 @@ impl State {
     }
 
     pub(super) fn adopt(&mut self, at: u64, adoption: Adoption) {
-        let Adoption { mut volumes, missing, unfed, copies, notes, test_vms, mut replica_files } =
-            adoption;
+        let Adoption {
+            mut volumes,
+            missing,
+            unfed,
+            copies,
+            notes,
+            test_vms,
+            mut replica_files,
+            doubtful_disks,
+        } = adoption;
         self.forget_missing(at, &missing);
+        let set_aside = self.set_doubtful_disks_aside(at, doubtful_disks);
+        volumes.retain(|path, _| !set_aside.contains(path));
         // A replica's record can lag behind a switchover to this site. A VM that runs on a file owns it.
         replica_files
             .retain(|path| !self.users_of(path).any(|vm| matches!(vm.place, Place::Runner(_))));
@@ -192,7 +204,7 @@ impl State {
     }
 
     /// Removes a volume from the catalog, and leaves its file alone.
-    fn forget_volume_at(&mut self, path: &str) -> Option<Volume> {
+    pub(super) fn forget_volume_at(&mut self, path: &str) -> Option<Volume> {
         // This releases the volume's share of its pool's quota.
         self.edit_volume(path, |volume| volume.state = VolumeState::Deleting);
         self.catalog.quarantined.remove(path);

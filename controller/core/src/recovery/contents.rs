@@ -7,6 +7,7 @@ use bellwether_types::encryption::KeyId;
 use bellwether_types::{TaskId, VmId, thin};
 
 use super::adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
+use super::doubt::doubt_disks;
 use super::survey::{Moved, Survey};
 use crate::state::{State, Vm};
 use crate::storage::catalog::{Volume, VolumeKind, VolumeState};
@@ -21,7 +22,7 @@ const DIRECTORIES: [(&str, VolumeKind); 6] = [
     ("nvram", VolumeKind::Nvram),
 ];
 /// The most paths that one event names.
-const PATHS_SHOWN_MAX: usize = 20;
+pub(super) const PATHS_SHOWN_MAX: usize = 20;
 
 /// The contents of the storages, apart from claims and state files.
 #[derive(Clone, Default, PartialEq, Debug)]
@@ -39,6 +40,8 @@ pub struct Contents {
     pub test_vms: Vec<FoundTestVm>,
     /// The files that the storage records as replicas of another site's VMs.
     pub replica_files: BTreeSet<String>,
+    /// The IDs of the replications whose record on the storage is unreadable, so that their files are unknown.
+    pub unreadable_replicas: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
@@ -131,7 +134,9 @@ pub fn adoption_of_added_storage(state: &State, contents: &Contents) -> Adoption
     compare_volumes(state, contents, &mut adoption);
     // The listing is from before the storage was added. Tasks may have begun to create files since.
     adoption.missing.clear();
-    adoption.replica_files.retain(|path| contents.files.values().any(|it| it.contains_key(path)));
+    let is_listed = |path: &String| contents.files.values().any(|it| it.contains_key(path));
+    adoption.replica_files.retain(is_listed);
+    adoption.doubtful_disks.retain(is_listed);
     adoption
 }
 
@@ -187,6 +192,7 @@ fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) 
             adoption.missing.insert(path.clone());
         }
     }
+    doubt_disks(state, contents, adoption);
     adoption.note("these files are unfinished or not the cluster's, and are left alone", &others);
     adoption.note(
         "these disks are incomplete and their source is unknown, so restore or create their VMs again",
@@ -250,7 +256,7 @@ fn followed(paths: &[String], moves: &[Moved]) -> Vec<String> {
 }
 
 impl Adoption {
-    fn note(&mut self, text: &str, paths: &BTreeSet<String>) {
+    pub(super) fn note(&mut self, text: &str, paths: &BTreeSet<String>) {
         if !paths.is_empty() {
             self.notes.push(format!("{text}: {}", in_words(paths)));
         }

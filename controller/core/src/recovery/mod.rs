@@ -14,6 +14,7 @@ mod access;
 mod adopt;
 pub(crate) mod apply;
 mod contents;
+mod doubt;
 mod hardware;
 mod reconstruct;
 mod survey;

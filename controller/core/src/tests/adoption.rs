@@ -286,6 +286,32 @@ fn a_vm_whose_disk_has_become_a_replica_cannot_start_until_the_disk_is_removed()
 }
 
 #[test]
+fn disks_that_an_unreadable_replica_may_have_are_listed_as_doubtful() {
+    let known = "/s/disks/db-0000000e.raw";
+    let mut case = case_after(|model, _| add_volume(model, VolumeKind::Disk, "db", known));
+    finds(&mut case, DISK, &[DISK, ENCRYPTED, IMAGE, known]);
+    case.survey.storage.contents.unreadable_replicas.insert("1d".into());
+    case.settle();
+    assert!(case.model.state.catalog.volumes.keys().eq([DISK, IMAGE]));
+    assert_eq!(case.model.state.vms[&case.vm].halted, None, "it runs here");
+    assert!(has_event(&case, "replicas are unreadable: 1d"));
+    assert!(has_event(&case, &format!("no other site has its VM: {known}, {ENCRYPTED}")));
+}
+
+#[test]
+fn a_stopped_vm_is_halted_if_an_unreadable_replica_may_have_its_disk() {
+    let mut case = case_after(|model, vm| {
+        model.state.vms.get_mut(&vm).unwrap().spec.disks = vec![DiskSpec::raw(DISK)];
+    });
+    let recorded = case.recorded.clone();
+    case.node(&recorded);
+    case.survey.storage.contents.unreadable_replicas.insert("1d".into());
+    case.settle();
+    let halted = case.model.state.vms[&case.vm].halted.as_deref().unwrap();
+    assert!(halted.contains("are doubtful"), "{halted}");
+}
+
+#[test]
 fn the_files_of_a_storage_are_adopted_when_it_is_added_again() {
     let mut case = case_after(|_, _| {});
     finds(&mut case, DISK, &[DISK]);
