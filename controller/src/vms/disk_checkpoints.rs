@@ -17,7 +17,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::thin_copy_request::Verb;
 use bellwether_types::Epoch;
 use bellwether_types::encryption::KeyId;
-use bellwether_types::thin::{directory, is_thin};
+use bellwether_types::thin::{directory, is_thin, nvram_copy};
 use bellwether_types::vm::DiskBus;
 use prost::Message;
 use tonic::Status;
@@ -108,7 +108,8 @@ impl AdminApi {
                 )));
             }
             // The NVRAM is small, and its copy must outlast a replacement of that disk.
-            let is_thin = is_thin && disk.options.bus != DiskBus::Nvram;
+            let is_nvram_of_thin = is_thin && disk.options.bus == DiskBus::Nvram;
+            let is_thin = is_thin && !is_nvram_of_thin;
             let storage = if is_thin {
                 String::new()
             } else {
@@ -127,8 +128,12 @@ impl AdminApi {
                 new.finished.insert(copy.clone(), bytes);
                 copy
             } else {
-                let target =
-                    new.add_with(&path, (volume, Keying::Same(key)), Some(&vm.spec)).await?;
+                let target = if is_nvram_of_thin {
+                    let file = nvram_copy(&vm.spec.name, &task.suffix(), key);
+                    new.add_at(&path, volume, Some(&vm.spec), |_| Ok(file)).await?
+                } else {
+                    new.add_with(&path, (volume, Keying::Same(key)), Some(&vm.spec)).await?
+                };
                 new.fill(target, (&path, 0), &copying(&self.controller, &path)).await?
             };
             copies.insert(path, copy);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use bellwether_types::vm::DiskBus;
 use bellwether_types::{TaskId, VmId};
 
 use super::contents::{FileName, found_volume, in_words, task_of_copy};
@@ -71,6 +72,13 @@ pub struct FoundCopy {
     pub may_be_unfinished: bool,
 }
 
+impl FoundCopy {
+    /// Whether it is the NVRAM's copy in a stopped VM's thin checkpoint. No other copy is among the volumes.
+    fn is_nvram_snapshot(&self) -> bool {
+        FileName::of(&self.path).is_some()
+    }
+}
+
 impl State {
     /// Stops counting these disks as incomplete.
     ///
@@ -111,13 +119,16 @@ impl State {
             .retain(|path| !self.users_of(path).any(|vm| matches!(vm.place, Place::Runner(_))));
         volumes.retain(|path, _| !replica_files.contains(path));
         self.set_replica_files_aside(at, &replica_files);
-        self.adopt_found_volumes(at, volumes);
         let mut checkpoints: BTreeMap<(VmId, String), Vec<FoundCopy>> = BTreeMap::new();
         for copy in copies {
-            if !self.catalog.volumes.contains_key(&copy.path) {
+            let nvram = self.vms.get(&copy.vm).and_then(|vm| vm.spec.disk_on(DiskBus::Nvram));
+            let reverts_nothing = copy.is_nvram_snapshot() && nvram.is_none();
+            if !self.catalog.volumes.contains_key(&copy.path) && !reverts_nothing {
+                volumes.remove(&copy.path);
                 checkpoints.entry((copy.vm, copy.checkpoint.clone())).or_default().push(copy);
             }
         }
+        self.adopt_found_volumes(at, volumes);
         for ((vm, checkpoint), copies) in checkpoints {
             self.change_and_settle(at, Some(vm), |state| {
                 state.adopt_checkpoint(at, vm, &checkpoint, &copies);
@@ -276,10 +287,15 @@ impl State {
             "but may be unfinished, so it can only be deleted".to_owned()
         } else {
             let disks = in_words(&adopted.copies.keys().cloned().collect());
-            format!("and reverts these disks: {disks}")
+            format!("and reverts these disks: {disks}{}", self.nvram_warning(vm, &adopted))
         };
+        let storages = self.storages();
         for copy in copies {
-            let volume = found_volume(VolumeKind::Snapshot, &vm_name, DEFAULT_STORAGE, copy.bytes);
+            // Only an NVRAM's copy can be on another storage than the default one.
+            let root = Path::new(&copy.path).parent().and_then(Path::parent);
+            let storage = storages.iter().find(|(_, it)| Some(it.path.as_path()) == root);
+            let storage = storage.map_or(DEFAULT_STORAGE, |(name, _)| name.as_str());
+            let volume = found_volume(VolumeKind::Snapshot, &vm_name, storage, copy.bytes);
             self.put_volume(copy.path.clone(), Volume { created_at: at, ..volume });
             // From now on the checkpoint protects these files, until it is deleted.
             if let Some(task) = task_of_copy(&copy.path) {
@@ -294,6 +310,19 @@ impl State {
              {use_of_it}"
         );
         self.event(at, Level::Warn, EventSubject::vm(id), text);
+    }
+
+    /// The end of an event's text for an adopted checkpoint that cannot revert the VM's NVRAM. Otherwise it is empty.
+    pub(crate) fn nvram_warning(&self, vm: &Vm, checkpoint: &DiskCheckpoint) -> &'static str {
+        let Some(nvram) = vm.spec.disk_on(DiskBus::Nvram) else { return "" };
+        let has_copy = checkpoint.copies.keys().map(Path::new).any(|disk| {
+            disk == nvram.path.as_path()
+                || self.volume_at(disk).is_some_and(|it| it.kind == VolumeKind::Nvram)
+        });
+        if has_copy || !checkpoint.is_adopted {
+            return "";
+        }
+        ". The recovery found no copy of the NVRAM, so the UEFI variables and the TPM state are not reverted"
     }
 
     /// Continues to fill each incomplete disk that has both a VM and its source. Either can appear later: with a node
@@ -385,6 +414,11 @@ fn halt_on_replica(vm: &mut Vm, path: &str) {
 
 /// The path of the disk that a copy reverts. If the VM no longer has that disk, a revert is refused.
 fn disk_of(vm: &Vm, copy: &FoundCopy) -> String {
+    if copy.is_nvram_snapshot()
+        && let Some(nvram) = vm.spec.disk_on(DiskBus::Nvram)
+    {
+        return nvram.path.display().to_string();
+    }
     for path in &copy.disks {
         if vm.spec.disks.iter().any(|disk| disk.path == Path::new(path)) {
             return path.clone();

@@ -97,7 +97,8 @@ pub(super) fn ended_fills(state: &State, contents: &Contents) -> BTreeSet<String
 pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>) -> Adoption {
     let contents = &survey.storage.contents;
     let (mut adoption, mut ownerless) = (Adoption::default(), BTreeSet::new());
-    for copy in &contents.copies {
+    let nvram_copies = nvram_copies(contents);
+    for copy in contents.copies.iter().chain(&nvram_copies) {
         let vm = state.vms.get(&copy.vm);
         if vm.is_some_and(|vm| !state.is_recovering() || knows(vm, copy)) {
             continue;
@@ -125,7 +126,30 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
         &unfinished_checkpoints(state, survey),
     );
     compare_volumes(state, contents, &mut adoption);
+    // A node that is away may still return with their VM.
+    adoption.volumes.retain(|path, _| !ownerless.contains(path));
     adoption
+}
+
+/// The NVRAM copies of stopped VMs' thin checkpoints. They are not below `state`; see [`thin::nvram_copy`].
+fn nvram_copies(contents: &Contents) -> Vec<FoundCopy> {
+    let mut by_task_suffix = BTreeMap::new();
+    for copy in &contents.copies {
+        if let Some(suffix) = copy.checkpoint.strip_prefix('s') {
+            by_task_suffix.insert(suffix, copy);
+        }
+    }
+    let mut copies = Vec::new();
+    for (path, file) in contents.files.values().flatten() {
+        if let Some(name) = FileName::of(path)
+            && name.kind == VolumeKind::Snapshot
+            && let Some(&sibling) = by_task_suffix.get(name.random)
+        {
+            let (path, bytes) = (path.clone(), file.bytes);
+            copies.push(FoundCopy { path, bytes, disks: Vec::new(), ..sibling.clone() });
+        }
+    }
+    copies
 }
 
 /// Returns the files to adopt from a storage that is added after a recovery. `contents` lists only that storage.

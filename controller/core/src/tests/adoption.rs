@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::vm::{DiskSpec, VmSpec};
-use bellwether_types::{TaskId, VmId};
+use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::{TaskId, VmId, thin};
 
 use super::model::Model;
 use super::recovery::Case;
@@ -20,11 +20,13 @@ use crate::state::{Desired, Index, Place};
 use crate::storage::catalog::{CatalogChange, Storage, Volume, VolumeKind, VolumeState};
 use crate::storage::disk_move::Relocation;
 use crate::tasks::task::TaskRequest;
+use crate::vm::hardware::drives::disk_on;
 use crate::vm::profile::ProfileChange;
 use crate::{Outcome, TaskKind, version};
 
 const DISK: &str = "/s/disks/web-0000000a.raw";
 const ENCRYPTED: &str = "/s/disks/web-0000000b.00000000000000ff.luks";
+const NVRAM: &str = "/s/nvram/web-0000000f.raw";
 const IMAGE: &str = "/s/images/base-0000000c.raw";
 
 fn case_after(more: impl FnOnce(&mut Model, VmId)) -> Case {
@@ -211,6 +213,46 @@ fn an_adopted_checkpoint_does_not_revert_only_some_disks() {
     vm.spec.disks.push(DiskSpec::raw("/s/second.raw"));
     let refusal = state.check_revertible(&vm, "recovered-77").unwrap_err();
     assert!(refusal.text.contains("has no copy of /s/second.raw"), "{refusal:?}");
+}
+
+/// Recovers a VM with an NVRAM disk, and the thin checkpoint that the task `1a2b3c4d` took while the VM was stopped.
+fn case_with_nvram(snapshot: &str) -> Case {
+    let mut case = case_after(|_, _| {});
+    let (vm, runner) = (case.vm, case.recorded.clone());
+    finds(&mut case, DISK, &[DISK, NVRAM, snapshot]);
+    let disks = vec![DiskSpec::raw(DISK), disk_on(DiskBus::Nvram, NVRAM)];
+    case.runs(vm, &runner, Some(case.spec().map(|it| VmSpec { disks, ..it })));
+    case.survey.storage.contents.copies.push(FoundCopy {
+        vm,
+        checkpoint: "s1a2b3c4d".into(),
+        path: format!("/s/state/{vm}.thin/disk-s1a2b3c4d-0.raw"),
+        disks: vec![DISK.into()],
+        slot: None,
+        bytes: 512,
+        at: 5,
+        may_be_unfinished: false,
+    });
+    case.settle();
+    case
+}
+
+#[test]
+fn an_adopted_thin_checkpoint_reverts_the_nvram() {
+    let snapshot = format!("/s/{}", thin::nvram_copy("web", "1a2b3c4d", None));
+    let case = case_with_nvram(&snapshot);
+    let state = &case.model.state;
+    let copies = state.revert_copies(&state.vms[&case.vm], "recovered-s1a2b3c4d");
+    assert!(copies.contains(&(NVRAM.to_owned(), snapshot.clone())), "{copies:?}");
+    assert_eq!(state.catalog.volumes[&snapshot].kind, VolumeKind::Snapshot);
+    assert!(!has_event(&case, "no copy of the NVRAM"));
+}
+
+#[test]
+fn an_adopted_checkpoint_says_that_it_has_no_copy_of_the_nvram() {
+    let unrelated = "/s/snapshots/web-99999999.raw";
+    let case = case_with_nvram(unrelated);
+    assert!(has_event(&case, "no copy of the NVRAM"));
+    assert_eq!(case.model.state.catalog.volumes[unrelated].kind, VolumeKind::Disk);
 }
 
 #[test]

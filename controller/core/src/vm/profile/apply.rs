@@ -157,7 +157,11 @@ impl State {
                 profile.reverting = None;
                 ext.keeps_firmware &=
                     disk_checkpoint(vm, &checkpoint)?.secure_firmware == Some(ext.secure_boot);
-                format!("VM {name} was reverted to checkpoint {checkpoint}")
+                let warning = self.nvram_warning(vm, disk_checkpoint(vm, &checkpoint)?);
+                if !warning.is_empty() {
+                    level = Level::Warn;
+                }
+                format!("VM {name} was reverted to checkpoint {checkpoint}{warning}")
             }
             ProfileChange::DeleteCheckpoint { name: checkpoint } => {
                 disk_checkpoint(vm, &checkpoint)?;
