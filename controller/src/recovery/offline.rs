@@ -170,7 +170,8 @@ impl Plan {
             .with_context(|| format!("cannot read the certificate in {}", dir.display()))?;
         ensure!(
             self.state.auth.revoked_ms(&own.name, own.not_before_ms).is_none(),
-            "the certificate in {} has been revoked",
+            "the certificate in {} has been revoked, and stays refused; recover without --keep-identity, then issue \
+             a new identity as root with `bellwether-controller admin-identity`",
             dir.display()
         );
         self.kept_certificate =
