@@ -178,7 +178,7 @@ impl Leader {
         let taken_over = async {
             recovery::finish(&controller).await;
             // The loops end the interrupted tasks, from which a later leader would infer the same doubts.
-            backup::damage::record_doubts(&controller).await;
+            backup::damage::record_all_doubts(&controller).await;
         };
         tokio::select! {
             () = taken_over => {}

@@ -11,6 +11,7 @@ use bellwether_types::VmId;
 use prost::Message;
 use tonic::Status;
 
+use super::damage::Unrecorded;
 use super::mover::{Access, Job, Mover, Output};
 use super::service::{Reports, with_names};
 use super::{Activity, change, damage, record, repository, require_recovery};
@@ -64,6 +65,9 @@ impl Route {
                 _ => {}
             };
             let copied = mover.drain(note).await?;
+            for found in damage::proven(&copied.damaged) {
+                controller.part::<Unrecorded>().add(&self.from.repository.id, &found);
+            }
             damage::check_taken(task, &self.to, &write, &copied).await.map(|()| copied)
         };
         let result = task.unless_cancelled(copy).await;
@@ -71,10 +75,9 @@ impl Route {
             damage::note_failed_write(controller, &self.to, &write).await;
         }
         drop(write);
+        damage::end_read(task, result.is_ok()).await;
         change(controller, BackupChange::NoteCopied { repository: name.clone(), vms }).await?;
-        if let Ok(result) = &result {
-            let damaged = damage::proven(&result.damaged);
-            damage::record(controller, &self.from.repository.id, damaged).await?;
+        if result.is_ok() {
             let _left_to_the_leader = repository::correct_last(controller, name).await;
         }
         result

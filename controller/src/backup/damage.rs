@@ -4,7 +4,7 @@
 //! which are affected, and keeps new backups from building on the damage.
 //!
 //! The need for a verification is replicated. What a leader cannot replicate, its successor assumes: see
-//! [`inherit_doubts`].
+//! [`inherit_doubts`] and [`end_read`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use bellwether_core::State;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::backup::{BackupChange, DAMAGED_MAX, Repository};
-use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_core::tasks::work::{Operation, Target, Work};
 use bellwether_core::version::READ_DAMAGE;
 use bellwether_proto::v1;
 use prost::Message;
@@ -54,8 +54,12 @@ impl Unrecorded {
 
     /// Waits briefly until all damage is recorded. Cancel-safe.
     pub async fn flush(&self) {
+        let _recorded_later = timeout(RECORD_MAX, self.recorded()).await;
+    }
+
+    async fn recorded(&self) {
         let mut findings = self.0.subscribe();
-        drop(timeout(RECORD_MAX, findings.wait_for(BTreeSet::is_empty)).await);
+        drop(findings.wait_for(BTreeSet::is_empty).await);
     }
 }
 
@@ -80,7 +84,8 @@ pub async fn record_findings(controller: Arc<Controller>) {
     }
 }
 
-/// Records that these backups cannot be restored, unless that is known.
+/// Records that these backups cannot be restored, unless that is known. After a failure, [`record_findings`] tries
+/// again.
 pub async fn record(
     controller: &Controller,
     repository_id: &str,
@@ -90,7 +95,36 @@ pub async fn record(
         return Ok(());
     }
     let _turn = take_turn(controller, repository_id).await;
-    record_in_turn(controller, repository_id, backups).await
+    let recorded = record_in_turn(controller, repository_id, backups.clone()).await;
+    if recorded.is_err() {
+        for backup in &backups {
+            controller.part::<Unrecorded>().add(repository_id, backup);
+        }
+    }
+    recorded
+}
+
+/// Keeps a task that reads backups from ending until its findings are committed, so that the next leader sees either
+/// the findings or the task. A resumed task that has not read everything may have missed what the previous leader found.
+pub async fn end_read(task: &Task, has_read_all: bool) {
+    let controller = &task.controller;
+    if task.is_resumed && !has_read_all {
+        let work = task.read(Work::clone);
+        let state = controller.state();
+        for repository in state.backups.repositories.values() {
+            if reads(&work, repository) {
+                request_verification(controller, repository);
+            }
+        }
+    }
+    // The end of the leadership ends these waits, together with the task.
+    controller.part::<Unrecorded>().recorded().await;
+    record_all_doubts(controller).await;
+}
+
+/// Makes this leader doubt the repository. [`record_doubts`] commits that.
+pub fn request_verification(controller: &Controller, repository: &Repository) {
+    with_doubts(controller, repository, Doubts::request_verification);
 }
 
 /// The IDs of those unusable backups that are damaged, and not merely refused by the storage.
@@ -122,7 +156,7 @@ async fn record_in_turn(
         if state.version >= READ_DAMAGE {
             BackupChange::NoteDamage { repository, backups }
         } else {
-            with_doubts(controller, known, Doubts::request_verification);
+            request_verification(controller, known);
             BackupChange::NoteVerified {
                 repository,
                 count: 0,
@@ -160,7 +194,7 @@ pub fn has_unchecked_write(controller: &Controller, repository: &Repository) -> 
 pub async fn note_failed_write(controller: &Controller, access: &Access, write: &Write) {
     let repository = access.renewed(controller).repository;
     if write.may_inherit_damage(&repository) {
-        with_doubts(controller, &repository, Doubts::request_verification);
+        request_verification(controller, &repository);
         record_doubts(controller).await;
     }
 }
@@ -169,10 +203,24 @@ pub async fn note_failed_write(controller: &Controller, access: &Access, write: 
 pub fn inherit_doubts(controller: &Controller) {
     let state = controller.state();
     for repository in state.backups.repositories.values() {
-        if may_have_unrecorded_doubt(state.version, repository, is_written(&state, repository)) {
-            with_doubts(controller, repository, Doubts::request_verification);
+        if may_have_unrecorded_doubt(state.version, repository, is_written(&state, repository))
+            || state.running_work().any(|it| loses_findings(it, repository))
+        {
+            request_verification(controller, repository);
         }
     }
+}
+
+/// Whether interrupted work may have found damage, and will not read the repository again.
+fn loses_findings(work: &Work, repository: &Repository) -> bool {
+    // A committed restore has read everything, or is continued by its feed.
+    reads(work, repository) && work.request.is_none() && !work.is_committed
+}
+
+fn reads(work: &Work, repository: &Repository) -> bool {
+    use Operation::{CopyBackups, RestoreBackup, TestRestore, Verify};
+    matches!(work.operation, CopyBackups | RestoreBackup | TestRestore | Verify)
+        && work.targets.contains(&Target::Repository(repository.id.clone()))
 }
 
 /// An interrupted write may have left backups that share the damage. An earlier cluster version does not record
@@ -181,8 +229,17 @@ fn may_have_unrecorded_doubt(version: u32, repository: &Repository, is_written: 
     !repository.damaged.is_empty() && (is_written || version < READ_DAMAGE)
 }
 
-/// Commits this leader's requests for verifications. After a failure, [`verify_after_damage`] tries again.
-pub async fn record_doubts(controller: &Controller) {
+/// Waits until this leader's requests for verifications are committed.
+pub async fn record_all_doubts(controller: &Controller) {
+    while !record_doubts(controller).await {
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Commits this leader's requests for verifications. Returns false after a failure; [`verify_after_damage`] then tries
+/// again.
+async fn record_doubts(controller: &Controller) -> bool {
+    let mut is_recorded = true;
     let names = Vec::from_iter(controller.state().backups.repositories.keys().cloned());
     for name in names {
         let Some(id) = unrecorded_doubt(controller, &name) else { continue };
@@ -193,8 +250,10 @@ pub async fn record_doubts(controller: &Controller) {
                 error = status.message(),
                 "cannot request a verification"
             );
+            is_recorded = false;
         }
     }
+    is_recorded
 }
 
 async fn record_doubt_in_turn(controller: &Controller, name: &str) -> Result<(), Status> {
@@ -315,7 +374,7 @@ pub async fn record_verification(
         is_complete = false;
     }
     if now.has_missed_damage(before, &damaged) {
-        with_doubts(controller, &access.repository, Doubts::request_verification);
+        request_verification(controller, &access.repository);
         record_doubt_in_turn(controller, name).await?;
         is_complete = false;
     } else {
@@ -421,6 +480,8 @@ fn is_at_work(state: &State, repository: &Repository, operation: Operation) -> b
 
 #[cfg(test)]
 mod tests {
+    use bellwether_core::tasks::work::StoredRequest;
+
     use super::super::choice::tests::{cluster, id};
     use super::*;
 
@@ -494,5 +555,25 @@ mod tests {
         assert!(known.refusal_in(&result).is_none());
         known.last_backups.insert("new".into());
         assert!(known.refusal_in(&result).is_some());
+    }
+
+    #[test]
+    fn a_new_leader_doubts_a_repository_whose_read_it_will_not_repeat() {
+        let nas = Repository { id: "nas".into(), ..Default::default() };
+        let work = |operation| Work {
+            operation,
+            targets: [Target::Repository(nas.id.clone())].into(),
+            ..Work::default()
+        };
+        for operation in [Operation::RestoreBackup, Operation::Verify, Operation::CopyBackups] {
+            assert!(loses_findings(&work(operation), &nas));
+            assert!(!loses_findings(&work(operation), &Repository::default()));
+        }
+        assert!(!loses_findings(&work(Operation::Prune), &nas));
+        let restored = Work { is_committed: true, ..work(Operation::RestoreBackup) };
+        assert!(!loses_findings(&restored, &nas));
+        let resumed =
+            Work { request: Some(StoredRequest::default()), ..work(Operation::TestRestore) };
+        assert!(!loses_findings(&resumed, &nas) && reads(&resumed, &nas));
     }
 }

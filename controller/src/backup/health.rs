@@ -499,7 +499,9 @@ pub async fn note_verification(controller: &Controller, access: &Access, failure
             let damaged = [ANY_BACKUP.to_owned()].into();
             BackupChange::NoteVerified { repository, count: 0, damaged, is_complete: false }
         };
-        let _the_caller_reports_it = super::change(controller, failed).await;
+        if super::change(controller, failed).await.is_err() {
+            super::damage::request_verification(controller, &access.repository);
+        }
     }
 }
 

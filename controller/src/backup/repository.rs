@@ -83,6 +83,17 @@ pub async fn verify(
     vm: String,
     task: &Task,
 ) -> Result<v1::BackupProgress, Status> {
+    let result = verify_and_record(controller, access, vm, task).await;
+    damage::end_read(task, result.is_ok()).await;
+    result
+}
+
+async fn verify_and_record(
+    controller: &Controller,
+    access: &Access,
+    vm: String,
+    task: &Task,
+) -> Result<v1::BackupProgress, Status> {
     let (is_complete, progress) = (vm.is_empty(), &task.progress);
     let before = damage::Known::of(controller, access);
     let verified = async {
@@ -101,7 +112,12 @@ pub async fn verify(
     };
     health::note_verification(controller, access, failure.as_ref()).await;
     let (result, is_complete) = (result?, is_complete && failure.is_none());
-    damage::record_verification(controller, access, &before, &result, is_complete).await?;
+    let recorded =
+        damage::record_verification(controller, access, &before, &result, is_complete).await;
+    if recorded.is_err() && !result.damaged.is_empty() {
+        damage::request_verification(controller, &access.repository);
+    }
+    recorded?;
     let _left_to_the_leader = correct_last(controller, &access.name).await;
     Ok(result)
 }

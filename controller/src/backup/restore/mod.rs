@@ -28,7 +28,7 @@ use self::target::target;
 use super::mover::Access;
 use super::record::{self, Nics};
 use super::service::{Reports, with_names};
-use super::{Activity, repository};
+use super::{Activity, damage, repository};
 use crate::base::commit::{confirm, refusal};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
@@ -144,6 +144,16 @@ impl AdminApi {
     }
 
     async fn restore(
+        &self,
+        request: v1::RestoreBackupRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::BackupProgress, Status> {
+        let result = self.restore_and_start(request, task).await;
+        damage::end_read(task, task.value(RESTORED_STEP).is_some()).await;
+        result
+    }
+
+    async fn restore_and_start(
         &self,
         request: v1::RestoreBackupRequest,
         task: &Arc<Task>,

@@ -29,7 +29,7 @@ use super::RESTORED_STEP;
 use super::start::STARTED_STEP;
 use crate::backup::mover::{self, Access};
 use crate::backup::service::Reports;
-use crate::backup::{self, record, repository};
+use crate::backup::{self, damage, record, repository};
 use crate::base::agents;
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
@@ -77,6 +77,7 @@ impl AdminApi {
         } else {
             trial.record(Box::pin(trial.boot(wait_s, &mut notes)).await).await
         };
+        damage::end_read(task, task.value(RESTORED_STEP).is_some()).await;
         let outcome = error.and_then(|it: String| {
             if it.is_empty() { Ok(()) } else { Err(Status::failed_precondition(it)) }
         });
