@@ -65,8 +65,12 @@ impl Route {
                 _ => {}
             };
             let copied = mover.drain(note).await?;
-            for found in damage::proven(&copied.damaged) {
-                controller.part::<Unrecorded>().add(&self.from.repository.id, &found);
+            for found in &copied.damaged {
+                controller.part::<Unrecorded>().add(
+                    &self.from.repository.id,
+                    &found.id,
+                    found.is_refused,
+                );
             }
             damage::check_taken(task, &self.to, &write, &copied).await.map(|()| copied)
         };

@@ -40,6 +40,8 @@ const VERIFY_RETRY_DELAY: Duration = Duration::from_secs(3_600);
 struct Finding {
     repository_id: String,
     backup: String,
+    /// The storage has refused the manifest, which may be intact.
+    is_refused: bool,
 }
 
 /// The damage that data movers have reported, and that is not committed yet. It outlasts the request that found it.
@@ -47,8 +49,9 @@ struct Finding {
 pub struct Unrecorded(watch::Sender<BTreeSet<Finding>>);
 
 impl Unrecorded {
-    pub fn add(&self, repository_id: &str, backup: &str) {
-        let finding = Finding { repository_id: repository_id.into(), backup: backup.into() };
+    pub fn add(&self, repository_id: &str, backup: &str, is_refused: bool) {
+        let finding =
+            Finding { repository_id: repository_id.into(), backup: backup.into(), is_refused };
         self.0.send_if_modified(|all| all.len() < DAMAGED_MAX && all.insert(finding));
     }
 
@@ -73,8 +76,13 @@ pub async fn record_findings(controller: Arc<Controller>) {
             let _the_sender_stays = changes.changed().await;
             continue;
         };
-        let backups = BTreeSet::from([finding.backup.clone()]);
-        match record(&controller, &finding.repository_id, backups).await {
+        let recorded = if finding.is_refused {
+            record_refusal(&controller, &finding).await
+        } else {
+            let backups = BTreeSet::from([finding.backup.clone()]);
+            record(&controller, &finding.repository_id, backups).await
+        };
+        match recorded {
             Ok(()) => unrecorded.0.send_modify(|all| _ = all.remove(&finding)),
             Err(status) => {
                 tracing::warn!(error = status.message(), "cannot record a damaged backup");
@@ -82,6 +90,34 @@ pub async fn record_findings(controller: Arc<Controller>) {
             }
         }
     }
+}
+
+/// Has the repository verified if a VM relies on the refused backup. The verification fails for as long as the refusal
+/// lasts.
+async fn record_refusal(controller: &Controller, finding: &Finding) -> Result<(), Status> {
+    let _turn = take_turn(controller, &finding.repository_id).await;
+    let name = {
+        let state = controller.state();
+        let mut all = state.backups.repositories.iter();
+        let Some((name, known)) = all.find(|(_, it)| it.id == finding.repository_id) else {
+            return Ok(());
+        };
+        if !refusal_needs_verification(&state, name, known, &finding.backup) {
+            return Ok(());
+        }
+        request_verification(controller, known);
+        name.clone()
+    };
+    record_doubt_in_turn(controller, &name).await
+}
+
+/// Whether a VM could count as ready although this backup is refused.
+fn refusal_needs_verification(state: &State, name: &str, known: &Repository, backup: &str) -> bool {
+    // A running verification may have read the manifest earlier, and would clear the error.
+    if known.verification_error.is_some() && !is_at_work(state, known, Operation::Verify) {
+        return false;
+    }
+    state.vms.values().any(|vm| vm.profile.last_backups.get(name).is_some_and(|it| it.id == backup))
 }
 
 /// Records that these backups cannot be restored, unless that is known. After a failure, [`record_findings`] tries
@@ -98,7 +134,7 @@ pub async fn record(
     let recorded = record_in_turn(controller, repository_id, backups.clone()).await;
     if recorded.is_err() {
         for backup in &backups {
-            controller.part::<Unrecorded>().add(repository_id, backup);
+            controller.part::<Unrecorded>().add(repository_id, backup, false);
         }
     }
     recorded
@@ -480,6 +516,7 @@ fn is_at_work(state: &State, repository: &Repository, operation: Operation) -> b
 
 #[cfg(test)]
 mod tests {
+    use bellwether_core::backup::LastBackup;
     use bellwether_core::tasks::work::StoredRequest;
 
     use super::super::choice::tests::{cluster, id};
@@ -575,5 +612,18 @@ mod tests {
         let resumed =
             Work { request: Some(StoredRequest::default()), ..work(Operation::TestRestore) };
         assert!(!loses_findings(&resumed, &nas) && reads(&resumed, &nas));
+    }
+
+    #[test]
+    fn only_the_refusal_of_a_last_good_backup_leads_to_a_verification() {
+        let (mut state, mut nas) = (cluster(&[(1, "db")]), Repository::default());
+        let last =
+            LastBackup { id: "b".into(), at: 10, consistency: String::new(), raised_order: None };
+        state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert("nas".into(), last);
+        assert!(refusal_needs_verification(&state, "nas", &nas, "b"));
+        assert!(!refusal_needs_verification(&state, "nas", &nas, "older"));
+        assert!(!refusal_needs_verification(&state, "vault", &nas, "b"));
+        nas.verification_error = Some("backup b cannot be read".into());
+        assert!(!refusal_needs_verification(&state, "nas", &nas, "b"), "it is recorded already");
     }
 }

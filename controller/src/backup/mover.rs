@@ -177,11 +177,23 @@ impl Mover {
             && !report.done
         {
             for damage in &report.damaged {
-                self.damage.add(&self.repository_id, &damage.id);
+                self.damage.add(&self.repository_id, &damage.id, damage.is_refused);
                 self.has_found_damage = true;
             }
         }
         Ok(output)
+    }
+
+    /// Has a listed backup recorded if its manifest is damaged or refused.
+    pub fn note_if_unreadable(&self, backup: &v1::Backup) {
+        if !backup.problem.is_empty() {
+            self.damage.add(&self.repository_id, &backup.id, backup.is_refused);
+        }
+    }
+
+    /// Waits briefly until the findings are recorded.
+    pub async fn flush_findings(&mut self) {
+        self.damage.flush().await;
     }
 
     async fn receive(&mut self) -> Result<Output, Status> {

@@ -13,6 +13,7 @@ use bellwether_types::{TaskId, VmId};
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 
+use super::damage::Unrecorded;
 use super::mover::{Access, Input, Job, Mover, Output};
 use super::{change, choice, damage, health, record};
 use crate::backup::Activity;
@@ -20,7 +21,7 @@ use crate::base::controller::Controller;
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
-/// Calls `each` for every backup in the repository. Records those whose manifests are damaged.
+/// Calls `each` for every backup in the repository. Records those whose manifests are damaged or refused.
 pub async fn list(
     controller: &Controller,
     access: &Access,
@@ -28,15 +29,19 @@ pub async fn list(
 ) -> Result<(), Status> {
     let mut mover = Mover::anywhere(controller, access, Job::List(v1::ListJob::default())).await?;
     let mut unreadable = BTreeSet::new();
+    let unrecorded = controller.part::<Unrecorded>();
     let listed = mover.drain(|output| {
         if let Output::Listed(backup) = output {
-            if !backup.problem.is_empty() && !backup.is_refused && unreadable.len() < DAMAGED_MAX {
+            if backup.is_refused {
+                unrecorded.add(&access.repository.id, &backup.id, true);
+            } else if !backup.problem.is_empty() && unreadable.len() < DAMAGED_MAX {
                 unreadable.insert(backup.id.clone());
             }
             each(backup);
         }
     });
     listed.await?;
+    unrecorded.flush().await;
     damage::record(controller, &access.repository.id, unreadable).await
 }
 

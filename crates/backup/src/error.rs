@@ -20,7 +20,7 @@ impl Error {
     }
 
     /// Whether the storage has declined a request. That says nothing about the data.
-    pub(crate) fn is_refusal(&self) -> bool {
+    pub fn is_refusal(&self) -> bool {
         matches!(self.kind, ErrorKind::Denied | ErrorKind::Invalid)
     }
 

@@ -33,7 +33,7 @@ pub fn run(
     mut inputs: Inputs,
     link: &Link,
 ) -> Result<v1::BackupProgress> {
-    let (backup, notes) = catalog.choose(&job.choice.clone().unwrap_or_default())?;
+    let (backup, notes) = catalog.choose(&job.choice.clone().unwrap_or_default(), link)?;
     link.meter.begin(format!("opening the disks of {}", backup.vm), 0);
     let disks = Disks::of(catalog, &backup)?;
     let opened = Guestfish::launch(&disks).and_then(|fish| Guest::inspect(fish, &disks.names));

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::failure::Result;
 use crate::link::{Inputs, Link};
-use crate::pins;
+use crate::{damage, pins};
 
 /// Limits on the lists in a result, which keep it within the size of a gRPC message.
 pub const REPORTED_MAX: usize = 1000;
@@ -44,11 +44,24 @@ impl Catalog {
     }
 
     /// Finds the backup that `choice` selects. Also returns warnings if the user may have meant another one, for
-    /// example because a possibly newer backup is unreadable.
-    pub fn choose(&self, choice: &v1::BackupChoice) -> Result<(Manifest, Vec<String>)> {
+    /// example because a possibly newer backup is unreadable. Reports such backups, and a refused one, to the leader.
+    pub fn choose(
+        &self,
+        choice: &v1::BackupChoice,
+        link: &Link,
+    ) -> Result<(Manifest, Vec<String>)> {
         let vm = choice.vm.as_str();
         if !choice.id.is_empty() {
-            let backup = self.repository.manifest(&choice.id)?;
+            let backup = match self.repository.manifest(&choice.id) {
+                Err(error) if error.is_refusal() => {
+                    let (id, problem) = (choice.id.clone(), error.to_string());
+                    let refused =
+                        v1::BackupDamage { id, problem, is_refused: true, ..<_>::default() };
+                    damage::send(vec![refused], link)?;
+                    return Err(error.into());
+                }
+                read => read?,
+            };
             let which = format!("{} of VM {}", backup.id, excerpt(vm));
             return if is_of(&backup, vm) { Ok((backup, Vec::new())) } else { self.lacks(&which) };
         }
@@ -57,6 +70,10 @@ impl Catalog {
         }
         let is_in_time = |it: &Manifest| choice.at_ms == 0 || it.at_ms <= choice.at_ms;
         let mut listing = self.repository.list()?;
+        if !listing.unreadable.is_empty() {
+            let unreadable = listing.unreadable.iter().take(REPORTED_MAX).cloned();
+            damage::send(unreadable.map(damage_view).collect(), link)?;
+        }
         listing.backups.retain(|it| is_of(it, vm) && is_in_time(it));
         if choice.at_ms != 0 {
             // The caller asks for a date. A newer backup from a clock that was behind must not stand in for it.

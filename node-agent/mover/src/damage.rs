@@ -1,4 +1,4 @@
-//! Tells the leader which backup a failed read has proven damaged.
+//! Tells the leader which backups a read has found damaged, or was refused.
 
 use bellwether_backup::ErrorKind;
 use bellwether_proto::v1::{self, mover_output};
@@ -23,7 +23,11 @@ pub fn report<T>(catalog: &Catalog, id: &str, link: &Link, result: Result<T>) ->
         // A backup that was pruned meanwhile is not damaged.
         Err(error) => return Err(error.into()),
     }
-    let progress = v1::BackupProgress { damaged: vec![damage], ..link.meter.read() };
-    link.send(mover_output::Kind::Progress(progress))?;
+    send(vec![damage], link)?;
     result
+}
+
+pub fn send(damaged: Vec<v1::BackupDamage>, link: &Link) -> Result<()> {
+    let progress = v1::BackupProgress { damaged, ..link.meter.read() };
+    link.send(mover_output::Kind::Progress(progress))
 }

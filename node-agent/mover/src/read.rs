@@ -26,7 +26,7 @@ pub fn run(
     link: &Link,
 ) -> Result<v1::BackupProgress> {
     let choice = job.choice.clone().unwrap_or_default();
-    let (backup, notes) = damage::report(catalog, &choice.id, link, catalog.choose(&choice))?;
+    let (backup, notes) = damage::report(catalog, &choice.id, link, catalog.choose(&choice, link))?;
     link.meter.begin(format!("reading {}", backup.vm), 0);
     let mut readers = BTreeMap::new();
     for file in &backup.files {

@@ -140,8 +140,14 @@ impl AdminApi {
         let all = stream::try_unfold(mover, |mut mover| async move {
             loop {
                 match mover.next().await? {
-                    Output::Listed(backup) => return Ok(Some((backup, mover))),
-                    Output::Progress(last) if last.done => return Ok::<_, Status>(None),
+                    Output::Listed(backup) => {
+                        mover.note_if_unreadable(&backup);
+                        return Ok(Some((backup, mover)));
+                    }
+                    Output::Progress(last) if last.done => {
+                        mover.flush_findings().await;
+                        return Ok::<_, Status>(None);
+                    }
                     _ => {}
                 }
             }

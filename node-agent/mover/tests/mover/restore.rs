@@ -77,6 +77,23 @@ async fn a_read_names_the_damaged_backup_and_the_next_backup_does_not_inherit_it
     assert!(site.read("restored/disk-0") == site.read("disk"));
 }
 
+#[tokio::test]
+async fn choosing_the_latest_backup_reports_an_unreadable_manifest() {
+    let site = Site::new().await;
+    site.back_up().await;
+    let newest = site.back_up().await;
+    let manifest = site.path("repository/backups").join(&newest.id);
+    fs::remove_file(&manifest).unwrap();
+    fs::write(&manifest, [7; 200]).unwrap();
+    let job = v1::ReadJob { choice: Some(web(0)), check_originals: false };
+    let mut running = site.start(Job::Read(job));
+    let mut named = Vec::new();
+    while let Some(Output::Progress(progress)) = running.outputs.recv().await.unwrap().kind {
+        named.extend(progress.damaged.into_iter().map(|it| it.id));
+    }
+    assert_eq!(named, [newest.id]);
+}
+
 /// Leaves the partial file of a restore that was interrupted at 4 MiB. Its data is not the backup's, so a test can see
 /// what is kept. Another thread had already written further on, where the disk has a hole.
 fn interrupt_restore(site: &Site) {
