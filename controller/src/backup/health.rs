@@ -16,11 +16,12 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
+use super::dates::{FutureDates, Now};
 use super::doubts::Doubts;
 use super::mover::{self, Access, Job, Mover, Output};
 use super::schedule::due_at;
 use crate::backup::Activity;
-use crate::base::clock::{is_in_future, wall_ms};
+use crate::base::clock::{boot_ms, is_in_future, wall_ms};
 use crate::base::controller::Controller;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -52,6 +53,7 @@ struct Findings {
     /// Serialises the probes of this repository, so that concurrent requests do not use up the nodes' data movers.
     turn: Arc<tokio::sync::Mutex<()>>,
     doubts: Doubts,
+    future_dates: FutureDates,
 }
 
 /// The results of probing each backup repository, by the repository's ID.
@@ -100,7 +102,7 @@ enum Unrestorable {
     #[error("its newest backup in repository {repository} is damaged; back it up again")]
     Damaged { repository: String },
     #[error(
-        "its newest backup in repository {repository} is dated in the future, so its age is unknown; correct the controllers' clocks, and back it up again"
+        "its newest backup in repository {repository} is or was dated in the future, so its age is unknown; correct the controllers' clocks, and back it up again"
     )]
     InFuture { repository: String },
     #[error(
@@ -273,6 +275,9 @@ impl Probes {
         let is_damaged = known.newest_damaged.contains(&vm.id) || is_among(&known.damaged);
         let is_missing = self.lock().get(&known.id).is_some_and(|it| is_among(&it.missing));
         let needs_verification = self.with_doubts(known, |it| it.needs_verification(known));
+        let now = Now { wall_ms: wall_ms(), boot_ms: boot_ms() };
+        let is_misdated = last
+            .is_some_and(|last| self.edit(known, |it| it.future_dates.is_misdated(vm, last, now)));
         let repository = name.to_owned();
         let error_on = |node: &Node| self.lock().get(&known.id)?.errors_on.get(&node.id).cloned();
         if let Some(error) = restorer.and_then(error_on) {
@@ -286,9 +291,7 @@ impl Probes {
             Health::VerificationFailed(error) => {
                 Unrestorable::VerificationFailed { repository, error }
             }
-            _ if last.is_some_and(|it| is_in_future(it.at)) => {
-                Unrestorable::InFuture { repository }
-            }
+            _ if is_misdated => Unrestorable::InFuture { repository },
             _ if needs_verification => Unrestorable::NotVerified { repository },
             Health::Ok | Health::Damaged(_) => return Ok(()),
         })

@@ -6,6 +6,7 @@ pub mod choice;
 pub mod copy;
 pub mod create;
 pub mod damage;
+mod dates;
 pub mod doubts;
 pub mod health;
 pub mod mover;

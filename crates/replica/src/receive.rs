@@ -41,6 +41,17 @@ struct Incoming {
 impl Receiver {
     /// A longer gap between the newest point and a new job does not count towards the age of points.
     pub const GAP_MS_MAX: u64 = 60_000;
+    /// How far synchronised clocks of two controllers may differ.
+    pub const SKEW_MS_MAX: u64 = 1_000;
+    /// The age of a point that is dated in the future. It meets no objective.
+    pub const UNKNOWN_AGE_MS: u64 = u64::MAX;
+
+    fn age_ms(point_ms: u64, now_ms: u64) -> u64 {
+        if point_ms.saturating_sub(now_ms) > Self::SKEW_MS_MAX {
+            return Self::UNKNOWN_AGE_MS;
+        }
+        now_ms.saturating_sub(point_ms)
+    }
 
     /// Takes the locks, and finishes any work that the last job left incomplete.
     pub fn open(job: &v1::ReceiveJob) -> Result<Self> {
@@ -100,7 +111,7 @@ impl Receiver {
         );
         v1::ReplicaBase {
             has_point: record.newest.is_some(),
-            age_ms: record.newest.as_ref().map_or(0, |it| now_ms.abs_diff(it.until_ms)),
+            age_ms: record.newest.as_ref().map_or(0, |it| Self::age_ms(it.until_ms, now_ms)),
             files: files.collect(),
             keeps_encryption: false,
             direct: None,

@@ -71,11 +71,8 @@ impl<'a> Receiving<'a> {
         match kind {
             Kind::Base(base) => {
                 controller.part::<Incoming>().note_opened(id, base.age_ms, self.now_ms());
-                let at = Newest::At(self.now_ms().saturating_sub(base.age_ms));
-                controller
-                    .part::<Incoming>()
-                    .note_newest(id, if base.has_point { at } else { Newest::Absent });
-                Ok(Some(Kind::Base(v1::ReplicaBase { keeps_encryption: true, ..base })))
+                let age_ms = controller.part::<Incoming>().note_base(id, &base, self.now_ms());
+                Ok(Some(Kind::Base(v1::ReplicaBase { age_ms, keeps_encryption: true, ..base })))
             }
             Kind::Committed(point) => {
                 let at_ms = self.ended_ms.load(Ordering::Relaxed);

@@ -18,8 +18,6 @@ use crate::dr::find;
 
 /// The link's rate is the average over this time.
 const WINDOW_S: u64 = 10;
-/// How far synchronised clocks of two controllers may differ.
-const SKEW_MS_MAX: u64 = 1_000;
 
 #[derive(Default)]
 pub struct Incoming {
@@ -59,7 +57,7 @@ impl Entry {
     /// How old a point was at `then_ms`. An earlier leader whose clock was ahead may have dated it in the future. Its
     /// age is then unknown, so it counts as one from 1970 and meets no objective.
     fn age_ms(&mut self, point_ms: u64, then_ms: u64, now_ms: u64) -> u64 {
-        if point_ms.saturating_sub(now_ms) > SKEW_MS_MAX {
+        if point_ms.saturating_sub(now_ms) > Receiver::SKEW_MS_MAX {
             self.misdated_ms = self.misdated_ms.max(Some(point_ms));
             return then_ms;
         }
@@ -197,6 +195,24 @@ impl Incoming {
         self.with(id, |entry| entry.newest = newest);
     }
 
+    /// Notes the newest point that a new stream has found, and returns its age. An unknown age stays unknown until
+    /// another point arrives.
+    pub(super) fn note_base(&self, id: &str, base: &v1::ReplicaBase, now_ms: u64) -> u64 {
+        self.with(id, |entry| {
+            if !base.has_point {
+                entry.newest = Newest::Absent;
+                return base.age_ms;
+            }
+            let is_misdated = match entry.newest {
+                Newest::At(at_ms) => at_ms == 0 || entry.misdated_ms == Some(at_ms),
+                Newest::Unknown | Newest::Asked | Newest::Absent => false,
+            };
+            let age_ms = if is_misdated { Receiver::UNKNOWN_AGE_MS } else { base.age_ms };
+            entry.newest = Newest::At(now_ms.saturating_sub(age_ms));
+            age_ms
+        })
+    }
+
     /// Notes that a stream has opened, and how old the newest point is. A short interruption is not a gap.
     pub(super) fn note_opened(&self, id: &str, age_ms: u64, now_ms: u64) {
         self.with(id, |entry| {
@@ -314,5 +330,20 @@ mod tests {
         assert_eq!(age_at(now_ms + 400_500), Some(500));
         let begun_earlier = incoming.with("r", |it| it.age_ms(now_ms, now_ms - 60_000, now_ms));
         assert_eq!(begun_earlier, 0, "a point may arrive while a recovery prepares");
+    }
+
+    #[test]
+    fn a_new_stream_does_not_make_a_misdated_point_fresh() {
+        let (incoming, now_ms) = (Incoming::default(), 86_400_000);
+        let base = v1::ReplicaBase { has_point: true, age_ms: 500, ..<_>::default() };
+        incoming.note_newest("r", Newest::At(now_ms + 300_000));
+        assert_eq!(incoming.reception("r", now_ms).age_ms, Some(now_ms));
+        let later_ms = now_ms + 300_500;
+        for _ in 0..2 {
+            assert_eq!(incoming.note_base("r", &base, later_ms), Receiver::UNKNOWN_AGE_MS);
+            assert_eq!(incoming.reception("r", later_ms).age_ms, Some(later_ms));
+        }
+        incoming.note_newest("r", Newest::At(later_ms));
+        assert_eq!(incoming.note_base("r", &base, later_ms + 500), 500);
     }
 }

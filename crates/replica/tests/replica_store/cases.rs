@@ -79,7 +79,7 @@ fn a_point_without_changes_extends_the_newest_and_keeps_the_better_consistency()
 #[test]
 fn a_clock_that_goes_back_keeps_the_points_in_order_and_their_dates_selectable() {
     let (mut site, mut receiver) = with_points(3);
-    assert_eq!(receiver.base(100).age_ms, 2900);
+    assert_eq!(receiver.base(100).age_ms, u64::MAX, "a point from the future has an unknown age");
     site.write("disk-0", 0, PAGE, 9);
     site.stage(&mut receiver, 0);
     site.now_ms = 500;
