@@ -10,7 +10,8 @@ use super::command::CephCommand;
 const NOBODY: &str = "127.0.0.1:0/1";
 /// The Ceph settings that must be on. Without them an MDS frees an evicted client's locks, but still lets its writes
 /// through.
-const REQUIRED: [&str; 2] = ["mds_session_blocklist_on_timeout", "mds_session_blocklist_on_evict"];
+pub const REQUIRED: [&str; 2] =
+    ["mds_session_blocklist_on_timeout", "mds_session_blocklist_on_evict"];
 const EXPIRY: &str = "mon_osd_blocklist_default_expire";
 /// The minimum acceptable lifetime of a blocklist entry: one day.
 const EXPIRY_MIN_S: f64 = 86_400.0;

@@ -130,6 +130,21 @@ impl Known {
         ))
     }
 
+    /// Fails if a storage is in another Ceph cluster than the first, because no check reaches that cluster.
+    fn check_one_cluster(&self) -> Result<(), String> {
+        for (path, client) in &self.clients {
+            if self.fsid() != Some(client.fsid.as_str()) {
+                return Err(format!(
+                    "`{}` is in a second Ceph cluster, whose clients are not evicted and whose settings cannot be \
+                     checked; make sure that {} are on there",
+                    path.display(),
+                    checks::REQUIRED.join(" and ")
+                ));
+            }
+        }
+        Ok(())
+    }
+
     fn fencing(&self, path: &Path, client: &Client) -> v1::StorageFencing {
         let (method, reason) = match &self.can_evict {
             _ if self.fsid() != Some(client.fsid.as_str()) => {
@@ -318,7 +333,8 @@ impl Ceph {
         let verdict = if is_default || eviction.is_ok() { "failed" } else { "warning" };
         let blocklist = match checks::blocklists(&self.command()).await {
             Ok(()) => {
-                checks::blocklist_lasts(&self.command()).await.map_err(|why| ("warning", why))
+                let lasts = checks::blocklist_lasts(&self.command()).await;
+                lasts.and(self.known().check_one_cluster()).map_err(|why| ("warning", why))
             }
             Err(why) => Err((verdict, why)),
         };
@@ -380,5 +396,19 @@ mod tests {
         known.clients.push(("/default".into(), client("b", 3)));
         assert_eq!(known.fsid(), Some("b"));
         assert_eq!(known.probe_dir(), Some(PathBuf::from("/default/heartbeats")));
+    }
+
+    #[test]
+    fn the_blocklist_of_a_second_ceph_cluster_does_not_pass_as_checked() {
+        let client = |fsid: &str| Client { fsid: fsid.to_owned(), id: 1, is_fuse: false };
+        let mut known = Known {
+            storages: ["/a", "/b"].map(PathBuf::from).into(),
+            clients: vec![("/a".into(), client("a")), ("/b".into(), client("a"))],
+            can_evict: None,
+        };
+        assert_eq!(known.check_one_cluster(), Ok(()));
+        known.clients[1].1 = client("b");
+        let warning = known.check_one_cluster().unwrap_err();
+        assert!(warning.starts_with("`/b` is in a second Ceph cluster"), "{warning}");
     }
 }
