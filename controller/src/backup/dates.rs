@@ -20,19 +20,22 @@ pub struct FutureDates(BTreeMap<VmId, Sighting>);
 
 struct Sighting {
     date_ms: u64,
-    seen: Now,
+    /// The first sighting. A later one is closer to the date, so a small step of the clock would excuse it.
+    seen_boot_ms: u64,
 }
 
 impl FutureDates {
     /// Whether `last`, a last good backup of this VM, is known to be older than its date.
     pub fn is_misdated(&mut self, vm: &Vm, last: &LastBackup, now: Now) -> bool {
         if last.at.saturating_sub(now.wall_ms) > CLOCK_LEAD_MS_MAX {
-            self.0.insert(vm.id, Sighting { date_ms: last.at, seen: now });
+            if self.0.get(&vm.id).is_none_or(|it| it.date_ms != last.at) {
+                self.0.insert(vm.id, Sighting { date_ms: last.at, seen_boot_ms: now.boot_ms });
+            }
             return true;
         }
-        if let Some(Sighting { date_ms, seen }) = self.0.get(&vm.id) {
+        if let Some(Sighting { date_ms, seen_boot_ms }) = self.0.get(&vm.id) {
             // Leave out the time that has passed. If the date is then no longer ahead, this host's clock was behind.
-            let elapsed_ms = now.boot_ms.saturating_sub(seen.boot_ms);
+            let elapsed_ms = now.boot_ms.saturating_sub(*seen_boot_ms);
             let seen_at_ms = now.wall_ms.saturating_sub(elapsed_ms);
             if *date_ms == last.at && last.at.saturating_sub(seen_at_ms) > CLOCK_LEAD_MS_MAX {
                 return true;
@@ -70,6 +73,17 @@ mod tests {
 
         assert!(dates.is_misdated(&vm, &ahead, now(10, 3)));
         assert!(!dates.is_misdated(&vm, &ahead, now(13, 3)), "the clock was set forward");
+    }
+
+    #[test]
+    fn a_small_step_of_the_clock_does_not_excuse_a_future_date() {
+        let vm = Vm::clone(&cluster(&[(1, "db")]).vms[&id(1)]);
+        let (mut dates, ahead) = (FutureDates::default(), backup(12, None));
+        assert!(dates.is_misdated(&vm, &ahead, now(10, 0)));
+        let boot_ms = 2 * DAY_MS - CLOCK_LEAD_MS_MAX - 1;
+        assert!(dates.is_misdated(&vm, &ahead, Now { wall_ms: 10 * DAY_MS + boot_ms, boot_ms }));
+        let stepped = Now { wall_ms: 13 * DAY_MS + 1_000, boot_ms: 3 * DAY_MS };
+        assert!(dates.is_misdated(&vm, &ahead, stepped));
     }
 
     #[test]
