@@ -21,7 +21,7 @@ use super::doubts::Doubts;
 use super::mover::{self, Access, Job, Mover, Output};
 use super::schedule::due_at;
 use crate::backup::Activity;
-use crate::base::clock::{boot_ms, is_in_future, wall_ms};
+use crate::base::clock::{age_ms, boot_ms, is_in_future, wall_ms};
 use crate::base::controller::Controller;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -225,6 +225,21 @@ impl Probes {
         }
     }
 
+    fn is_misdated(&self, repository: &Repository, vm: &Vm, last: &LastBackup) -> bool {
+        let now = Now { wall_ms: wall_ms(), boot_ms: boot_ms() };
+        self.edit(repository, |it| it.future_dates.is_misdated(vm, last, now))
+    }
+
+    /// The age of the VM's newest good backup. One of unknown age counts as from 1970, and meets no objective.
+    pub fn backup_age_ms(&self, state: &State, vm: &Vm, now_ms: u64) -> Option<u64> {
+        let (name, last) = vm.last_backup()?;
+        let repository = state.backups.repositories.get(name);
+        if repository.is_some_and(|it| self.is_misdated(it, vm, last)) {
+            return Some(now_ms);
+        }
+        Some(age_ms(last.at, now_ms))
+    }
+
     fn restorable(&self, state: &State, vm: &Vm) -> Result<(), Unrestorable> {
         if let Some(replication) = state.replication_of(vm.id).filter(|_| !state.is_owned(vm.id)) {
             return Err(Unrestorable::Elsewhere { site: state.site_name(replication.peer) });
@@ -275,9 +290,7 @@ impl Probes {
         let is_damaged = known.newest_damaged.contains(&vm.id) || is_among(&known.damaged);
         let is_missing = self.lock().get(&known.id).is_some_and(|it| is_among(&it.missing));
         let needs_verification = self.with_doubts(known, |it| it.needs_verification(known));
-        let now = Now { wall_ms: wall_ms(), boot_ms: boot_ms() };
-        let is_misdated = last
-            .is_some_and(|last| self.edit(known, |it| it.future_dates.is_misdated(vm, last, now)));
+        let is_misdated = last.is_some_and(|last| self.is_misdated(known, vm, last));
         let repository = name.to_owned();
         let error_on = |node: &Node| self.lock().get(&known.id)?.errors_on.get(&node.id).cloned();
         if let Some(error) = restorer.and_then(error_on) {
@@ -574,6 +587,20 @@ mod tests {
         assert_eq!(found(ahead, now, Some(ahead + 1)), Ok(()));
         let overdue = Err(Unrestorable::Overdue { policy: "nightly".into() });
         assert_eq!(found(now + 1, now, Some(ahead + 1)), overdue, "a later run has failed");
+    }
+
+    #[test]
+    fn the_age_of_a_backup_from_the_future_stays_unknown_after_its_date() {
+        let (mut state, probes) = (cluster(&[(1, "db")]), Probes::default());
+        state.backups.repositories.insert("nas".into(), Repository::default());
+        let (now, ahead) = (wall_ms(), wall_ms() + 86_400_000);
+        let later = ahead + 5_000;
+        for (at, expected) in [(ahead, later), (now, later - now)] {
+            let last =
+                LastBackup { id: "b".into(), at, consistency: String::new(), raised_order: None };
+            state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert("nas".into(), last);
+            assert_eq!(probes.backup_age_ms(&state, &state.vms[&id(1)], later), Some(expected));
+        }
     }
 
     #[test]

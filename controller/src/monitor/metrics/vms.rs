@@ -10,7 +10,8 @@ use bellwether_types::{StandbyReport, VmState};
 
 use super::MIB;
 use super::page::Page;
-use crate::base::clock::{age_ms, wall_ms};
+use crate::backup::Activity;
+use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
 use crate::base::lock;
 use crate::monitor::protection::Protections;
@@ -51,6 +52,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
         let is_ready = |it| protections.status(state, vm, it).is_ready_if_configured();
         let is_on = vm.profile.fault_tolerance.is_on();
         let condition = is_on.then(|| state.standby_condition(&controller.observed(), vm));
+        let backup_age_ms = controller.part::<Activity>().probes.backup_age_ms(state, vm, now_ms);
         rows.push(Row {
             name: vm.spec.name.clone(),
             node: runner.map(|it| state.node_name(it.node)).unwrap_or_default(),
@@ -71,7 +73,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
             resident_bytes: fresh.map(|(_, last)| last.resident_bytes),
             cpu_s: usage.map(|(totals, _)| totals.cpu_us as f64 / 1e6),
             devices: usage.and_then(|(totals, _)| totals.devices),
-            backup_age_s: vm.last_backup().map(|(_, it)| age_ms(it.at, now_ms) / 1_000),
+            backup_age_s: backup_age_ms.map(|it| it / 1_000),
             has_backup_failed: vm.profile.backup_error.is_some(),
         });
     });
