@@ -71,25 +71,37 @@ pub async fn record_findings(controller: Arc<Controller>) {
     let unrecorded = controller.part::<Unrecorded>();
     let mut changes = unrecorded.0.subscribe();
     loop {
-        let first = changes.borrow_and_update().first().cloned();
-        let Some(finding) = first else {
+        let batch = next_batch(&changes.borrow_and_update());
+        let Some(first) = batch.first() else {
             let _the_sender_stays = changes.changed().await;
             continue;
         };
-        let recorded = if finding.is_refused {
-            record_refusal(&controller, &finding).await
+        bellwether_failpoint::hold("damage.recording").await;
+        let recorded = if first.is_refused {
+            record_refusal(&controller, first).await
         } else {
-            let backups = BTreeSet::from([finding.backup.clone()]);
-            record(&controller, &finding.repository_id, backups).await
+            let backups: BTreeSet<String> = batch.iter().map(|it| it.backup.clone()).collect();
+            record(&controller, &first.repository_id, backups).await
         };
         match recorded {
-            Ok(()) => unrecorded.0.send_modify(|all| _ = all.remove(&finding)),
+            Ok(()) => unrecorded.0.send_modify(|all| all.retain(|it| !batch.contains(it))),
             Err(status) => {
                 tracing::warn!(error = status.message(), "cannot record a damaged backup");
                 sleep(INTERVAL).await;
             }
         }
     }
+}
+
+/// The findings to record next: one refusal, or all damage in one repository, which then raises only one event.
+fn next_batch(all: &BTreeSet<Finding>) -> BTreeSet<Finding> {
+    let Some(first) = all.first() else { return BTreeSet::new() };
+    if first.is_refused {
+        return BTreeSet::from([first.clone()]);
+    }
+    let mut batch = all.clone();
+    batch.retain(|it| !it.is_refused && it.repository_id == first.repository_id);
+    batch
 }
 
 /// Has the repository verified if a VM relies on the refused backup. The verification fails for as long as the refusal
@@ -612,6 +624,17 @@ mod tests {
         let resumed =
             Work { request: Some(StoredRequest::default()), ..work(Operation::TestRestore) };
         assert!(!loses_findings(&resumed, &nas) && reads(&resumed, &nas));
+    }
+
+    #[test]
+    fn the_damage_in_one_repository_is_recorded_together() {
+        let unrecorded = Unrecorded::default();
+        unrecorded.add("nas", "a", false);
+        unrecorded.add("nas", "b", true);
+        unrecorded.add("nas", "c", false);
+        unrecorded.add("vault", "d", false);
+        let batch = next_batch(&unrecorded.0.borrow());
+        assert_eq!(Vec::from_iter(batch.iter().map(|it| it.backup.as_str())), ["a", "c"]);
     }
 
     #[test]

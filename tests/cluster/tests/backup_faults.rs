@@ -2,6 +2,8 @@
 
 use std::fs;
 use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::faults::{self, Victim};
@@ -10,6 +12,7 @@ use bellwether_cluster_tests::backup::{
 };
 use bellwether_cluster_tests::storage::mount_tmpfs;
 use bellwether_cluster_tests::{Cases, Options, wait_for};
+use tokio::time::timeout;
 
 #[tokio::test]
 async fn a_killed_process_leaves_the_guest_thawed_and_every_backup_whole() -> Result<()> {
@@ -109,7 +112,7 @@ async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
 
     // A restore finds the damage in one backup. The cluster then finds the other one, which is the newest.
     let restore = format!("backup restore web --id {} --as broken", damaged[0].id());
-    site.refused(&restore, "damaged").await?;
+    fails_only_once_its_damage_is_recorded(site, &restore).await?;
     site.refused("protection web", "repository main").await?;
     site.event(&["verification of repository main", damaged[1].id()]).await?;
     site.add_repository("far", &site.cluster.root().join("far")).await?;
@@ -130,6 +133,20 @@ async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     ensure!(site.export(&damaged[1]).await.is_err(), "damaged data was exported");
     // The next backup must not build on the damaged block.
     site.back_up_exactly(web).await.map(drop)
+}
+
+async fn fails_only_once_its_damage_is_recorded(site: &Site, restore: &str) -> Result<()> {
+    let hold = site.cluster.failpoints()?.hold("damage.recording")?;
+    let running = reach(&hold, site.spawn(restore)).await?;
+    let mut answer = pin!(running.answer());
+    // A read outside a task gives up waiting after 5 s.
+    let early = timeout(Duration::from_secs(8), &mut answer).await;
+    ensure!(early.is_err(), "the restore ended before its damage was recorded: {early:?}");
+    hold.release();
+    let answer = answer.await?;
+    let output = format!("{}{}", answer.out, answer.err).to_lowercase();
+    ensure!(answer.code != 0 && output.contains("damaged"), "{answer:?}");
+    Ok(())
 }
 
 fn flip_a_bit(file: &Path) -> Result<()> {
