@@ -156,6 +156,10 @@ pub async fn record(
 /// the findings or the task. A resumed task that has not read everything may have missed what the previous leader found.
 pub async fn end_read(task: &Task, has_read_all: bool) {
     let controller = &task.controller;
+    if controller.state().is_recovering() {
+        // The task was refused, and nothing can be committed until the recovery ends.
+        return;
+    }
     if task.is_resumed && !has_read_all {
         let work = task.read(Work::clone);
         let state = controller.state();
