@@ -137,21 +137,30 @@ impl AdminApi {
         let access = Access::to(&self.controller, &repository)?;
         let (controller, all) = (Arc::clone(&self.controller), Job::List(v1::ListJob::default()));
         let mover = Mover::anywhere(&controller, &access, all).await?;
-        let all = stream::try_unfold(mover, |mut mover| async move {
+        let batches = stream::try_unfold(Some(mover), |mover: Option<Mover>| async move {
+            let Some(mut mover) = mover else { return Ok::<_, Status>(None) };
+            // The unreadable backups come last. Hold them back until they are recorded.
+            let mut held = Vec::new();
             loop {
                 match mover.next().await? {
+                    Output::Listed(backup) if backup.problem.is_empty() && held.is_empty() => {
+                        return Ok(Some((vec![backup], Some(mover))));
+                    }
                     Output::Listed(backup) => {
                         mover.note_if_unreadable(&backup);
-                        return Ok(Some((backup, mover)));
+                        held.push(backup);
                     }
                     Output::Progress(last) if last.done => {
                         mover.flush_findings().await;
-                        return Ok::<_, Status>(None);
+                        return Ok(Some((held, None)));
                     }
                     _ => {}
                 }
             }
         });
+        let all = batches
+            .map_ok(|batch: Vec<v1::Backup>| stream::iter(batch).map(Ok::<v1::Backup, Status>))
+            .try_flatten();
         Ok(Box::pin(all.try_filter_map(move |mut backup| {
             let state = controller.state();
             choice::describe(&state, &mut backup);
