@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, MachineType, VmSpec};
 use bellwether_types::{TaskId, VmId, thin};
 
 use super::model::Model;
@@ -217,7 +217,10 @@ fn an_adopted_checkpoint_does_not_revert_only_some_disks() {
 
 /// Recovers a VM with an NVRAM disk, and the thin checkpoint that the task `1a2b3c4d` took while the VM was stopped.
 fn case_with_nvram(snapshot: &str) -> Case {
-    let mut case = case_after(|_, _| {});
+    let mut case = case_after(|model, vm| {
+        let hardware = &mut model.state.vms.get_mut(&vm).unwrap().spec.options.hardware;
+        (hardware.machine, hardware.tpm) = (MachineType::Pc1, true);
+    });
     let (vm, runner) = (case.vm, case.recorded.clone());
     finds(&mut case, DISK, &[DISK, NVRAM, snapshot]);
     let disks = vec![DiskSpec::raw(DISK), disk_on(DiskBus::Nvram, NVRAM)];
