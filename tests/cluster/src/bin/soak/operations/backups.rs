@@ -8,6 +8,7 @@ use bellwether_cluster_tests::{tool, wait_for};
 use serde_json::Value;
 use tokio::process::Command;
 
+use super::restores::is_testable;
 use super::{Need, Operation};
 use crate::choice::{Choose, require};
 use crate::compare::{items, read, same, text};
@@ -171,7 +172,7 @@ async fn copy(soak: &mut Soak) -> Result<()> {
 }
 
 async fn test(soak: &mut Soak) -> Result<()> {
-    let backup = backup(soak, |_, _| true)?;
+    let backup = backup(soak, is_testable)?;
     let line = format!("backup test {}", selection(soak, &backup));
     soak.step(backup.vm.site, line).changes_nothing().await
 }

@@ -30,7 +30,8 @@ fn has_data(vm: &Vm) -> bool {
 
 /// A command finds that a backup is damaged. The backup is then not ready, and the VM's next one is whole.
 async fn damage_packs(soak: &mut Soak) -> Result<()> {
-    let vm = soak.vm(has_data)?;
+    // The test of a quarantined VM's backup is refused before it reads any data.
+    let vm = soak.vm(|it| has_data(it) && !it.is_quarantined())?;
     let site = vm.site;
     readiness::delete_backups(soak, site, |_| true).await?;
     let damaged = readiness::back_up(soak, &vm).await?;

@@ -47,6 +47,13 @@ fn inherit_quarantine(model: &Model, backup: &Backup, vm: &mut Vm) {
     }
 }
 
+/// Whether the backup's test VM is known to get no quarantine, with which no host of the soak could run it.
+pub fn is_testable(model: &Model, backup: &Backup) -> bool {
+    let mut vm = backup.vm.clone();
+    inherit_quarantine(model, backup, &mut vm);
+    vm.settings.get(QUARANTINED) == Some(&json!(false))
+}
+
 /// Restores a backup as a new VM, and perhaps starts it.
 async fn restore(
     soak: &mut Soak,

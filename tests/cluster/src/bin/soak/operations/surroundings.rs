@@ -131,7 +131,7 @@ async fn replace_backup(soak: &mut Soak, vm: &Vm) -> Result<()> {
 
 /// The test VM must be gone afterwards, and the backup must not be blamed.
 async fn shut_down_in_test(soak: &mut Soak) -> Result<()> {
-    let vm = soak.vm(|_| true)?;
+    let vm = soak.vm(|it| !it.is_quarantined())?;
     let site = vm.site;
     let backup = readiness::back_up(soak, &vm).await?;
     let vms = items(&soak.query(site, "vm list").await?).len();
