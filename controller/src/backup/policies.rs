@@ -331,8 +331,13 @@ impl Run {
             .filter(|it| it.repository == repository)
             .map(|it| it.keep));
         let Some(keep) = keep.filter(|it| *it != Retention::default()) else { return Ok(()) };
-        let (access, job) =
-            (&Access::to(&self.controller, repository)?, self.selection(&settings, keep));
+        // A backup records only the name of its policy, and an earlier policy of that name may have covered other VMs.
+        let vm_ids = covered_ids(&self.controller.state(), &settings);
+        if vm_ids.is_empty() {
+            return Ok(());
+        }
+        let job = v1::PruneJob { vm_ids, ..self.selection(&settings, keep) };
+        let access = &Access::to(&self.controller, repository)?;
         let task = self.task(Operation::Prune);
         let prune =
             task.unless_cancelled(repository::prune(&self.controller, access, job, &task.progress));
@@ -345,6 +350,10 @@ impl Run {
         let verify = repository::verify(&self.controller, access, String::new(), &task);
         task.run_inline(access.begin("verification", Vec::new()), verify).await
     }
+}
+
+fn covered_ids(state: &State, settings: &PolicySettings) -> Vec<String> {
+    state.vms.values().filter(|vm| settings.covers(vm)).map(|vm| vm.id.to_string()).collect()
 }
 
 fn problem_of(subject: &str, result: Result<v1::BackupProgress, Status>) -> Option<String> {

@@ -326,10 +326,11 @@ fn ask_to_delete(backups: &[Manifest], mut inputs: Inputs, link: &Link) -> Resul
     }
 }
 
-/// Whether a backup is of the job's VM and policy.
+/// Whether a backup is of the job's VMs and policy.
 pub fn is_selected(backup: &Manifest, job: &v1::PruneJob) -> bool {
     let is_of_policy = || backup.policy == job.policy && cluster_of(backup) == job.cluster_id;
-    is_of(backup, &job.vm) && (job.policy.is_empty() || is_of_policy())
+    let is_covered = job.vm_ids.is_empty() || job.vm_ids.contains(&backup.vm_id);
+    is_of(backup, &job.vm) && is_covered && (job.policy.is_empty() || is_of_policy())
 }
 
 /// The backups that the job's retention does not keep.

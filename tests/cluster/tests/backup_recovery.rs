@@ -224,6 +224,32 @@ async fn a_policy_copies_and_tests_its_backups() -> Result<()> {
     site.finish().await
 }
 
+#[tokio::test]
+async fn a_policy_prunes_no_backup_of_a_vm_that_it_does_not_cover() -> Result<()> {
+    let site = Site::start(Options::patient(1)).await?;
+    let subjects = [Subject::run(&site, "web").await?, Subject::run(&site, "db").await?];
+    let run_twice = async || {
+        for _ in 0..2 {
+            site.bell("backup policy run nightly").await?;
+            let ended = async || {
+                let policy = site.bell("backup policy show nightly").await?;
+                Ok(Some(policy).filter(|it| it["running"] == false))
+            };
+            let policy = wait_for("the run to end", 2 * SOON, ended).await?;
+            ensure!(policy["last_error"] == "", "{policy}");
+        }
+        Ok(())
+    };
+    site.bell("backup policy set nightly --vm web --schedule @yearly").await?;
+    run_twice().await?;
+    site.bell("backup policy delete nightly").await?;
+    site.bell("backup policy set nightly --vm db --schedule @yearly --keep-last 1").await?;
+    run_twice().await?;
+    assert_eq!((site.list("web").await?.len(), site.list("db").await?.len()), (2, 1));
+    drop(subjects);
+    site.finish().await
+}
+
 #[test]
 #[ignore = "needs root and the network programs"]
 fn a_test_vm_has_a_network_of_its_own() {

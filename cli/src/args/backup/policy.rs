@@ -35,8 +35,9 @@ pub enum BackupPolicyCommand {
 
 /// Create a policy, or replace the one of that name as a whole
 ///
-/// After each run, the --keep options are applied to the backups that this policy took, as by `bell backup prune`.
-/// Without them, all are kept. A run that fails or is missed appears in `bell event list`.
+/// After each run, the --keep options are applied to the backups that this policy took of the VMs that it still covers,
+/// as by `bell backup prune`. Without them, all are kept. A run that fails or is missed appears in
+/// `bell event list`.
 #[derive(Args, Debug)]
 #[command(
     group = ArgGroup::new("covered").args(["vms", "tags"]).required(true).multiple(true),
