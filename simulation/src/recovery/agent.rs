@@ -27,7 +27,7 @@ pub enum Call {
 pub enum Reply {
     Announced,
     Node(NodeSurvey),
-    Storage(StorageSurvey),
+    Storage(Box<StorageSurvey>),
 }
 
 impl Agent {
@@ -70,7 +70,7 @@ impl Agent {
                 Reply::Announced
             }
             Call::SurveyNode => Reply::Node(self.survey()),
-            Call::SurveyStorage => Reply::Storage(self.on_storage(survey_storage).await?),
+            Call::SurveyStorage => Reply::Storage(Box::new(self.on_storage(survey_storage).await?)),
         };
         Ok(Response::Recovery(reply))
     }
