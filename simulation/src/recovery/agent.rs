@@ -24,10 +24,11 @@ pub enum Call {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "few are under way at a time")]
 pub enum Reply {
     Announced,
     Node(NodeSurvey),
-    Storage(Box<StorageSurvey>),
+    Storage(StorageSurvey),
 }
 
 impl Agent {
@@ -70,7 +71,7 @@ impl Agent {
                 Reply::Announced
             }
             Call::SurveyNode => Reply::Node(self.survey()),
-            Call::SurveyStorage => Reply::Storage(Box::new(self.on_storage(survey_storage).await?)),
+            Call::SurveyStorage => Reply::Storage(self.on_storage(survey_storage).await?),
         };
         Ok(Response::Recovery(reply))
     }

@@ -81,7 +81,7 @@ impl Recoverer {
         }
         for node in Vec::from_iter(survey.nodes.keys().copied()) {
             if let Some(Reply::Storage(storage)) = self.call(node, Call::SurveyStorage).await {
-                return Some(Survey { storage: *storage, ..survey });
+                return Some(Survey { storage, ..survey });
             }
         }
         None
