@@ -118,6 +118,22 @@ fn describe_flow(controller: &Arc<Controller>, replication: &Replication) -> v1:
     }
 }
 
+/// `has_point` is `None` until the replica has accepted a stream from this leader, in this generation.
+fn owner_state(replication: &Replication, has_point: Option<bool>) -> &'static str {
+    match replication.role {
+        Role::Switching { .. } => "switching",
+        Role::Surrendered { .. } => "surrendered",
+        Role::Disabling | Role::Removing { .. } => "disabling",
+        _ if replication.is_unconfirmed => "unconfirmed",
+        _ if replication.is_paused => "paused",
+        _ if !replication.is_announced || has_point == Some(false) => "first-copy",
+        _ if !replication.joining.is_empty() => "first-copy",
+        _ if replication.is_rpo_missed => "behind",
+        _ if has_point.is_none() => "disconnected",
+        _ => "replicating",
+    }
+}
+
 fn as_owner(
     controller: &Controller,
     replication: &Replication,
@@ -126,17 +142,7 @@ fn as_owner(
     let (capacity, now_ms) = (capacity(controller, replication), controller.clock.now_ms());
     let flow = controller.part::<Outgoing>().flow(replication);
     let figures = flow.figures();
-    let state = match replication.role {
-        Role::Switching { .. } => "switching",
-        Role::Surrendered { .. } => "surrendered",
-        Role::Disabling | Role::Removing { .. } => "disabling",
-        _ if replication.is_unconfirmed => "unconfirmed",
-        _ if replication.is_paused => "paused",
-        _ if !replication.is_announced || figures.has_point == Some(false) => "first-copy",
-        _ if !replication.joining.is_empty() => "first-copy",
-        _ if replication.is_rpo_missed => "behind",
-        _ => "replicating",
-    };
+    let state = owner_state(replication, figures.has_point);
     let note = match replication.role {
         Role::Surrendered { .. } => Some(stranded(&common.name, &common.site)),
         _ => capacity.and_then(|capacity| overload(figures.demand, &capacity)),
@@ -254,7 +260,20 @@ fn why_behind(controller: &Arc<Controller>, replication: &Replication) -> String
 
 #[cfg(test)]
 mod tests {
+    use bellwether_types::ClusterId;
+
     use super::*;
+
+    #[test]
+    fn an_owner_is_replicating_only_once_the_replica_has_answered() {
+        let mut replication = Replication::new("id".into(), ClusterId::MIN, true);
+        replication.is_announced = true;
+        assert_eq!(owner_state(&replication, None), "disconnected");
+        assert_eq!(owner_state(&replication, Some(false)), "first-copy");
+        assert_eq!(owner_state(&replication, Some(true)), "replicating");
+        replication.is_rpo_missed = true;
+        assert_eq!(owner_state(&replication, None), "behind");
+    }
 
     #[test]
     fn an_rpo_is_missed_at_once_but_met_again_only_after_a_while() {
