@@ -195,7 +195,7 @@ async fn spares_during_a_stall(ceph: &Ceph, site: &mut Site, web: &Subject) -> R
     let logs: Vec<PathBuf> = site.cluster.nodes().iter().map(|it| it.log("controller")).collect();
     let refusals = || -> usize {
         let logs = logs.iter().filter_map(|log| std::fs::read_to_string(log).ok());
-        logs.map(|log| log.matches("Ceph is too slow").count()).sum()
+        logs.map(|log| log.matches("the storage is too slow").count()).sum()
     };
     let before = refusals();
     signal(osd, Signal::STOP)?;
