@@ -3,6 +3,8 @@
 //! A backup records the ID of its VM, and the name that the VM had at the time. The VM may since have been renamed or
 //! deleted, and another VM may have taken the name. So the leader resolves a name, and a data mover gets only the ID.
 
+use std::collections::BTreeSet;
+
 use bellwether_core::State;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -35,6 +37,23 @@ pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
     } else {
         let last_name = id.and_then(|id| state.last_name(id));
         (backup.vm == vm || last_name == Some(vm)).then_some(Match::Deleted)
+    }
+}
+
+/// Selects the backups that a name refers to, from a listing that has each VM's oldest backup first.
+#[derive(Default)]
+pub struct Named {
+    vm_ids: BTreeSet<String>,
+}
+
+impl Named {
+    /// Whether `vm` refers to this backup's VM. A former name also refers to the backups taken since the renaming.
+    pub fn includes(&mut self, state: &State, vm: &str, backup: &v1::Backup) -> bool {
+        if matches(state, vm, backup).is_some() {
+            self.vm_ids.insert(backup.vm_id.clone());
+            return true;
+        }
+        !backup.vm_id.is_empty() && self.vm_ids.contains(&backup.vm_id)
     }
 }
 
@@ -96,13 +115,24 @@ pub async fn resolve(
 }
 
 /// For a request that gives both a backup ID and a VM, checks that the backup belongs to that VM.
-pub fn check_named(
-    state: &State,
+pub async fn check_named(
+    controller: &Controller,
     access: &Access,
     vm: &str,
     backup: &v1::Backup,
 ) -> Result<(), Status> {
-    if vm.is_empty() || backup.vm == vm || matches(state, vm, backup).is_some() {
+    if vm.is_empty() || backup.vm == vm || matches(&controller.state(), vm, backup).is_some() {
+        return Ok(());
+    }
+    // Only its other backups show whether the VM once had this name.
+    let mut had_name = false;
+    let note = |other: v1::Backup| {
+        if other.vm_id == backup.vm_id && matches(&controller.state(), vm, &other).is_some() {
+            had_name = true;
+        }
+    };
+    repository::list(controller, access, note).await?;
+    if had_name {
         return Ok(());
     }
     Err(lacks(access, &format!("{} of VM {}", backup.id, excerpt(vm))))
@@ -155,6 +185,18 @@ pub mod tests {
             v1::Backup { vm: "db".into(), vm_id: id(vm).to_string(), ..Default::default() };
         describe(state, &mut backup);
         backup
+    }
+
+    #[test]
+    fn a_former_name_includes_later_backups_until_another_vm_takes_it() {
+        let included = |state: &State| {
+            let later = v1::Backup { vm: "new".into(), ..backup_of(state, 1) };
+            let other = v1::Backup { vm: "web".into(), ..backup_of(state, 3) };
+            let mut named = Named::default();
+            [backup_of(state, 1), later, other].map(|it| named.includes(state, "db", &it))
+        };
+        assert_eq!(included(&cluster(&[(1, "new")])), [true, true, false]);
+        assert_eq!(included(&cluster(&[(1, "new"), (2, "db")])), [false, false, false]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Runs backup policies, and corrects the VMs' last good backups after interrupted deletions.
+//! Runs backup policies, and corrects the VMs' last good backups after interrupted deletions and recoveries.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -392,13 +392,28 @@ fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<Stri
     (together.into_iter().chain(alone.iter().map(|vm| vec![vm.id])).collect(), problems)
 }
 
+/// The repositories that may have newer backups than a recovered state knows. Nothing records whether an earlier leader
+/// has listed them since the recovery, so each leader does it once.
+fn outdated_by_recovery(state: &State) -> BTreeSet<String> {
+    if state.recovery.term == 0 {
+        return BTreeSet::new();
+    }
+    state.backups.repositories.keys().cloned().collect()
+}
+
 pub async fn correct_last_backups(controller: Arc<Controller>) {
     let mut changes = Changes::of(&controller);
+    let mut outdated = outdated_by_recovery(&controller.state());
     loop {
         let mut delay = INTERVAL;
         let names = Vec::from_iter(controller.state().backups.repositories.keys().cloned());
         let is_idle = names.is_empty();
         for name in names {
+            if outdated.contains(&name)
+                && repository::request_correction(&controller, &name).await.is_ok()
+            {
+                outdated.remove(&name);
+            }
             if let Err(status) = repository::correct_last(&controller, &name).await {
                 tracing::warn!(repository = name, error = status.message(), "cannot list backups");
                 delay = CORRECTION_RETRY_DELAY;
@@ -416,6 +431,15 @@ mod tests {
 
     use super::*;
     use crate::backup::choice::tests::{cluster, id};
+
+    #[test]
+    fn only_a_recovered_cluster_lists_its_repositories_for_newer_backups() {
+        let mut state = State::default();
+        state.backups.repositories.insert("nas".into(), Default::default());
+        assert!(outdated_by_recovery(&state).is_empty());
+        state.recovery.term = 7;
+        assert_eq!(Vec::from_iter(outdated_by_recovery(&state)), ["nas"]);
+    }
 
     #[test]
     fn a_vm_that_cannot_be_backed_up_here_does_not_hold_up_its_group() {

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_core::State;
-use bellwether_core::backup::{BackupChange, Correction, DAMAGED_MAX, LastBackup, Retention};
+use bellwether_core::backup::{
+    BackupChange, Correction, DAMAGED_MAX, LastBackup, Repository, Retention,
+};
 use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::tasks::exclusion::with_remedy;
 use bellwether_core::tasks::work::{Operation, Target};
@@ -65,9 +67,12 @@ pub async fn open(
     let mut mover = Mover::anywhere(controller, access, job).await?;
     loop {
         if let Output::Data(mut data) = mover.next().await? {
-            let (state, backup) = (controller.state(), data.backup.get_or_insert_default());
-            choice::check_named(&state, access, &wanted.vm, backup)?;
-            choice::describe(&state, backup);
+            let backup = data.backup.get_or_insert_default();
+            // Without an ID, the backup was chosen by its VM's ID, and may have been taken under another name.
+            if !wanted.id.is_empty() {
+                choice::check_named(controller, access, &wanted.vm, backup).await?;
+            }
+            choice::describe(&controller.state(), backup);
             if backup.is_in_future {
                 let id = &backup.id;
                 data.notes.push(format!(
@@ -228,8 +233,14 @@ pub fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
     pinned
 }
 
-/// Recomputes each VM's last good backup in this repository, if a deletion may have changed it. It is put off
-/// while a new backup may have inherited damage.
+/// Makes the next [`correct_last`] list the repository. A deletion of no backups only raises the revision.
+pub async fn request_correction(controller: &Controller, name: &str) -> Result<(), Status> {
+    let nothing = BackupChange::BeginDeletion { repository: name.into(), backups: BTreeSet::new() };
+    change(controller, nothing).await.map(drop)
+}
+
+/// Recomputes each VM's last good backup in this repository, if a deletion or a recovery may have changed it. It is
+/// put off while a new backup may have inherited damage.
 pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Status> {
     let access = Access::to(controller, name)?;
     let revision = access.repository.revision;
@@ -260,6 +271,7 @@ pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Sta
     if damage::has_unchecked_write(controller, &access.repository) {
         return Ok(());
     }
+    corrections.keep_disappeared(&access.repository);
     let (repository, corrections) = (access.name, corrections.into_changes());
     let listed = BackupChange::CorrectLast { repository, revision, corrections, deleted };
     change(controller, listed).await.map(drop)
@@ -310,6 +322,17 @@ impl Corrections {
         }
     }
 
+    /// Leaves a VM as it is if its last good backup has disappeared, and no newer one exists. To fall back to an older
+    /// backup would hide the loss. Call this after the whole listing.
+    fn keep_disappeared(&mut self, known: &Repository) {
+        self.by_vm.retain(|vm, correction| {
+            let Some(from) = &correction.from else { return true };
+            let is_explained =
+                known.deleting.contains(&from.id) || known.damaged.contains(&from.id);
+            is_explained || self.orders.get(vm).is_some_and(|newest| *newest >= from.order())
+        });
+    }
+
     fn into_changes(self) -> Vec<Correction> {
         self.by_vm.into_values().filter(|it| it.from != it.to).collect()
     }
@@ -342,6 +365,40 @@ mod tests {
     use bellwether_types::VmRules;
 
     use super::*;
+    use crate::backup::choice::tests::{cluster, id};
+
+    #[test]
+    fn a_newer_backup_replaces_the_record_but_an_older_one_does_not_hide_a_loss() {
+        let [older, recorded, newer] = [10_u64, 20, 30].map(|at_ms| v1::Backup {
+            id: at_ms.to_string(),
+            vm_id: id(1).to_string(),
+            at_ms,
+            ..Default::default()
+        });
+        let mut state = cluster(&[(1, "db")]);
+        let last = last_backup(state.version, &recorded);
+        state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert("nas".into(), last);
+        let changes = |known: &Repository, listing: &[&v1::Backup]| {
+            let mut corrections = Corrections::new(&state, "nas");
+            for backup in listing {
+                corrections.note(backup);
+            }
+            corrections.keep_disappeared(known);
+            Vec::from_iter(corrections.into_changes().into_iter().map(|it| it.to))
+        };
+        let to_newer = [Some(last_backup(state.version, &newer))];
+        let nas = Repository::default();
+        assert_eq!(changes(&nas, &[&older, &newer]), to_newer);
+        assert_eq!(changes(&nas, &[&recorded, &newer]), to_newer);
+        assert!(changes(&nas, &[&older]).is_empty());
+        assert!(changes(&nas, &[]).is_empty());
+
+        let to_older = [Some(last_backup(state.version, &older))];
+        let pruned = Repository { deleting: [recorded.id.clone()].into(), ..Default::default() };
+        assert_eq!(changes(&pruned, &[&older]), to_older);
+        let damaged = Repository { damaged: [recorded.id].into(), ..Default::default() };
+        assert_eq!(changes(&damaged, &[&older]), to_older);
+    }
 
     #[test]
     fn a_restore_source_stays_the_last_backup_until_it_is_deleted_or_superseded() {

@@ -161,12 +161,13 @@ impl AdminApi {
         let all = batches
             .map_ok(|batch: Vec<v1::Backup>| stream::iter(batch).map(Ok::<v1::Backup, Status>))
             .try_flatten();
+        let mut named = choice::Named::default();
         Ok(Box::pin(all.try_filter_map(move |mut backup| {
             let state = controller.state();
             choice::describe(&state, &mut backup);
             // An unreadable backup may belong to any VM.
             let is_any = vm.is_empty() || !backup.problem.is_empty();
-            let is_listed = is_any || choice::matches(&state, &vm, &backup).is_some();
+            let is_listed = is_any || named.includes(&state, &vm, &backup);
             std::future::ready(Ok(is_listed.then_some(backup)))
         })))
     }
