@@ -52,7 +52,7 @@ pub fn plan(
     needs.sort_by_key(|(vm, _)| (std::cmp::Reverse(vm.spec.priority), vm.id));
     changes.extend(needs.into_iter().map(|(vm, need)| begin(vm, need, None)));
     changes.extend(observed.held().filter_map(|(node, vm, why)| held(state, node, vm, why)));
-    changes.extend(crate::maintenance::shutdown::plan(state, now));
+    changes.extend(crate::maintenance::shutdown::plan(state, observed, now));
     changes.extend(moves::moves(state, timing, now));
     changes.extend(standby::plan::changes(state, observed, timing, now));
     changes.extend(crate::network::gateway_moves(state, now));

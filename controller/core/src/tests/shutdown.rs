@@ -211,6 +211,22 @@ fn a_start_waits_for_a_former_node_and_reports_a_vm_that_has_no_other() {
 }
 
 #[test]
+fn a_start_waits_for_a_former_node_that_has_not_reported_to_the_new_leader() {
+    let mut model = cluster(HostShutdown::Stop);
+    let vm = run_on(&mut model, "web", N2);
+    let task = shut_down(&mut model, ShutdownMode::Save);
+    assert_eq!(finish(&mut model, task), Ok(()));
+    model.power_off(N2);
+    model.observed.nodes.clear();
+    assert!(model.state.nodes[&N2].is_online());
+    let task = start(&mut model);
+    model.settle(20);
+    assert_eq!(node_of(&model, vm), None);
+    model.power_on(N2);
+    assert_eq!((finish(&mut model, task), node_of(&model, vm)), (Ok(()), Some(N2)));
+}
+
+#[test]
 fn a_start_on_a_full_ceph_fails_at_once() {
     use crate::storage::ceph::{CephCondition, ManagedChange};
 

@@ -9,6 +9,7 @@ use super::{
     ClusterShutdown, PARALLEL, ParkStage, Parked, ShutdownChange, ShutdownPhase, has_passed,
 };
 use crate::command::Change;
+use crate::observe::Observed;
 use crate::reconcile::is_lost;
 use crate::state::{Desired, Liveness, Place, Runner, State, Vm};
 use crate::tasks::actor::Actor;
@@ -34,10 +35,15 @@ enum VmAction {
     Enter(ParkStage),
 }
 
-pub(super) fn plan(state: &State, shutdown: &ClusterShutdown, now: u64) -> Vec<Change> {
-    let judge = match shutdown.phase {
-        ShutdownPhase::Stopping => stop,
-        ShutdownPhase::Starting => start,
+pub(super) fn plan(
+    state: &State,
+    observed: &Observed,
+    shutdown: &ClusterShutdown,
+    now: u64,
+) -> Vec<Change> {
+    let is_starting = match shutdown.phase {
+        ShutdownPhase::Stopping => false,
+        ShutdownPhase::Starting => true,
         ShutdownPhase::Down if shutdown.starts_by_itself_now(state) => {
             return vec![Change::Shutdown(ShutdownChange::AutoStart { task: shutdown.task })];
         }
@@ -54,8 +60,12 @@ pub(super) fn plan(state: &State, shutdown: &ClusterShutdown, now: u64) -> Vec<C
     let step =
         |vm, stage| Change::Shutdown(ShutdownChange::Step { task: Some(shutdown.task), vm, stage });
     for (parked, vm) in open {
-        let deleted = VmAction::Enter(ParkStage::Done);
-        match vm.map_or(deleted, |vm| judge(state, shutdown, parked, vm, now)) {
+        let action = match vm {
+            Some(vm) if is_starting => start(state, observed, shutdown, parked, vm, now),
+            Some(vm) => stop(state, shutdown, parked, vm, now),
+            None => VmAction::Enter(ParkStage::Done),
+        };
+        match action {
             VmAction::Wait => {}
             VmAction::Busy => *busy.entry(parked.node).or_default() += 1,
             VmAction::Cancel(task) => {
@@ -113,6 +123,7 @@ fn without_runner(state: &State, vm: &Vm, runner: &Runner, now: u64) -> VmAction
 
 fn start(
     state: &State,
+    observed: &Observed,
     shutdown: &ClusterShutdown,
     parked: &Parked,
     vm: &Vm,
@@ -146,7 +157,9 @@ fn start(
         }
         _ if parked.stage == ParkStage::Starting => failed("it crashed, and is being restarted"),
         _ if vm.rules.start_after.iter().any(|it| is_open(state, *it)) => VmAction::Wait,
-        _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, it)) => VmAction::Wait,
+        _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, observed, it)) => {
+            VmAction::Wait
+        }
         _ if state.awaits_ceph(vm, parked.node.filter(|_| !has_waited)) => {
             if let Some(why) = state.full_ceph(vm) {
                 failed(why)
@@ -162,10 +175,15 @@ fn start(
 
 /// Whether a node is worth waiting for: it is silent and may be booting, or it is online but still has a storage
 /// problem or is still recorded as leaving.
-fn is_expected(state: &State, node: NodeId) -> bool {
+///
+/// A node that has not reported to this leader counts as silent. After a power outage the state still records it as
+/// online, until the new leader has noticed its silence.
+fn is_expected(state: &State, observed: &Observed, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| match node.liveness {
         Liveness::Online => {
-            node.storage_refusal().is_some() || state.shutdown.leaving.contains_key(&node.id)
+            !observed.nodes.contains_key(&node.id)
+                || node.storage_refusal().is_some()
+                || state.shutdown.leaving.contains_key(&node.id)
         }
         Liveness::Unknown { .. } => true,
         Liveness::Joining | Liveness::Fenced { .. } => false,

@@ -31,6 +31,7 @@ use std::collections::BTreeMap;
 use bellwether_types::{BootId, NodeId, TaskId, VmId};
 
 use crate::command::Change;
+use crate::observe::Observed;
 use crate::saga::live_sealer;
 use crate::state::{Place, State, Vm};
 use crate::tasks::task::TaskKind;
@@ -281,11 +282,11 @@ impl State {
 }
 
 /// The commands that advance the shutdowns under way.
-pub(crate) fn plan(state: &State, now: u64) -> Vec<Change> {
+pub(crate) fn plan(state: &State, observed: &Observed, now: u64) -> Vec<Change> {
     let mut changes: Vec<_> = host::returns(state, now).into_iter().map(Change::Shutdown).collect();
     changes.extend(host::cancellations(state, now));
     match &state.shutdown.cluster {
-        Some(shutdown) => changes.extend(cluster::plan(state, shutdown, now)),
+        Some(shutdown) => changes.extend(cluster::plan(state, observed, shutdown, now)),
         None => changes.extend(host::plan(state, now).into_iter().map(Change::Shutdown)),
     }
     changes
