@@ -198,7 +198,7 @@ impl State {
             vm.end_return();
         }
         vm.profile.disk_move.clone_from(&verdict.disk_move);
-        self.settle_checkpoints(&mut vm, &verdict);
+        self.settle_checkpoints(at, &mut vm, &verdict);
         if let Place::Runner(runner) | Place::Revoked(runner) = &verdict.place {
             self.expect_runner(at, runner);
             if verdict.has_run {
@@ -248,8 +248,20 @@ impl State {
 
     /// Forgets the checkpoints whose files are gone. Checkpoint files that the state does not know are protected from
     /// removal.
-    fn settle_checkpoints(&mut self, vm: &mut Vm, verdict: &ReconstructedVm) {
+    fn settle_checkpoints(&mut self, at: u64, vm: &mut Vm, verdict: &ReconstructedVm) {
         let found = &verdict.checkpoints;
+        for checkpoint in &vm.checkpoints {
+            let is_gone = checkpoint.taken.is_some()
+                && !checkpoint.is_coming_back
+                && !found.contains(&checkpoint.task);
+            if is_gone && self.version >= crate::version::ADOPTION {
+                let text = format!(
+                    "recovery: checkpoint {} of VM {} is forgotten, because its files are gone",
+                    checkpoint.name, vm.spec.name
+                );
+                self.event(at, Level::Warn, EventSubject::vm(vm.id), text);
+            }
+        }
         vm.checkpoints
             .retain(|it| it.is_coming_back || it.taken.is_some() && found.contains(&it.task));
         let adopted = BTreeSet::from_iter(vm.adopted_checkpoints());

@@ -11,6 +11,7 @@ use crate::recovery::{
     self, ClaimSeen, Claimed, EPOCH_MARGIN, Incarnation, Moved, NodeSurvey, Survey, term_after,
 };
 use crate::storage::disk_move::{DiskMove, MoveVerb, Relocation};
+use crate::tasks::task::TaskRequest;
 use crate::vm::hardware::HardwareChange;
 use crate::vm::state_file;
 use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile};
@@ -344,6 +345,26 @@ fn a_newer_state_file_and_an_unknown_checkpoint_are_kept() {
     assert_eq!(case.settle(), (Place::Sealed { file, sealer: None }, Desired::Saved));
     assert!(case.model.state.unknown_checkpoints(vm).eq([TaskId(5_000_000)]));
     assert!(case.model.state.next_task > 5_000_000);
+}
+
+#[test]
+fn a_checkpoint_that_was_deleted_since_is_forgotten_with_an_event() {
+    let adoption = crate::version::ADOPTION;
+    for (version, is_reported) in [(adoption - 1, false), (adoption, true)] {
+        let mut case = Case::after(|model, vm| {
+            let request =
+                TaskRequest { vm, kind: TaskKind::Checkpoint, node: None, by: "admin".into() };
+            model.apply(Change::BeginCheckpoint { request, name: "before".into() });
+            model.settle(4);
+            assert!(model.state.vms[&vm].checkpoints[0].taken.is_some());
+            model.state.version = version;
+        });
+        case.settle();
+        let state = &case.model.state;
+        assert!(state.vms[&case.vm].checkpoints.is_empty());
+        let text = "checkpoint before of VM web is forgotten";
+        assert_eq!(state.events.iter().any(|it| it.text.contains(text)), is_reported);
+    }
 }
 
 #[test]
