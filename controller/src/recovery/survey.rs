@@ -138,6 +138,7 @@ fn claim(read: v1::SurveyedClaim) -> Result<(VmId, ClaimSeen), Status> {
         (false, epoch) => ClaimSeen::Claimed(Claimed {
             by: Runner { node: NodeId(read.node), epoch, boot_id: parse(&read.boot_id)? },
             is_locked: read.is_locked,
+            has_shut_down: read.shut_down_epoch == Some(epoch.0),
             handover: read.handover.map(TryInto::try_into).transpose()?,
         }),
     };

@@ -116,7 +116,13 @@ fn survey_storage(server: &Server) -> StorageSurvey {
             Some((slot, _)) => {
                 let record::ClaimRecord { node, epoch, boot_id, .. } = slot.record;
                 let (by, is_locked) = (Runner { node, epoch, boot_id }, server.is_locked(path));
-                ClaimSeen::Claimed(Claimed { by, is_locked, handover: slot.handover })
+                let has_shut_down = slot.shut_down == Some(epoch);
+                ClaimSeen::Claimed(Claimed {
+                    by,
+                    is_locked,
+                    has_shut_down,
+                    handover: slot.handover,
+                })
             }
         };
         Some((vm, seen))

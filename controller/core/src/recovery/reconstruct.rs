@@ -13,8 +13,9 @@
 //!   otherwise ---------------------------------------------------> Stopped
 //! ```
 //!
-//! A stop and a change of hardware leave no trace in the claim. If a VM's VMM was not found, the VM may thus have been
-//! stopped on purpose or changed. It is therefore not restarted until an operator starts it.
+//! The claim records a guest's shutdown, but neither a forced stop nor a change of hardware, and a node forgets at a
+//! reboot what it has released. If a VM's VMM was not found, the VM may thus have been stopped on purpose or changed.
+//! It is therefore not restarted until an operator starts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -324,6 +325,7 @@ impl<'a> Evidence<'a> {
         let floor =
             node.filter(|it| it.boot_id == last.boot_id).and_then(|it| it.floors.get(&vm.id));
         let is_locked = claim.or(self.claim).is_some_and(|it| it.is_locked && it.by == *last);
+        let has_shut_down = self.claim.is_some_and(|it| it.has_shut_down && it.by == *last);
         if is_deleted {
             revoked(Desired::Stopped, DELETED)
         } else if vm.coming_back().is_some() {
@@ -334,6 +336,8 @@ impl<'a> Evidence<'a> {
             revoked(vm.desired, "")
         } else if floor.is_some_and(|floor| *floor >= last.epoch) {
             stopped("was found stopped; check its disks before you start it")
+        } else if has_shut_down {
+            revoked(Desired::Stopped, "was found shut down; check its disks before you start it")
         } else if node.is_none() && is_locked {
             revoked(Desired::Running, "may be running on NODE, which has not answered")
         } else {

@@ -85,6 +85,8 @@ pub enum ClaimSeen {
 pub struct Claimed {
     pub by: Runner,
     pub is_locked: bool,
+    /// Whether the guest of the runner `by` has shut down. A forced stop is not recorded.
+    pub has_shut_down: bool,
     pub handover: Option<Handover>,
 }
 

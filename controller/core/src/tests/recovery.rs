@@ -61,7 +61,7 @@ impl Case {
     }
 
     pub fn claim(&mut self, vm: VmId, by: &Runner, is_locked: bool, handover: Option<Handover>) {
-        let claim = Claimed { by: by.clone(), is_locked, handover };
+        let claim = Claimed { by: by.clone(), is_locked, has_shut_down: false, handover };
         self.survey.storage.claims.insert(vm, ClaimSeen::Claimed(claim));
     }
 
@@ -155,6 +155,19 @@ fn a_vm_that_was_stopped_or_deleted_since_is_not_started() {
     assert_eq!(case.settle(), (Place::Stopped, Desired::Stopped));
     let mut without_claim = Case::new();
     assert_eq!(without_claim.settle().1, Desired::Stopped);
+}
+
+#[test]
+fn a_vm_that_its_node_has_forgotten_is_halted_unless_its_guest_shut_down() {
+    for (has_shut_down, desired) in [(true, Desired::Stopped), (false, Desired::Running)] {
+        let mut case = Case::new();
+        let (vm, by) = (case.vm, case.recorded.clone());
+        case.node(&by);
+        let claim = Claimed { by: by.clone(), is_locked: false, has_shut_down, handover: None };
+        case.survey.storage.claims.insert(vm, ClaimSeen::Claimed(claim));
+        assert_eq!(case.settle(), (Place::Revoked(by), desired));
+        assert_eq!(case.model.state.vms[&vm].halted.is_none(), has_shut_down);
+    }
 }
 
 #[test]
