@@ -14,7 +14,7 @@ pub fn add(sheet: &mut Sheet, status: &v1::ClusterRecoveryStatus) {
         sheet.add("Recovery", "UNDER WAY: no changes until the nodes were surveyed".to_owned());
     } else if status.recovered_at_ms > 0 && age_ms(status.recovered_at_ms) < SHOWN_MS {
         let ago = coarse(age_ms(status.recovered_at_ms));
-        sheet.add("Recovery", format!("{ago} ago; {}", status.summary));
+        sheet.add("Recovery", format!("{ago} ago; at that time, {}", status.summary));
     }
     if !status.awaited_nodes.is_empty() {
         sheet.add("Not surveyed", status.awaited_nodes.join(", "));
@@ -33,4 +33,21 @@ pub fn add(sheet: &mut Sheet, status: &v1::ClusterRecoveryStatus) {
         (true, error, _) => format!("failed: {error}"),
     };
     sheet.add("Backup", backup);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_of_a_recovery_is_not_shown_as_the_present_state() {
+        let status = v1::ClusterRecoveryStatus {
+            recovered_at_ms: now_ms(),
+            summary: "VMs running: 1".into(),
+            ..Default::default()
+        };
+        let mut sheet = Sheet::new();
+        add(&mut sheet, &status);
+        assert!(sheet.render().contains("ago; at that time, VMs running: 1"));
+    }
 }
