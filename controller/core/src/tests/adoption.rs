@@ -150,6 +150,20 @@ fn a_disk_that_was_encrypted_since_is_managed_and_other_files_are_listed() {
 }
 
 #[test]
+fn only_an_unused_kernel_is_adopted_as_a_disk_and_a_used_one_cannot_be_deleted() {
+    let (used, unused) = ("/s/kernels/web-0000001a.raw", "/s/kernels/old-0000001b.raw");
+    let mut case = case_after(|model, vm| {
+        model.state.vms.get_mut(&vm).unwrap().spec.kernel = Some(used.into());
+    });
+    finds(&mut case, DISK, &[DISK, used, unused]);
+    case.settle();
+    let volumes = &case.model.state.catalog.volumes;
+    assert_eq!((volumes[used].kind, volumes[unused].kind), (VolumeKind::Kernel, VolumeKind::Disk));
+    let deletion = Change::Catalog(CatalogChange::DeleteVolume { path: used.into() });
+    assert!(matches!(case.model.apply(deletion), Outcome::Rejected(_)));
+}
+
+#[test]
 fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
     let mut case = case_after(|_, _| {});
     let vm = case.vm;
