@@ -1,5 +1,6 @@
 //! Creating, listing and revoking API tokens.
 
+use bellwether_core::State;
 use bellwether_core::access::auth::{
     ApiToken, Auth, AuthChange, CertificateId, Permission, TOKEN_DEFAULT_MS,
 };
@@ -20,8 +21,9 @@ impl IdentityApi {
         caller: Caller,
     ) -> Result<v1::ListTokensReply, Status> {
         let (state, now_ms) = (self.controller.state(), self.controller.clock.now_ms());
-        let visible = state.auth.tokens.values().filter(|token| may_manage(&caller, token));
-        let mut tokens: Vec<_> = visible.map(|token| view(token, now_ms)).collect();
+        let visible = state.auth.tokens.iter().filter(|(_, token)| may_manage(&caller, token));
+        let mut tokens: Vec<_> =
+            visible.map(|(key, token)| view(&state, key, token, now_ms)).collect();
         tokens.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(v1::ListTokensReply { tokens })
     }
@@ -33,8 +35,10 @@ impl IdentityApi {
     ) -> Result<v1::NewToken, Status> {
         let now_ms = self.controller.clock.now_ms();
         let token = new_token(&self.controller.state().auth, &caller, request, now_ms)?;
-        let (secret, info) = (generate(TOKEN_PREFIX)?, view(&token, now_ms));
-        self.commit(AuthChange::CreateToken { key: key_of(&secret), token }).await?;
+        let secret = generate(TOKEN_PREFIX)?;
+        let key = key_of(&secret);
+        let info = view(&self.controller.state(), &key, &token, now_ms);
+        self.commit(AuthChange::CreateToken { key, token }).await?;
         Ok(v1::NewToken { token: secret, info: Some(info) })
     }
 
@@ -138,7 +142,8 @@ fn inherited(auth: &Auth, caller: &Caller, now_ms: u64) -> Result<ApiToken, Stat
     Ok(token)
 }
 
-fn view(token: &ApiToken, now_ms: u64) -> v1::ApiToken {
+/// `key` is the hash of the token's secret.
+fn view(state: &State, key: &str, token: &ApiToken, now_ms: u64) -> v1::ApiToken {
     v1::ApiToken {
         name: token.name.clone(),
         role: token.role.clone(),
@@ -148,6 +153,7 @@ fn view(token: &ApiToken, now_ms: u64) -> v1::ApiToken {
         expires_ms: token.expires_ms,
         expired: token.expires_ms <= now_ms,
         owner_inactive: token.is_refused(now_ms),
+        suspended: state.check_token_confirmed(key).is_err(),
     }
 }
 
@@ -166,6 +172,15 @@ mod tests {
         let caller = Caller { name: "creator".into(), kind, rights, credential, address };
         let request = v1::CreateTokenRequest { role: "admin".into(), ..Default::default() };
         new_token(auth, &caller, request, 1).unwrap()
+    }
+
+    #[test]
+    fn a_token_that_a_recovery_has_suspended_is_marked() {
+        let (mut state, token) = (State::default(), ApiToken::default());
+        state.auth.tokens.insert("hash".into(), token.clone());
+        assert!(!view(&state, "hash", &token, 0).suspended);
+        state.recovery.suspended.token_keys.insert("hash".into());
+        assert!(view(&state, "hash", &token, 0).suspended);
     }
 
     #[test]

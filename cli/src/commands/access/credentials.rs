@@ -50,6 +50,8 @@ fn print_tokens(session: &Session<'_>, tokens: &[v1::ApiToken]) -> Result<(), Fa
     for token in tokens {
         let expires = if token.expired {
             "expired".to_owned()
+        } else if token.suspended {
+            "suspended".to_owned()
         } else if token.owner_inactive {
             "owner inactive".to_owned()
         } else {
