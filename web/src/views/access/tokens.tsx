@@ -12,6 +12,13 @@ type Token = Schema<'ApiToken'>;
 
 const DAY_S = 86_400;
 
+function Expiry({ token }: { token: Token }) {
+  if (token.expired) return <Badge tone="warn">Expired</Badge>;
+  if (token.suspended) return <Badge tone="warn">Suspended</Badge>;
+  if (token.owner_inactive) return <Badge tone="warn">Owner inactive</Badge>;
+  return <Time ms={token.expires_ms} />;
+}
+
 /** With `owner`, only that user's tokens. */
 export function Tokens({ owner }: { owner?: string }) {
   const query = useQuery(() => ok(api.GET('/tokens')));
@@ -51,12 +58,7 @@ export function Tokens({ owner }: { owner?: string }) {
               { title: 'Created', cell: (it) => <Time ms={it.created_at_ms} /> },
               {
                 title: 'Expires',
-                cell: (it) =>
-                  it.expired || it.owner_inactive ? (
-                    <Badge tone="warn">{it.expired ? 'Expired' : 'Owner inactive'}</Badge>
-                  ) : (
-                    <Time ms={it.expires_ms} />
-                  ),
+                cell: (it) => <Expiry token={it} />,
               },
               rowMenu(
                 (it: Token) => it.name,
