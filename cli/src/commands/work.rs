@@ -7,6 +7,7 @@ mod local;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use bellwether_member::CallFailure;
 use bellwether_types::size::describe;
 
 pub use self::follow::{
@@ -35,7 +36,9 @@ fn of_task(task: u64, step: &str) -> String {
 /// The failure of a streaming call that the controller had accepted.
 pub fn stream_failure(what: &str, subject: &Subject, status: &tonic::Status) -> Failure {
     let failure = Failure::from_status(what, subject, status);
-    let is_unknown = matches!(failure.exit, Exit::Unknown | Exit::Unreachable);
+    // A controller that loses the leader resets the stream that it forwards, which gives the code INTERNAL.
+    let is_lost = matches!(CallFailure::of(status), CallFailure::Lost(_));
+    let is_unknown = is_lost || matches!(failure.exit, Exit::Unknown | Exit::Unreachable);
     match subject {
         Subject::Recovery if is_unknown => {
             outcome_unknown(what, &reason_of(status)).remedy(CHECK_RECOVERY)
@@ -142,6 +145,15 @@ fn line(step: &str, bytes: u64, total_bytes: u64, is_terminal: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_outcome_is_unknown_after_a_reset_stream_but_not_after_an_answer() {
+        let exit = |status| stream_failure("test", &Subject::Backup, &status).exit;
+        let mut reset = tonic::Status::internal("h2 protocol error: http2 error");
+        assert_eq!(exit(reset.clone()), Exit::Refused);
+        reset.set_source(std::sync::Arc::new(std::io::Error::other("stream error")));
+        assert_eq!(exit(reset), Exit::Unknown);
+    }
 
     #[test]
     fn progress_is_coarse_in_a_log_and_detailed_at_a_terminal() {
