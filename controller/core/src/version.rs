@@ -89,7 +89,8 @@ pub const READ_DAMAGE: u32 = 4;
 /// From this version on, the return of a VM to a host that has rebooted is told apart from one that an operator asks for.
 pub const AUTOMATIC_RETURNS: u32 = 4;
 /// From this version on, the wait of a site failover can be cancelled, a site records which replicated VMs the other
-/// site backs up, and an invitation can limit its site to mapped networks.
+/// site backs up and which replications it has forgotten, an invitation can limit its site to mapped networks, and an
+/// event tells a switchover that a recovery has lost from a failover.
 pub const SITE_SAFEGUARDS: u32 = 4;
 /// From this version on, a recovery adopts the files on the storages, and suspends users and tokens.
 pub const ADOPTION: u32 = 4;

@@ -77,7 +77,7 @@ message!(Test => RecoveryTest { vms, networks, expires_at, keep_ms });
 message!(Replication => Replication {
     id, name, peer, is_home, generation, role, vms, settings, automatic, is_paused, is_announced,
     seed_repository, is_unconfirmed, is_rpo_missed, attempt, to_resume, prepared, refused, arrival_plan,
-    by_attempt, base_tokens, joining,
+    by_attempt, base_tokens, joining, is_forgotten,
 });
 oneof!(Role => ReplicationRole in replication_role {
     Owner,
@@ -143,4 +143,5 @@ oneof!(DrChange => DrChange in dr_change {
     AddVms { id, generation, vms },
     Joined { id, generation, vms },
     Withdraw { id, generation, vms, why },
+    NoteForgotten { id, generation, is_forgotten },
 });

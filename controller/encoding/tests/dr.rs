@@ -172,3 +172,20 @@ fn commands_and_snapshots_lose_nothing_and_show_no_key() {
         epochs: [(VmId::MIN, Epoch(4))].into(),
     });
 }
+
+#[test]
+fn a_forgotten_replication_needs_version_4_and_round_trips() {
+    let mut state = decode_state(Encoding::Postcard, include_bytes!("golden/state-1.bin")).unwrap();
+    state.version = version::SITE_SAFEGUARDS;
+    for change in changes(&state).into_iter().take(6) {
+        state.apply(replicated(change));
+    }
+    let change = DrChange::NoteForgotten { id: ID.into(), generation: 1, is_forgotten: true };
+    let command = Command { at: 1, change: Change::Dr(change) };
+    assert_eq!(command.change.min_version(), version::SITE_SAFEGUARDS);
+    let wire: pb::Command = command.to_wire();
+    assert_eq!(Command::from_wire(wire).unwrap(), command);
+    assert_eq!(state.apply(command), Outcome::Done);
+    let (encoding, bytes) = encode_state(&state);
+    assert_eq!(decode_state(encoding, &bytes).unwrap(), state);
+}

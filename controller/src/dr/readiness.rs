@@ -30,6 +30,9 @@ pub fn failover_readiness(
     replication: &Replication,
 ) -> Readiness {
     let (name, site) = (&replication.name, state.site_name(replication.peer));
+    if let Some(why) = state.why_forgotten(replication) {
+        return Readiness::NotReady(why);
+    }
     if let Some(known) = from_state(replication) {
         // The other site's objection may be why the RPO is missed.
         if replication.role == Role::Owner

@@ -103,6 +103,12 @@ pub enum DrChange {
         is_missed: bool,
         why: String,
     },
+    /// At the replica: records whether the owner site has answered without listing the replication.
+    NoteForgotten {
+        id: ReplicationId,
+        generation: u64,
+        is_forgotten: bool,
+    },
     /// Changes the role from `Owner` to `Disabling`.
     Disable {
         id: ReplicationId,
@@ -257,6 +263,7 @@ impl DrChange {
             Self::Invite { invitation, .. } if invitation.only_mapped_networks => {
                 version::SITE_SAFEGUARDS
             }
+            Self::NoteForgotten { .. } => version::SITE_SAFEGUARDS,
             Self::AddVms { .. } | Self::Joined { .. } | Self::Withdraw { .. } => version::BY_ID,
             Self::Failover { quarantines, vms, .. }
                 if !quarantines.is_empty() || !vms.is_empty() =>

@@ -3,7 +3,7 @@
 use bellwether_types::text::excerpt;
 use bellwether_types::{ClusterId, VmId};
 
-use super::{ReplicaFile, Replication, Role, Site};
+use super::{DrChange, ReplicaFile, Replication, Role, Site};
 use crate::command::Rejection;
 use crate::network::Network;
 use crate::saga::live_sealer;
@@ -157,6 +157,33 @@ impl State {
                 self.site_name(replication.peer)
             )),
         }
+    }
+
+    /// The cause and the remedy, if this site has the replica and the owner site no longer knows the replication.
+    pub fn why_forgotten(&self, replication: &Replication) -> Option<String> {
+        if !replication.is_forgotten || replication.role != Role::Replica {
+            return None;
+        }
+        let (name, site) = (&replication.name, self.site_name(replication.peer));
+        Some(format!(
+            "site {site} no longer knows the replication {name}, so it sends no changes and would not stop its VMs \
+             after a failover; if it still has them, run `bell replication disable {name} --force` here, and enable \
+             the replication again there"
+        ))
+    }
+
+    /// The command that records whether the owner site lists a replica's replication, if that has changed. The answer
+    /// must be to a request that was sent after the replica was created.
+    pub fn forgotten_update(&self, replica: &Replication, is_listed: bool) -> Option<DrChange> {
+        let is_forgotten = !is_listed;
+        if self.version < version::SITE_SAFEGUARDS
+            || replica.role != Role::Replica
+            || replica.is_forgotten == is_forgotten
+        {
+            return None;
+        }
+        let (id, generation) = (replica.id.clone(), replica.generation);
+        Some(DrChange::NoteForgotten { id, generation, is_forgotten })
     }
 
     /// The VMs that must run before this one starts. VMs that have moved to the other site are left out.

@@ -41,6 +41,9 @@ pub struct Replication {
     /// that this site still owns them.
     pub is_unconfirmed: bool,
     pub is_rpo_missed: bool,
+    /// At the replica: the owner site's last answer did not list this replication. That site would not stop its VMs
+    /// after a failover, and needs no site lease to run them.
+    pub is_forgotten: bool,
     /// The number of the last switchover that either site has begun, as far as this site knows.
     pub attempt: u64,
     /// At the owner: the VMs that must still be started again after an aborted switchover.
@@ -77,6 +80,7 @@ impl Replication {
             seed_repository: String::new(),
             is_unconfirmed: false,
             is_rpo_missed: false,
+            is_forgotten: false,
             attempt: 0,
             to_resume: BTreeSet::new(),
             prepared: None,

@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 
 use super::described::{self, Described};
 use super::local::{Arrival, arrival_plan};
+use super::preflight::check_owner;
 use super::{Takeover, files, points, preflight};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
@@ -334,6 +335,7 @@ pub async fn switchover_here(
             return settle_cancellation(task, &now, &who).await;
         }
         task.check_recent()?;
+        check_owner(&controller.state(), &now, Takeover::Switchover)?;
         match request_switchover(task, &now, cold, &mut interrupted).await {
             Ok(Some(report)) => return Ok(report),
             Ok(None) => {}

@@ -14,7 +14,7 @@ use super::arrival::{follow, until_left};
 use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
 use super::quarantine::{self, Quarantines};
-use super::{Takeover, preflight, rpo_ms};
+use super::{Takeover, forgotten_note, preflight, rpo_ms};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::{change, find, link};
@@ -237,12 +237,13 @@ fn warnings(
 ) -> Vec<String> {
     let (name, site) = (&replication.name, controller.state().site_name(replication.peer));
     let mut notes = Vec::new();
-    if link::contact(controller, replication.peer).reachable {
+    notes.extend(forgotten_note(&controller.state(), replication));
+    if !replication.is_forgotten && link::contact(controller, replication.peer).reachable {
         notes.push(format!(
             "site {site} answers right now, so `bell dr switchover {name}` would lose nothing"
         ));
     }
-    if replication.automatic.is_none() {
+    if !replication.is_forgotten && replication.automatic.is_none() {
         notes.push(format!("without a witness, both sites may run {name} until the link returns"));
     }
     if is_chosen {

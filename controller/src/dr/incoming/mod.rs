@@ -37,7 +37,7 @@ pub use files::first_paths;
 pub use install::{install, promote};
 pub use local::{check_creatable, local_vm};
 pub use points::{delete_point, is_unreplicated, not_in_point, point, points};
-pub use preflight::{Takeover, preflight};
+pub use preflight::{Takeover, forgotten_note, preflight};
 pub use reception::{Incoming, rpo_ms, status};
 pub use rehearsal::{rehearse, untested};
 pub use replica::{create, demote, extend, remove_files, seed};

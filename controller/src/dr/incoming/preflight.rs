@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bellwether_core::State;
 use bellwether_core::dr::Replication;
 use bellwether_core::readiness::Status as Readiness;
 use bellwether_proto::v1;
@@ -59,6 +60,7 @@ pub async fn preflight(
     plan: Option<&v1::RecoveryPlan>,
     takeover: Takeover,
 ) -> Result<Option<String>, Status> {
+    check_owner(&controller.state(), replica, takeover)?;
     let built = arriving(&controller.state(), replica, point, plan);
     let name = &replica.name;
     let readiness = match built {
@@ -97,6 +99,34 @@ pub async fn preflight(
     }
 }
 
+/// Refuses a takeover from a site that has forgotten the replication, unless it is a forced failover.
+pub(super) fn check_owner(
+    state: &State,
+    replica: &Replication,
+    takeover: Takeover,
+) -> Result<(), Status> {
+    let Some(why) = state.why_forgotten(replica) else { return Ok(()) };
+    match takeover {
+        Takeover::Failover { force: true, .. } => Ok(()),
+        Takeover::Failover { force: false, .. } => Err(Status::failed_precondition(format!(
+            "{why}; to fail over anyway, stop the VMs there and add --force"
+        ))),
+        Takeover::Switchover => Err(Status::failed_precondition(why)),
+    }
+}
+
+/// The warning for a forced failover from a site that has forgotten the replication.
+pub fn forgotten_note(state: &State, replica: &Replication) -> Option<String> {
+    if !replica.is_forgotten {
+        return None;
+    }
+    let (name, site) = (&replica.name, state.site_name(replica.peer));
+    Some(format!(
+        "site {site} no longer knows the replication {name}, and will not stop its VMs; stop them there, or they run \
+         at both sites"
+    ))
+}
+
 async fn test(controller: &Controller, id: &str, vms: Vec<Arriving>) -> Readiness {
     let (mut rehearsal, now_ms) = (Rehearsal::default(), controller.clock.now_ms());
     for _ in 0..ROUNDS_MAX {
@@ -108,4 +138,27 @@ async fn test(controller: &Controller, id: &str, vms: Vec<Arriving>) -> Readines
         rehearsal.test(controller, round.due).await;
     }
     untested()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dr::plans::fixtures;
+
+    #[test]
+    fn only_a_forced_failover_takes_vms_from_a_site_that_has_forgotten_them() {
+        let mut state = State::default();
+        fixtures::add_replica(&mut state, "web", &[(1, "web")]);
+        let mut replica = state.dr.replications["web"].clone();
+        let failover = |force| Takeover::Failover { start: true, force };
+        check_owner(&state, &replica, failover(false)).unwrap();
+        assert_eq!(forgotten_note(&state, &replica), None);
+
+        replica.is_forgotten = true;
+        let refusal = check_owner(&state, &replica, failover(false)).unwrap_err();
+        assert!(refusal.message().ends_with("add --force"), "{refusal:?}");
+        check_owner(&state, &replica, Takeover::Switchover).unwrap_err();
+        check_owner(&state, &replica, failover(true)).unwrap();
+        assert!(forgotten_note(&state, &replica).unwrap().contains("will not stop its VMs"));
+    }
 }

@@ -69,7 +69,9 @@ pub fn problem(controller: &Arc<Controller>, replication: &Replication) -> Optio
         let site = controller.state().site_name(replication.peer);
         (!contact.reachable).then(|| format!("site {site} is unreachable"))
     };
-    controller.part::<Problems>().of(&replication.id).or_else(silence).or_else(obstacle)
+    let forgotten = controller.state().why_forgotten(replication);
+    let failed = || controller.part::<Problems>().of(&replication.id);
+    forgotten.or_else(failed).or_else(silence).or_else(obstacle)
 }
 
 /// Describes a replication for the API, whether this site is the owner or the replica.

@@ -74,6 +74,11 @@ impl Run<'_> {
     fn warn_of_losses(&mut self, away: &[Replication]) {
         let mut notes = Vec::new();
         for replication in away {
+            let forgotten = incoming::forgotten_note(&self.controller.state(), replication);
+            if let Some(note) = forgotten {
+                notes.push(note);
+                continue;
+            }
             let site = self.controller.state().site_name(replication.peer);
             if link::contact(self.controller, replication.peer).reachable {
                 notes.push(format!("site {site} answers now, so a switchover would lose nothing"));

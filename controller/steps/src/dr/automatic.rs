@@ -184,8 +184,9 @@ pub fn promise<S: Site>(site: &S, term: u64, own: &Replication) -> Result<u64, S
     }
 }
 
+/// An owner site that has forgotten the replication runs the VMs without a site lease, so a vote would prove nothing.
 fn is_standing_by(own: &Replication) -> bool {
-    own.role == Role::Replica && own.automatic.is_some() && !own.is_paused
+    own.role == Role::Replica && own.automatic.is_some() && !own.is_paused && !own.is_forgotten
 }
 
 /// Returns the witness sites that [`poll_witness`] should ask, and the replications that [`take_over`] should fail
@@ -263,7 +264,10 @@ async fn wait_and_fail_over<S: Site>(
     term: u64,
     own: &Replication,
 ) -> Result<(), S::Error> {
-    let cancelled = || Aborted.of::<S>("the replication was paused or made manual meanwhile");
+    let cancelled = || {
+        Aborted
+            .of::<S>("the replication was paused, made manual or forgotten by its owner meanwhile")
+    };
     let mode = own.automatic.ok_or_else(cancelled)?;
     let wait_ms = with_standby(site, term, own, |standby, now| {
         standby.fenced_at(mode.fence_ms).map(|at| at.saturating_sub(now))

@@ -39,6 +39,8 @@ pub async fn exchange<S: Site, T>(
         .filter(|it| it.is_unconfirmed)
         .map(|it| it.id.clone())
         .collect();
+    // A reply may lack a replica that was created after the request was sent.
+    let known: BTreeSet<_> = shared(&site.state(), peer).map(|it| it.id.clone()).collect();
     let asked_at = site.now_ms();
     let (reports, rest) = call.await?;
     let changes = {
@@ -49,7 +51,11 @@ pub async fn exchange<S: Site, T>(
                 extend_lease(site, term, (&own.id, own.generation), asked_at, *promise_ms);
             }
         }
-        changes_from_views(&state, peer, &reports, Some(&doubted))
+        let mut changes = changes_from_views(&state, peer, &reports, Some(&doubted));
+        for own in shared(&state, peer).filter(|it| known.contains(&it.id)) {
+            changes.extend(state.forgotten_update(own, reports.contains_key(&own.id)));
+        }
+        changes
     };
     commit_all(site, changes).await;
     Ok(rest)

@@ -115,6 +115,9 @@ impl State {
             To::NoteRpo { id, is_missed, why } => {
                 self.update(at, &id, |it| it.note_rpo(is_missed, &why))
             }
+            To::NoteForgotten { id, generation, is_forgotten } => {
+                self.update(at, &id, |it| it.note_forgotten(generation, is_forgotten))
+            }
             To::Disable { id } => self.update(at, &id, |it| it.disable()),
             To::Remove { id, .. } | To::Removed { id } if self.replication(&id).is_err() => {
                 Ok(Outcome::Unchanged)

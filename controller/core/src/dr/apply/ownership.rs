@@ -19,6 +19,7 @@ impl Replication {
         (self.is_announced, self.is_unconfirmed, self.is_rpo_missed) = (true, false, false);
         (self.prepared, self.refused, self.by_attempt) = (None, None, 0);
         self.is_paused = false;
+        self.is_forgotten = false;
         self.drop_joining();
         self.to_resume.clear();
         self.base_tokens.clear();
@@ -63,6 +64,18 @@ impl Update<'_> {
         warn(format!(
             "{by} confirmed that this site owns {name}, without an answer from site {site}"
         ))
+    }
+
+    pub(super) fn note_forgotten(&mut self, generation: u64, is_forgotten: bool) -> Updated {
+        self.check_generation(generation)?;
+        if self.replication.role != Role::Replica {
+            return Ok(None);
+        }
+        self.replication.is_forgotten = is_forgotten;
+        match self.state.why_forgotten(&self.replication) {
+            Some(why) => warn(why),
+            None => info(format!("site {} knows the replication {} again", self.site, self.name)),
+        }
     }
 
     pub(super) fn learn(&mut self, view: PeerView, is_fresh: bool) -> Updated {

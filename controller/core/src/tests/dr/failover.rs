@@ -218,3 +218,24 @@ fn a_point_that_lacks_a_member_is_refused() {
     assert_refused(b.dr(choose(VmId::from_uuid(Uuid::max()))), "lacks VM web");
     b.once(choose(vm));
 }
+
+#[test]
+fn a_replica_records_that_its_owner_has_forgotten_the_replication() {
+    let (mut a, mut b, _) = two_sites();
+    b.state.version = crate::version::BY_ID;
+    assert_eq!(b.state.forgotten_update(b.replication(), false), None);
+    a.state.version = crate::version::SITE_SAFEGUARDS;
+    b.state.version = crate::version::SITE_SAFEGUARDS;
+    assert_eq!(a.state.forgotten_update(a.replication(), false), None);
+    assert_eq!(b.state.forgotten_update(b.replication(), true), None);
+
+    let forgotten = b.state.forgotten_update(b.replication(), false).unwrap();
+    b.once(forgotten);
+    assert_eq!(b.events(Level::Warn, "no longer knows the replication web"), 1);
+    assert!(b.state.why_forgotten(b.replication()).unwrap().contains("disable web --force"));
+    assert_eq!(b.state.forgotten_update(b.replication(), false), None);
+
+    let known = b.state.forgotten_update(b.replication(), true).unwrap();
+    b.once(known);
+    assert_eq!(b.state.why_forgotten(b.replication()), None);
+}
