@@ -8,7 +8,7 @@ use std::time::Duration;
 use bellwether_core::State;
 use bellwether_core::dr::{Replication, Role};
 use bellwether_core::readiness::Status as Readiness;
-use bellwether_core::version::THIRD_REVISION;
+use bellwether_core::version::{SITE_SAFEGUARDS, THIRD_REVISION};
 use bellwether_proto::v1;
 use bellwether_types::vm::Revision;
 use futures::future::join_all;
@@ -88,6 +88,19 @@ fn from_state(replication: &Replication) -> Option<Readiness> {
         _ if replication.is_rpo_missed => misses_rpo(name),
         _ => return None,
     })
+}
+
+/// Whether the replica's site is known to have a backup policy for each VM that has one at this site, the owner.
+pub(super) fn has_policies_at_peer(controller: &Controller, own: &Replication) -> bool {
+    let reported = controller.part::<Outgoing>().readiness(own);
+    confirms_policies(own, reported.as_ref(), link::cluster_version(controller, own.peer))
+}
+
+/// A site that lacks a required backup policy reports the replica as not ready, if its cluster version tests that.
+fn confirms_policies(own: &Replication, reported: Option<&Readiness>, peer_version: u32) -> bool {
+    peer_version >= SITE_SAFEGUARDS
+        && !own.settings.are_backups_optional
+        && matches!(reported, Some(Readiness::Ready(_)))
 }
 
 fn misses_rpo(name: &str) -> Readiness {
@@ -196,6 +209,17 @@ mod tests {
         assert_eq!(state_after(|it| it.is_rpo_missed = true), Some("not_ready"));
         assert_eq!(state_after(|it| it.is_announced = false), Some("not_ready"));
         assert_eq!(state_after(|it| it.joining = [VmId::MIN].into()), Some("not_ready"));
+    }
+
+    #[test]
+    fn a_ready_replica_confirms_its_backup_policies_only_if_they_were_tested() {
+        let mut own = Replication::new("id".into(), ClusterId::MIN, true);
+        let ready = Readiness::Ready(String::new());
+        assert!(confirms_policies(&own, Some(&ready), SITE_SAFEGUARDS));
+        assert!(!confirms_policies(&own, Some(&ready), 0));
+        assert!(!confirms_policies(&own, Some(&incoming::untested()), SITE_SAFEGUARDS));
+        own.settings.are_backups_optional = true;
+        assert!(!confirms_policies(&own, Some(&ready), SITE_SAFEGUARDS));
     }
 
     #[test]

@@ -216,9 +216,11 @@ impl State {
         pairs.into_iter().map(warning).collect()
     }
 
-    /// One warning for each backup policy that would no longer back up VMs of this replication after a switchover.
+    /// One warning for each backup policy that would no longer back up VMs of this replication after a switchover. VMs
+    /// that had a policy at the other site when they came from there are left out.
     pub fn interrupted_policies(&self, replication: &Replication) -> Vec<String> {
-        let vms = || replication.vms.keys().filter_map(|id| self.vms.get(id));
+        let uncovered = || replication.vms.iter().filter(|(_, vm)| !vm.has_policy_at_peer);
+        let vms = || uncovered().filter_map(|(id, _)| self.vms.get(id));
         let policies = self.backups.policies.iter();
         let covering = policies.filter(|(_, policy)| vms().any(|vm| policy.settings.covers(vm)));
         let warning = |(name, _)| {

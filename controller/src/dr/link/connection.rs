@@ -81,6 +81,8 @@ struct Known {
     contact: Contact,
     /// When the site last called this controller.
     called_at: Option<Instant>,
+    /// The cluster version that the site last reported, or 0 if it has reported none.
+    cluster_version: u32,
 }
 
 impl Peer {
@@ -252,6 +254,15 @@ pub(super) async fn answer<T>(
 
 pub fn contact(controller: &Arc<Controller>, site: ClusterId) -> Contact {
     lock(&peer(controller, site).known).contact.clone()
+}
+
+/// The cluster version that a site last reported, or 0 if it has reported none.
+pub fn cluster_version(controller: &Controller, site: ClusterId) -> u32 {
+    lock(&peer(controller, site).known).cluster_version
+}
+
+pub(super) fn note_cluster_version(controller: &Controller, site: ClusterId, version: u32) {
+    lock(&peer(controller, site).known).cluster_version = version;
 }
 
 /// Records the round trip of an exchange, in microseconds, or why it has failed.

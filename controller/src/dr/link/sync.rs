@@ -13,7 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use tonic::Status;
 
-use super::connection::{answer, client, note_contact};
+use super::connection::{answer, client, note_cluster_version, note_contact};
 use super::{GENERATION_MAX, every_second, excerpt, pairing};
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
@@ -115,6 +115,8 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
     };
     let (reply, round_trip_us) =
         steps::exchange(&Leading::of(controller), (term, site), call).await?;
+    let check = reply.replications.iter().find_map(|view| view.failover.as_ref());
+    note_cluster_version(controller, site, check.map_or(0, |it| it.cluster_version));
     follow_addresses(controller, site, &reply).await;
     follow_rotation(controller, site, &reply).await;
     Ok(round_trip_us)

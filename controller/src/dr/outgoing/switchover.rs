@@ -21,7 +21,7 @@ use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::incoming::cannot_keep_changes;
 use crate::dr::outgoing::Outgoing;
-use crate::dr::readiness::lost_at_release_0_2;
+use crate::dr::readiness::{has_policies_at_peer, lost_at_release_0_2};
 use crate::dr::unmeasured_switchover;
 use crate::dr::{find, link};
 use crate::tasks::{Progress, Running, Task};
@@ -47,7 +47,9 @@ pub async fn switchover(
     task.check_recent()?;
     let begun_ms = controller.clock.now_ms();
     let mut notes = controller.state().separated_dependencies(replication);
-    notes.extend(controller.state().interrupted_policies(replication));
+    if !has_policies_at_peer(controller, replication) {
+        notes.extend(controller.state().interrupted_policies(replication));
+    }
     notes.extend(controller.state().abandoned_firewalls(replication));
     progress.warn(notes.clone());
     let (replication, vms) =

@@ -67,6 +67,9 @@ fn a_switchover_warns_of_the_backups_that_it_ends() {
     a.state.backups.policies.insert("nightly".into(), policy);
     let warnings = a.state.interrupted_policies(a.replication());
     assert!(warnings[0].starts_with("backup policy nightly skips"), "{warnings:?}");
+    let mut covered = a.replication().clone();
+    covered.vms.get_mut(&vm).unwrap().has_policy_at_peer = true;
+    assert!(a.state.interrupted_policies(&covered).is_empty());
 }
 
 #[test]
