@@ -147,8 +147,7 @@ async fn await_point(
             task.awaited().map(|it| it.text).or_else(|| blocker(controller, &replication))
         {
             if unhindered.elapsed() >= BLOCKED_WAIT_MAX {
-                let text = format!("cannot switch {} over: {why}", replication.name);
-                return Err(Status::failed_precondition(text));
+                return Err(Status::failed_precondition(why));
             }
             progress.step(format!("waiting: {why}"));
         } else {
