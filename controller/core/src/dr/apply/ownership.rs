@@ -10,6 +10,7 @@ use crate::apply::{Applied, EventSubject};
 use crate::command::Outcome;
 use crate::dr::{PeerView, ReplicaVm, Replication, Role};
 use crate::state::{Level, State, Vm};
+use crate::version::SITE_SAFEGUARDS;
 use crate::vm::profile::Quarantine;
 
 impl Replication {
@@ -108,6 +109,7 @@ impl Update<'_> {
 
     fn learn_newer(&mut self, view: PeerView) -> Updated {
         let left_behind = self.list(&(&self.replication.joining - &view.vms));
+        let is_switchover = view.by_attempt != 0 && self.state.version >= SITE_SAFEGUARDS;
         let Self { replication, name, site, .. } = self;
         let generation = view.generation;
         if replication.is_own_generation(generation) || generation > COUNTER_MAX {
@@ -127,9 +129,15 @@ impl Update<'_> {
                 (Role::Leaving { unreplicated: false, base_tokens }, info(text))
             }
             _ => {
+                // A site that has recovered an older state may have no record of its own switchover.
+                let what = if is_switchover {
+                    format!("taken over {name} in a switchover that this site has no record of")
+                } else {
+                    format!("failed over {name}")
+                };
                 let mut text = format!(
-                    "site {site} has failed over {name}, as generation {generation}; this site stops its copy, and \
-                     keeps the writes that were not replicated as a recovery point"
+                    "site {site} has {what}, as generation {generation}; this site stops its copy, and keeps the \
+                     writes that were not replicated as a recovery point"
                 );
                 if !left_behind.is_empty() {
                     text += &format!("; it keeps {left_behind}, whose first copy was not complete");

@@ -239,3 +239,13 @@ fn a_replica_records_that_its_owner_has_forgotten_the_replication() {
     b.once(known);
     assert_eq!(b.state.why_forgotten(b.replication()), None);
 }
+
+#[test]
+fn a_switchover_that_a_recovery_has_lost_is_not_called_a_failover() {
+    let (mut a, _, _) = two_sites();
+    a.state.version = crate::version::SITE_SAFEGUARDS;
+    let view = PeerView { generation: 2, by_attempt: 1, ..PeerView::default() };
+    assert_eq!(a.dr(DrChange::Learn { id: id(), view, is_fresh: true }), Outcome::Done);
+    assert_eq!(a.events(Level::Error, "has taken over web in a switchover"), 1);
+    assert_eq!(a.events(Level::Error, "failed over"), 0);
+}
