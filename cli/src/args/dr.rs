@@ -84,7 +84,7 @@ pub struct FailoverArgs {
     /// Leave the VMs stopped
     #[arg(long)]
     pub no_start: bool,
-    /// Fail over even if the VMs would not start here
+    /// Fail over even if the VMs would not start here, or the other site has forgotten the replication
     #[arg(long)]
     pub force: bool,
     /// Only show what would be lost

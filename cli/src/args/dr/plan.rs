@@ -99,7 +99,7 @@ pub struct RecoveryPlanRunArgs {
     /// With --failover: use only points for which the guests were frozen or stopped
     #[arg(long)]
     pub frozen: bool,
-    /// With --failover: also take over VMs that would not start here
+    /// With --failover: also take over VMs that would not start here, or whose replication the other site has forgotten
     #[arg(long)]
     pub force: bool,
     /// With --failover: only show what would be lost
