@@ -248,11 +248,12 @@ fn copies_only_the_data(hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
-/// A checkpoint is cancelled while the list of the objects never ends.
+/// A full checkpoint is cancelled while the list of the objects never ends.
 fn cancels_during_the_listing(hosts: &Hosts) -> Result<()> {
     let endless = "printf '#!/bin/sh\\ntouch /run/listing; exec tail -f /dev/null' >/srv/rados && chmod +x /srv/rados";
     hosts.on(2, &format!("{endless} && mount --bind /srv/rados /usr/bin/rados"))?;
-    let task = hosts.bell("vm checkpoint create big --name slow --detach")?["task_id"].clone();
+    let task =
+        hosts.bell("vm checkpoint create big --name slow --full --detach")?["task_id"].clone();
     hosts.on(2, "until test -e /run/listing; do sleep 0.1; done")?;
     hosts.bell(&format!("task cancel {task}"))?;
     hosts.bell("vm pause big")?;
