@@ -86,6 +86,8 @@ serve_scoped! {
         fn take_disk_checkpoint(v1::CheckpointRequest) -> Work;
         fn restore_disk_checkpoint(v1::CheckpointRequest) -> Work;
         fn delete_disk_checkpoint(v1::CheckpointRequest) -> v1::VmReply;
+        fn check_revert(v1::CheckRevertRequest) -> v1::Done;
+        fn check_delete_vm(v1::CheckDeleteVmRequest) -> v1::Done;
     }
 }
 

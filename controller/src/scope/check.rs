@@ -35,6 +35,7 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
         "SaveVm" | "RestoreVm" | "DiscardVm" => Target::Vm,
         "TakeCheckpoint" | "RestoreCheckpoint" | "DeleteCheckpoint" => Target::Vm,
         "TakeDiskCheckpoint" | "RestoreDiskCheckpoint" | "DeleteDiskCheckpoint" => Target::Vm,
+        "CheckRevert" | "CheckDeleteVm" => Target::Vm,
         "Console" | "GetConsoleLog" | "Download" | "GetVmUsage" => Target::Vm,
         "Vnc" | "Screenshot" | "SendKeys" => Target::Vm,
         "GetTask" | "WatchTask" | "AwaitTask" | "ExplainTask" | "CancelTask" => Target::Task,
@@ -82,6 +83,7 @@ impl Scope {
             "TakeCheckpoint" | "RestoreCheckpoint" | "DeleteCheckpoint" => {
                 self.check_node(&read::<v1::CheckpointRequest>(request)?.node)
             }
+            "CheckRevert" => self.check_node(&read::<v1::CheckRevertRequest>(request)?.node),
             "CreateNetwork" if !read::<v1::CreateNetworkRequest>(request)?.firewall.is_empty() => {
                 self.require(Permission::NetworkFirewall, "", "setting firewall rules")
             }

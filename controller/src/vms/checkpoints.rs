@@ -5,9 +5,9 @@ use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::vm::hardware::changed;
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::Spec;
 use tonic::Status;
 
+use super::sharing::Requested;
 use crate::base::commit::{commit, refusal};
 use crate::scope::handler::AdminApi;
 
@@ -36,6 +36,17 @@ impl AdminApi {
         self.checkpoint(TaskKind::DeleteCheckpoint, request, by).await
     }
 
+    pub async fn check_revert(&self, request: v1::CheckRevertRequest) -> Result<v1::Done, Status> {
+        let v1::CheckRevertRequest { vm, name, node } = request;
+        let vm = self.find_vm(&vm)?;
+        let node = if node.is_empty() { None } else { Some(self.find_node(&node)?.id) };
+        self.check_reverted_spec(&vm, &name).await?;
+        let request = TaskRequest { vm: vm.id, kind: TaskKind::Restore, node, by: self.by.clone() };
+        let now = self.controller.clock.now_ms();
+        self.controller.state().precheck_revert(now, request, &name).map_err(refusal)?;
+        Ok(v1::Done {})
+    }
+
     /// Begins a task on a checkpoint.
     async fn checkpoint(
         &self,
@@ -49,14 +60,10 @@ impl AdminApi {
         }
         let vm = self.find_vm(&vm)?;
         let node = if node.is_empty() { None } else { Some(self.find_node(&node)?.id) };
-        let _requested = match self.reverted_spec(&vm, &name).filter(|_| kind == TaskKind::Restore)
-        {
-            Some(spec) => {
-                let reverted = Vm { spec, changes: Vec::new(), ..changed(&vm, &vm.changes) };
-                self.scope.check_vm(&self.controller.state(), Some(&vm), &reverted)?;
-                Some(self.check_unshared(vm.id, &reverted.spec).await?)
-            }
-            None => None,
+        let _requested = if kind == TaskKind::Restore {
+            self.check_reverted_spec(&vm, &name).await?
+        } else {
+            None
         };
         let request = TaskRequest { vm: vm.id, kind, node, by };
         let is_thin = kind == TaskKind::Checkpoint
@@ -73,10 +80,19 @@ impl AdminApi {
         self.vm_reply(&vm, task)
     }
 
-    /// The specification that the VM would have after restoring a checkpoint. It can include a disk or a NIC that has
-    /// since been given to another VM.
-    fn reverted_spec(&self, vm: &Vm, checkpoint: &str) -> Option<Spec> {
-        let checkpoint = vm.checkpoints.iter().find(|it| it.name == checkpoint)?;
-        Some(vm.spec_of(&checkpoint.taken.as_ref()?.spec))
+    /// Checks the specification that the VM would have after restoring a checkpoint. It can include a disk or a NIC
+    /// that has since been given to another VM.
+    async fn check_reverted_spec(
+        &self,
+        vm: &Vm,
+        name: &str,
+    ) -> Result<Option<Requested<'_>>, Status> {
+        let checkpoint = vm.checkpoints.iter().find(|it| it.name == name);
+        let Some(taken) = checkpoint.and_then(|it| it.taken.as_ref()) else { return Ok(None) };
+        let spec = vm.spec_of(&taken.spec);
+        let reverted = Vm { spec, changes: Vec::new(), ..changed(vm, &vm.changes) };
+        self.scope.check_vm(&self.controller.state(), Some(vm), &reverted)?;
+        let requested = self.check_unshared(vm.id, &reverted.spec).await?;
+        Ok(Some(requested))
     }
 }

@@ -12,7 +12,7 @@ use bellwether_proto::v1;
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::base::commit::{commit, until};
+use crate::base::commit::{commit, refusal, until};
 use crate::base::files;
 use crate::scope::handler::AdminApi;
 use crate::tasks::Running;
@@ -24,6 +24,22 @@ impl AdminApi {
     pub async fn delete_vm(&self, request: v1::VmRequest) -> Result<v1::DeleteVmReply, Status> {
         self.delete(&self.find_vm(&request.vm)?, Change::BeginTask).await?;
         Ok(v1::DeleteVmReply {})
+    }
+
+    pub async fn check_delete_vm(
+        &self,
+        request: v1::CheckDeleteVmRequest,
+    ) -> Result<v1::Done, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let mut ignored = Vec::new();
+        for dependent in &request.ignored_dependents {
+            ignored.push(self.find_vm(dependent)?.id);
+        }
+        let request =
+            TaskRequest { vm: vm.id, kind: TaskKind::Delete, node: None, by: self.by.clone() };
+        let now = self.controller.clock.now_ms();
+        self.controller.state().precheck_deletion(now, request, &ignored).map_err(refusal)?;
+        Ok(v1::Done {})
     }
 
     pub async fn purge_vm(&self, request: v1::PurgeRequest) -> Result<v1::PurgeReply, Status> {

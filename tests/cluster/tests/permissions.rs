@@ -52,7 +52,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "CreateVm ProvisionVm CloneVm SetVm EditVm SetLink ResizeDisk StartVm ShutdownVm StopVm PauseVm ResumeVm
         SaveVm RestoreVm DiscardVm DeleteVm TakeCheckpoint RestoreCheckpoint DeleteCheckpoint TakeDiskCheckpoint
         RestoreDiskCheckpoint DeleteDiskCheckpoint Console GetConsoleLog CreateDisk ResizeVolume DeleteVolume
-        RenameDisk RebootVm PurgeVm",
+        RenameDisk RebootVm PurgeVm CheckRevert CheckDeleteVm",
     ),
     (
         "operator admin",

@@ -115,6 +115,15 @@ impl Machines for MockMachines {
     async fn delete_disk_checkpoint(&self, request: Request<CheckpointRequest>) -> Answer<VmReply> {
         self.answer(format!("disks delete {}", request.get_ref().name), VmReply::default())
     }
+    async fn check_revert(&self, request: Request<CheckRevertRequest>) -> Answer<Done> {
+        if request.get_ref().vm == "id-of-restored" {
+            return Err(Status::failed_precondition("the checkpoint has another disk"));
+        }
+        Ok(Response::new(Done {}))
+    }
+    async fn check_delete_vm(&self, _: Request<CheckDeleteVmRequest>) -> Answer<Done> {
+        Ok(Response::new(Done {}))
+    }
 }
 
 #[tonic::async_trait]

@@ -229,6 +229,23 @@ fn an_adopted_checkpoint_does_not_revert_only_some_disks() {
     assert!(refusal.text.contains("has no copy of /s/second.raw"), "{refusal:?}");
 }
 
+#[test]
+fn the_precheck_of_a_revert_finds_a_replaced_disk() {
+    let mut case = case_with_copy(|vm| format!("/s/state/{vm}.thin/disk-77-0.raw"), false);
+    let request = crate::tasks::task::TaskRequest {
+        vm: case.vm,
+        kind: crate::TaskKind::Restore,
+        node: None,
+        by: "admin".into(),
+    };
+    let state = &mut case.model.state;
+    state.vms.get_mut(&request.vm).unwrap().desired = Desired::Running;
+    assert_eq!(state.precheck_revert(0, request.clone(), "recovered-77"), Ok(()));
+    state.vms.get_mut(&request.vm).unwrap().spec.disks[0] = DiskSpec::raw("/s/restored.raw");
+    let refusal = state.precheck_revert(0, request, "recovered-77").unwrap_err();
+    assert!(refusal.text.contains("no longer has"), "{refusal:?}");
+}
+
 /// Recovers a VM with an NVRAM disk, and the thin checkpoint that the task `1a2b3c4d` took while the VM was stopped.
 fn case_with_nvram(snapshot: &str) -> Case {
     let mut case = case_after(|model, vm| {

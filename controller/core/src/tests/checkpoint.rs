@@ -315,3 +315,17 @@ fn a_thin_checkpoint_needs_current_nodes_and_is_reported_once_when_invalid() {
     refused(begin(&mut model, vm, TaskKind::Restore, "a"), RejectionKind::Conflict, "is invalid");
     assert!(matches!(begin(&mut model, vm, TaskKind::DeleteCheckpoint, "a"), Outcome::Task(_)));
 }
+
+#[test]
+fn a_running_vm_is_prechecked_as_if_it_were_off() {
+    let request = |vm, kind| TaskRequest { vm, kind, node: None, by: "admin".into() };
+    let (model, vm, _) = running();
+    assert_eq!(model.state.precheck_deletion(0, request(vm, TaskKind::Delete), &[]), Ok(()));
+
+    let (model, vm, _) = kept("a");
+    assert_eq!(model.state.precheck_revert(0, request(vm, TaskKind::Restore), "a"), Ok(()));
+    let unknown = model.state.precheck_revert(0, request(vm, TaskKind::Restore), "b");
+    assert_eq!(unknown.unwrap_err().kind, RejectionKind::NotFound);
+    let deletion = model.state.precheck_deletion(0, request(vm, TaskKind::Delete), &[]);
+    assert!(deletion.unwrap_err().text.contains("it has checkpoints"));
+}

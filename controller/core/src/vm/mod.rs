@@ -5,5 +5,6 @@ pub mod checkpoint;
 pub mod definition;
 pub mod hardware;
 pub mod monitor;
+mod precheck;
 pub mod profile;
 pub mod state_file;

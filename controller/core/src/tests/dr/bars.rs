@@ -124,6 +124,14 @@ fn a_revoked_runner_that_returns_is_released_and_not_reinstated() {
 }
 
 #[test]
+fn the_precheck_refuses_to_delete_a_replicated_vm() {
+    let (a, _, vm) = two_sites();
+    let request = TaskRequest { vm, kind: TaskKind::Delete, node: None, by: "admin".into() };
+    let refusal = a.state.precheck_deletion(0, request, &[]).unwrap_err();
+    assert!(refusal.text.contains("it is replicated"), "{refusal:?}");
+}
+
+#[test]
 fn a_vm_that_has_switched_to_the_other_site_can_neither_start_nor_change() {
     let (mut a, mut b, vm) = two_sites();
     assert_refused(a.begin(vm, TaskKind::Delete), "`bell replication disable web` at this site");
