@@ -119,7 +119,7 @@ async fn delete(
     finish(session, cluster, reply).await
 }
 
-/// Restores a checkpoint. `--stop` runs as a separate task, so the VM stays off if the restore is then refused.
+/// Restores a checkpoint. `--stop` runs as a separate task, so the cluster checks the restore before it.
 async fn restore(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -165,6 +165,9 @@ async fn restore(
                 args.name
             )));
         }
+        if args.stop {
+            check_revert(cluster, &known.id, &args).await?;
+        }
         confirm_restore(session, &args, taken)?;
         if args.stop {
             power_off(session, cluster, &args.vm.vm, &known.id).await?;
@@ -179,6 +182,24 @@ async fn restore(
     let call = async |mut c: Client, r| c.restore_checkpoint(r).await;
     let reply = act(cluster, "restore a checkpoint of", &vm, request, call).await?;
     finish(session, cluster, reply).await
+}
+
+/// Fails if the cluster would refuse the restore once the VM is off. Controllers of release 0.3 cannot tell.
+async fn check_revert(
+    cluster: &Cluster,
+    id: &str,
+    args: &RestoreCheckpoint,
+) -> Result<(), Failure> {
+    let vm = &args.vm.vm;
+    let request = v1::CheckRevertRequest {
+        vm: id.to_owned(),
+        name: args.name.clone(),
+        node: args.on.clone().unwrap_or_default(),
+    };
+    let call = async |mut c: Machines| if_implemented(c.check_revert(request.clone()).await);
+    let what = format!("restore a checkpoint of VM {vm}");
+    cluster.query(&what, &Subject::Vm(vm.clone()), call).await?;
+    Ok(())
 }
 
 async fn revert_disks(

@@ -271,6 +271,15 @@ fn checkpoint_restore_stops_the_vm_only_on_request() {
 }
 
 #[test]
+fn a_checkpoint_restore_that_would_be_refused_leaves_the_vm_running() {
+    let (lab, calls) = Lab::with(Behaviour::ServeAll);
+    let refused = lab.bell("vm checkpoint restore restored cold --stop --yes");
+    assert_eq!(refused.code, 4, "{refused:?}");
+    assert!(refused.stderr.contains("has another disk"), "{refused:?}");
+    assert!(!calls.lock().unwrap().iter().any(|call| call.starts_with("stop")));
+}
+
+#[test]
 fn reboot_stops_the_vm_and_then_starts_it() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     for line in ["vm restart web-1", "vm reboot web-1 --stop --yes"] {

@@ -109,6 +109,13 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     );
     assert!(answer.out.contains("except perhaps in the ignored keys"), "{answer:?}");
 
+    // A VM that the cluster would not delete is not shut down.
+    std::fs::write(&file, "[[vms]]\nname = \"db\"\nstate = \"absent\"\n")?;
+    for flag in ["--dry-run", "--yes"] {
+        bell.refused(&["apply", "-f", &file, flag], 4, &["start dependency of web"]).await?;
+    }
+    assert_eq!(cluster.admin().vm("db").await?.desired, "running");
+
     std::fs::write(&file, &second)?;
     bell.refused(&apply, 2, &["confirmation"]).await?;
     assert_eq!(cluster.admin().vm("web").await?.tags.len(), 2);

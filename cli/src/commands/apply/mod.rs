@@ -30,9 +30,12 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     let cluster = session.cluster()?;
     let mut notes = policies::time_zone_notes(&wanted);
     let mut ignored = Ignored::default();
-    let steps = plan(&cluster, wanted, &mut ignored).await?;
+    let steps = plan(&cluster, &wanted, args.dry_run, &mut ignored).await?;
     notes.extend(ignored.notes());
     notes.iter().for_each(|note| session.output.note(note));
+    for warning in policies::absent_vm_warnings(&wanted) {
+        session.output.warning(&warning);
+    }
     let listing = steps.iter().map(Step::describe).collect::<Vec<_>>().join("\n");
     let changes: Vec<_> = steps.iter().map(Step::to_json).collect();
     let json = json!({ "dry_run": args.dry_run, "changes": changes, "ignored": ignored.to_json() });
@@ -72,7 +75,8 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
 
 async fn plan(
     cluster: &Cluster,
-    wanted: file::Wanted,
+    wanted: &file::Wanted,
+    is_dry_run: bool,
     ignored: &mut Ignored,
 ) -> Result<Vec<Step>, Failure> {
     let existing = if wanted.networks.is_empty() && !wanted.names_a_network() {
@@ -83,12 +87,13 @@ async fn plan(
     let mut steps = Vec::new();
     for network in &wanted.networks {
         steps.extend(networks::plan(network, &existing)?);
-        networks::check_exceptions(network, &wanted, &existing)?;
+        networks::check_exceptions(network, wanted, &existing)?;
     }
     networks::check_version(cluster, &steps).await?;
-    steps.extend(vms::plan(cluster, &wanted, &existing, ignored).await?);
-    steps.extend(policies::plan(cluster, &wanted).await?);
-    preflight::check(cluster, &wanted, &steps).await?;
+    steps.extend(vms::plan(cluster, wanted, &existing, ignored).await?);
+    steps.extend(policies::plan(cluster, wanted).await?);
+    preflight::check(cluster, wanted, &steps).await?;
+    preflight::check_deletions(cluster, wanted, &steps, is_dry_run).await?;
     // The sort is stable, so VMs stay in dependency order.
     steps.sort_by_key(|step| step.work.phase());
     handover::order(steps)

@@ -62,6 +62,23 @@ pub fn time_zone_notes(wanted: &Wanted) -> Vec<String> {
     present.filter(|it| it.time_zone.is_none()).map(note).collect()
 }
 
+/// A warning for each VM that a policy names although the file deletes it. Release 0.3 applied such a file, so it is not
+/// refused.
+pub fn absent_vm_warnings(wanted: &Wanted) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for entry in &wanted.policies {
+        for vm in &wanted.absent_vms {
+            if entry.state == Presence::Present && entry.vms.contains(vm) {
+                let name = &entry.name;
+                warnings.push(format!(
+                    "{KIND} {name} cannot back up VM {vm}, which the file declares absent; remove it from `vms`"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
 pub async fn plan(cluster: &Cluster, wanted: &Wanted) -> Result<Vec<Step>, Failure> {
     let entries = &wanted.policies;
     let vms = BTreeSet::from_iter(wanted.vms.iter().map(|(vm, _)| &vm.spec.name));
@@ -158,4 +175,23 @@ fn step(
         }
         Some(_) => None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::from_text;
+    use super::absent_vm_warnings;
+
+    #[test]
+    fn a_policy_that_names_an_absent_vm_gets_a_warning() {
+        let warnings = |policy: &str| {
+            let text = format!(
+                "[[vms]]\nname = 's'\nstate = 'absent'\n[[backup_policies]]\nname = 'p'\n{policy}"
+            );
+            absent_vm_warnings(&from_text(&text).unwrap())
+        };
+        assert!(warnings("vms = ['s', 't']")[0].contains("policy p cannot back up VM s"));
+        assert!(warnings("vms = ['t']").is_empty());
+        assert!(warnings("vms = ['s']\nstate = 'absent'").is_empty());
+    }
 }

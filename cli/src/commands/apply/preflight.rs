@@ -1,5 +1,6 @@
 //! Finds, before the first change, why the cluster would refuse a VM the disks and MAC addresses that it takes. A
-//! refusal after another VM has released a disk would leave that disk with neither.
+//! refusal after another VM has released a disk would leave that disk with neither. Also asks the cluster whether it
+//! would refuse to delete a VM, which is shut down first.
 
 use bellwether_proto::v1;
 use bellwether_schema::compare::spelled_out;
@@ -8,7 +9,7 @@ use super::devices::{Claim, Device};
 use super::file::{Wanted, about};
 use super::step::{Step, Work};
 use super::vms::next_spec;
-use crate::client::{Cluster, Pools};
+use crate::client::{Cluster, Machines, Pools};
 use crate::commands::{node, vm};
 use crate::exit::{Exit, Failure, Subject};
 use crate::spec_file::{Draft, owner_numbers};
@@ -35,6 +36,59 @@ pub async fn check(cluster: &Cluster, wanted: &Wanted, steps: &[Step]) -> Result
         check_pool(cluster, draft).await.map_err(|failure| about("VM", name, failure))?;
     }
     Ok(())
+}
+
+/// Fails if the cluster would refuse to delete one of the VMs. Controllers of release 0.3 cannot tell.
+pub async fn check_deletions(
+    cluster: &Cluster,
+    wanted: &Wanted,
+    steps: &[Step],
+    is_dry_run: bool,
+) -> Result<(), Failure> {
+    for step in steps {
+        let (Work::DeleteVm, Some(id)) = (&step.work, &step.vm_id) else { continue };
+        check_not_awaited(wanted, &step.name, id)?;
+        let request = v1::CheckDeleteVmRequest {
+            vm: id.clone(),
+            ignored_dependents: former_dependents(steps, &step.name),
+        };
+        let call = async |mut client: Machines| {
+            vm::if_implemented(client.check_delete_vm(request.clone()).await)
+        };
+        let checked = cluster.query(&step.title(), &Subject::Vm(step.name.clone()), call).await;
+        if let Err(failure) = checked {
+            // A dry run needs no permission to delete.
+            if !is_dry_run || failure.exit != Exit::Forbidden {
+                return Err(failure);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the file has a VM start after one that it deletes.
+fn check_not_awaited(wanted: &Wanted, name: &str, id: &str) -> Result<(), Failure> {
+    for (draft, _) in &wanted.vms {
+        let Some(after) = &draft.rules.start_after else { continue };
+        if after.vms.iter().any(|it| it == name || it == id) {
+            let dependent = &draft.spec.name;
+            let why = format!("the file deletes VM {name}, but VM {dependent} starts after it");
+            return Err(Failure::new(Exit::Conflict, why).remedy("remove it from `start_after`"));
+        }
+    }
+    Ok(())
+}
+
+/// The IDs of the VMs that start after the VM `name` now, and that the steps delete or give another start order.
+fn former_dependents(steps: &[Step], name: &str) -> Vec<String> {
+    let mut ids = Vec::new();
+    for step in steps {
+        let ends_order = step.ties.sets_start_order || matches!(step.work, Work::DeleteVm);
+        if ends_order && step.ties.started_after.iter().any(|it| it == name) {
+            ids.extend(step.vm_id.clone());
+        }
+    }
+    ids
 }
 
 fn check_claims(steps: &[Step], vms: &[v1::Vm]) -> Result<(), Failure> {
@@ -221,6 +275,22 @@ mod tests {
         assert!(refusal(&steps, &[holder("running", "")]).contains("until it is stopped"));
         steps[1] = take("new", false);
         assert!(refusal(&steps, &[holder("stopped", "")]).contains("belongs to VM old"));
+    }
+
+    #[test]
+    fn only_a_deleted_or_reordered_vm_stops_being_a_dependent() {
+        let ties = |sets_start_order| Ties {
+            started_after: vec!["db".into()],
+            sets_start_order,
+            ..Ties::default()
+        };
+        let steps = [
+            step("deleted", Work::DeleteVm, ties(false)),
+            step("reordered", Work::ChangeVm(Box::default()), ties(true)),
+            step("resized", Work::ChangeVm(Box::default()), ties(false)),
+        ];
+        assert_eq!(former_dependents(&steps, "db"), ["deleted", "reordered"]);
+        assert!(former_dependents(&steps, "other").is_empty());
     }
 
     #[test]

@@ -60,6 +60,14 @@ fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
         return Err(Failure::new(Exit::Conflict, format!("VM {name} has checkpoints"))
             .remedy(format!("delete them first; see `bell vm checkpoint list {name}`")));
     }
+    if vm::lacks_blocks(vm) {
+        let why = format!(
+            "cannot keep the disks of VM {name}: their copy from a backup or an image is not complete"
+        );
+        return Err(Failure::new(Exit::Conflict, why).remedy(format!(
+            "let the VM run until it is complete, or run `bell vm delete {name} --delete-disks`"
+        )));
+    }
     let stop =
         (vm.desired == "running").then(|| Step::new("shut down", "VM", name, Work::ShutDownVm));
     let ties = ties(vm, &Devices::remove_all(vm, &next_spec(vm)));
@@ -336,5 +344,16 @@ fn monitor(
         Some(wanted)
     } else {
         Some(changes).filter(|it| *it != Default::default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_with_incomplete_disks_is_not_deleted() {
+        let vm = v1::Vm { restoring_backup: "b".into(), ..Default::default() };
+        assert!(deletion("m", &vm).is_err_and(|it| it.message.contains("not complete")));
     }
 }

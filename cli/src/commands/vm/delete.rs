@@ -279,6 +279,6 @@ pub async fn discard(session: &Session<'_>, args: &ConfirmArgs) -> Result<(), Fa
     }
 }
 
-fn lacks_blocks(vm: &v1::Vm) -> bool {
+pub fn lacks_blocks(vm: &v1::Vm) -> bool {
     !vm.restoring_backup.is_empty() || !vm.filling_image.is_empty()
 }

@@ -18,6 +18,7 @@ use tonic::{Code, Response, Status};
 
 pub(super) use self::configure::create_disk_for;
 pub(super) use self::create::provision;
+pub(super) use self::delete::lacks_blocks;
 use self::power::Verb;
 pub(super) use self::resolve::create_request;
 use super::{Session, check_tasks, checkpoint, log, network, node, task, transfer};

@@ -1,4 +1,5 @@
 import { api, ok } from '../../api/client';
+import { toApiError } from '../../api/error';
 import type { Schema, Vm } from '../../api/types';
 import { bytes, dateTime, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
@@ -121,9 +122,21 @@ async function turnOff(vm: Vm): Promise<void> {
   await finished(ok(api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body: {} })));
 }
 
+/** Throws if the cluster would refuse the revert once the VM is off. A leader of release 0.3 cannot tell. */
+async function checkRevert(vm: Vm, name: string): Promise<void> {
+  try {
+    await api.POST('/vms/{vm}/checkpoints/{name}/check-restore', { params: { path: { vm: vm.id, name } }, body: {} });
+  } catch (error) {
+    if (toApiError(error).code !== 'unimplemented') throw error;
+  }
+}
+
 function Revert({ vm, checkpoint: { name, at_ms, disks_only, restore_changes } }: { vm: Vm; checkpoint: Checkpoint }) {
   const revert = async () => {
-    if (!isOff(vm)) await turnOff(vm);
+    if (!isOff(vm)) {
+      await checkRevert(vm, name);
+      await turnOff(vm);
+    }
     if (disks_only)
       return startWork(`Revert ${nameOf(vm)}`, { route: path`/vms/${vm.id}/disk-checkpoints/${name}/restore` });
     await api.POST('/vms/{vm}/checkpoints/{name}/restore', { params: { path: { vm: vm.id, name } }, body: {} });
