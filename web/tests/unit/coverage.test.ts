@@ -16,6 +16,7 @@ const UNUSED: Record<string, string> = {
   'POST /definitions/apply': 'for Terraform and Ansible',
   'POST /definitions/plan': 'for Terraform and Ansible',
   'POST /vms': 'POST /provision also creates the disks',
+  'POST /vms/{vm}/check-delete': 'for clients that shut a VM down to delete it, which the console does not',
   'POST /vms/{vm}/resize-disk': 'a managed disk grows by its name, and the console adds no other disks',
   'POST /vms/{vm}/send-keys': 'the screen sends keys over VNC',
 };
