@@ -247,7 +247,7 @@ pub struct BackupPruneArgs {
     /// The time zone in which days begin, such as Europe/Berlin [default: this machine's]
     #[arg(long, value_name = "ZONE", value_parser = parse::time_zone)]
     pub time_zone: Option<String>,
-    /// Remove all pins of this other cluster, which is gone for good. If it still runs, its instant restores can
+    /// Remove all pins of this other cluster, which is lost forever. If it still runs, its instant restores can
     /// lose their data
     #[arg(long, value_name = "CLUSTER_ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub release_pins_of: Option<String>,

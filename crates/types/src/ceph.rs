@@ -10,7 +10,7 @@ pub const ADMIN_USER: &str = "client.admin";
 pub const SHARED_MOUNT_USER: &str = "client.bellwether";
 /// The length of the secret in a key.
 pub const SECRET_BYTES: usize = 16;
-/// What precedes the secret in a key: its type (AES), its time of creation, and its length.
+/// The header before the secret in a key: its type (AES), its time of creation, and its length.
 pub const KEY_HEADER: [u8; 12] = [1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 16, 0];
 /// The name of the storage that an existing cluster gets, and of its directory in the file system.
 pub const STORAGE: &str = "ceph";

@@ -49,6 +49,6 @@ pub fn note(pin: &Pin, repository: &str) -> String {
     let Pin { backup, cluster } = pin;
     format!(
         "backup {backup} is kept while it is being restored by the cluster with the ID {cluster} (if that cluster \
-         is gone for good, run `bell backup prune --repo {repository} --release-pins-of {cluster}`)"
+         is lost forever, run `bell backup prune --repo {repository} --release-pins-of {cluster}`)"
     )
 }

@@ -108,7 +108,7 @@ pub struct Readiness {
     pub on_full_storage: Shared<BTreeMap<VmId, FullStorage>>,
 }
 
-/// What a full storage means for one VM.
+/// The effect of a full storage on one VM.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FullStorage {
     /// The cause and the remedy.

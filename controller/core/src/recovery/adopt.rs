@@ -171,7 +171,7 @@ impl State {
         }
     }
 
-    /// Keeps the files of unknown replicas from passing for good disks, and halts the VMs that would start from them.
+    /// Keeps the files of unknown replicas from passing as usable disks, and halts the VMs that would start from them.
     fn set_replica_files_aside(&mut self, at: u64, paths: &BTreeSet<String>) {
         for path in paths {
             let users = Vec::from_iter(self.users_of(path).map(|vm| vm.id));
