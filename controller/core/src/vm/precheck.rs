@@ -3,7 +3,7 @@
 
 use bellwether_types::VmId;
 
-use crate::command::{Change, Rejection};
+use crate::command::{Change, Outcome, Rejection};
 use crate::state::{Desired, Index, Place, State};
 use crate::tasks::exclusion::{Rule, with_remedy};
 use crate::tasks::task::TaskRequest;
@@ -30,8 +30,7 @@ impl State {
         }
         copy.index = Index::of(&copy);
         copy.check_recovered(&Change::BeginTask(request.clone()))?;
-        copy.begin_task(at, request, None)?;
-        Ok(())
+        accepted(copy.change_and_settle(at, Some(id), |it| it.begin_task(at, request, None)))
     }
 
     /// Checks the request to restore a checkpoint of either kind, as if the VM had been powered off.
@@ -60,8 +59,8 @@ impl State {
             request: request.clone(),
             name: name.clone(),
         })?;
-        copy.begin_checkpoint(at, request, name, false)?;
-        Ok(())
+        let begin = |it: &mut Self| it.begin_checkpoint(at, request, name, false);
+        accepted(copy.change_and_settle(at, Some(id), begin))
     }
 
     /// Leaves the VM as a stop would: without a runner or a task, and with its pending changes made.
@@ -83,5 +82,12 @@ impl State {
             Some(obstacle) => Err(Rejection::conflict(with_remedy(&obstacle.text, obstacle.task))),
             None => Ok(()),
         }
+    }
+}
+
+fn accepted(outcome: Outcome) -> Result<(), Rejection> {
+    match outcome {
+        Outcome::Rejected(rejection) => Err(rejection),
+        _ => Ok(()),
     }
 }

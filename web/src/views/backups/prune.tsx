@@ -62,7 +62,7 @@ export function Prune({ repository }: { repository: string }) {
       <TextField
         label="Release pins of"
         placeholder="No cluster"
-        hint="The ID of another cluster that is gone for good."
+        hint="The ID of another cluster that is lost forever."
         {...bind('release_pins_of')}
       />
     </FormDialog>
