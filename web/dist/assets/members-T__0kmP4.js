@@ -1,0 +1,1 @@
+export{n as controllerRemoval}from"./members-JzHbKqZt.js";
