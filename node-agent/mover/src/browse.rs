@@ -24,6 +24,7 @@ use self::guest::Guest;
 use self::guestfish::Guestfish;
 pub use self::guestfish::start_before_jail;
 use crate::catalog::Catalog;
+use crate::damage;
 use crate::failure::{Failure, Result};
 use crate::link::{Inputs, Link};
 
@@ -33,11 +34,14 @@ pub fn run(
     mut inputs: Inputs,
     link: &Link,
 ) -> Result<v1::BackupProgress> {
-    let (backup, notes) = catalog.choose(&job.choice.clone().unwrap_or_default(), link)?;
+    let choice = job.choice.clone().unwrap_or_default();
+    let (backup, notes) = damage::report(catalog, &choice.id, link, catalog.choose(&choice, link))?;
     link.meter.begin(format!("opening the disks of {}", backup.vm), 0);
-    let disks = Disks::of(catalog, &backup)?;
+    let disks = damage::report(catalog, &backup.id, link, Disks::of(catalog, &backup))?;
+    // Only the repository's errors are damage. A backup is whole even if its file systems cannot be read.
+    let check = || damage::report(catalog, &backup.id, link, disks.check());
     let opened = Guestfish::launch(&disks).and_then(|fish| Guest::inspect(fish, &disks.names));
-    let mut guest = disks.check().and(opened)?;
+    let mut guest = check().and(opened)?;
     loop {
         let last = match link.receive(&mut inputs)? {
             Input::ListFiles(request) => guest.list(&request).map(|mut files| {
@@ -50,7 +54,7 @@ pub fn run(
             _ => Err(Status::invalid_argument("this job takes only requests for files").into()),
         };
         // If the repository has failed, the appliance's view of the file system cannot be trusted.
-        disks.check()?;
+        check()?;
         link.send(match last {
             Err(Failure(it)) if matches!(it.code(), Code::NotFound | Code::InvalidArgument) => {
                 Output::Refusal(v1::MoverFailure {

@@ -130,10 +130,7 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         Kind::Backup(backup) => backup::run(&catalog()?, backup, &job.vmm_socket, inputs, link),
         Kind::Copy(copy) => copy::run(&catalog()?, copy, link),
         Kind::Key(key) => catalog()?.change_key(key),
-        Kind::Browse(browse) => {
-            let (catalog, choice) = (catalog()?, browse.choice.clone().unwrap_or_default());
-            damage::report(&catalog, &choice.id, link, browse::run(&catalog, browse, inputs, link))
-        }
+        Kind::Browse(browse) => browse::run(&catalog()?, browse, inputs, link),
         Kind::Pin(pin) => pins::run(&catalog()?, pin, link),
         Kind::List(list) => catalog()?.list(list, link),
         Kind::Verify(verify) => catalog()?.verify(verify, link),

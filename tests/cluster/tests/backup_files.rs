@@ -102,5 +102,8 @@ async fn files_are_read_from_every_layout_and_never_from_the_host() -> Result<()
             "{error}"
         );
     }
+    // A read shows damage to a backup only once the cluster has recorded it, with an event.
+    let events = site.cluster.bell().text(&["event", "list"]).await?;
+    ensure!(!events.contains("damaged backups"), "{events}");
     site.finish().await
 }
