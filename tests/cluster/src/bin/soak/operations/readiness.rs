@@ -52,9 +52,22 @@ pub async fn becomes_not_ready(soak: &mut Soak, vm: &Vm, protection: Protection)
     wait_for_state(soak, vm, protection, "not_ready").await
 }
 
+/// A replicated VM that only the other site's policy covers is not ready. Applies the remedy that the report names.
+async fn accept_missing_policy(soak: &mut Soak, vm: &Vm) -> Result<()> {
+    const REMEDY: &str = "--require-backups off";
+    let found = state(soak, vm, Protection::Backup).await?;
+    if !text(&found["detail"]).contains(REMEDY) {
+        return Ok(());
+    }
+    let replication = vm.replication.as_ref().context("only a replicated VM needs two policies")?;
+    let name = replication.group.as_ref().unwrap_or(&vm.name);
+    soak.command(vm.site, &format!("replication set {name} {REMEDY}")).await
+}
+
 /// Waits until a VM's backup is called ready, and then requires that `--latest` restores the VM's present data at the
 /// first attempt.
 pub async fn is_ready_and_restores(soak: &mut Soak, vm: &Vm) -> Result<()> {
+    accept_missing_policy(soak, vm).await?;
     becomes_ready(soak, vm, Protection::Backup).await?;
     let line = format!("backup restore {} --latest --as {PROBE}", vm.name);
     ensure!(soak.attempt(vm.site, &line).await?, "a backup that is ready cannot be restored");
