@@ -134,6 +134,17 @@ fn ensure_minio() {
     }
 }
 
+/// Installs what reads single files from backups, unless that would remove a package.
+pub fn ensure_guestfish() {
+    let packages: [(&str, &[&str]); 2] = [
+        ("guestfish", &["guestfish", "libguestfs-xfs", "linux-image-amd64"]),
+        ("/sbin/mkfs.xfs", &["xfsprogs"]),
+    ];
+    if let Err(error) = ensure(&packages) {
+        eprintln!("warning: cannot install guestfish, so its tests are skipped: {error:#}");
+    }
+}
+
 pub fn from_conda_forge(package: &str, prefix: &Path) -> Result<()> {
     let mut micromamba = Command::new("micromamba");
     micromamba.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);

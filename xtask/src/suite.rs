@@ -147,6 +147,9 @@ fn install(scope: Scope) -> Result<()> {
     if scope == Scope::ManagedCeph {
         setup::ensure(&web::CEPH)?;
     }
+    if scope == Scope::SlowClusters {
+        setup::ensure_guestfish();
+    }
     if scope.needs_browser() {
         web::ensure_browser()?;
         if !kvm::is_real() {

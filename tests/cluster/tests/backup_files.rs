@@ -58,8 +58,10 @@ async fn files_are_read_from_every_layout_and_never_from_the_host() -> Result<()
     site.timeout = 10 * SOON;
     let storage = site.cluster.storage().to_owned();
     fs::write(storage.join("script"), DISKS.replace(" ; ", "\n"))?;
-    let made =
-        Command::new("guestfish").args(["-f", "script"]).current_dir(&storage).output().await?;
+    let mut guestfish = Command::new("guestfish");
+    // Not every KVM can boot the appliance.
+    guestfish.env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg");
+    let made = guestfish.args(["-f", "script"]).current_dir(&storage).output().await?;
     ensure!(made.status.success(), "{made:?}");
     let disks = ["a", "b", "c", "d"].map(|it| storage.join(format!("{it}.raw")));
     // This destroys the group descriptors, and leaves the superblock.

@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{env, fs, thread};
@@ -21,6 +22,8 @@ use crate::failure::{Failure, Result, no_thread};
 /// The user that replaces root. No jailed process has this uid, and libguestfs caches its appliance under it.
 const UID: u32 = 0x7000_0000;
 const SOCKET: &str = "disks";
+/// The appliance's kernel hangs on this paravirtual KVM, so there it runs under emulation.
+const PVM_MODULE: &str = "/sys/module/kvm_pvm";
 /// The first start builds the appliance, and a damaged file system can hang it.
 const SILENCE_MAX: Timespec = Timespec { tv_sec: 600, tv_nsec: 0 };
 const REPLY_BYTES_MAX: usize = 256 << 20;
@@ -65,7 +68,11 @@ impl Guestfish {
         }
         // The rest of the environment may hold credentials.
         let kept = ["PATH", "LIBGUESTFS_PATH", "LIBGUESTFS_HV", "LIBGUESTFS_BACKEND_SETTINGS"];
-        command.env_clear().envs(kept.into_iter().filter_map(|it| Some((it, env::var_os(it)?))));
+        command.env_clear();
+        if Path::new(PVM_MODULE).exists() {
+            command.env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg");
+        }
+        command.envs(kept.into_iter().filter_map(|it| Some((it, env::var_os(it)?))));
         command.envs(["HOME", "XDG_RUNTIME_DIR", "LIBGUESTFS_TMPDIR"].map(|it| (it, home)));
         command.env("LIBGUESTFS_BACKEND", "direct").current_dir("/");
         command.args(["guestfish", "--no-progress-bars"]);
