@@ -332,7 +332,10 @@ impl Run {
             .map(|it| it.keep));
         let Some(keep) = keep.filter(|it| *it != Retention::default()) else { return Ok(()) };
         // A backup records only the name of its policy, and an earlier policy of that name may have covered other VMs.
-        let vm_ids = covered_ids(&self.controller.state(), &settings);
+        let vm_ids = {
+            let state = self.controller.state();
+            Vec::from_iter(settings.covered_vms(&state).iter().map(|vm| vm.id.to_string()))
+        };
         if vm_ids.is_empty() {
             return Ok(());
         }
@@ -352,10 +355,6 @@ impl Run {
     }
 }
 
-fn covered_ids(state: &State, settings: &PolicySettings) -> Vec<String> {
-    state.vms.values().filter(|vm| settings.covers(vm)).map(|vm| vm.id.to_string()).collect()
-}
-
 fn problem_of(subject: &str, result: Result<v1::BackupProgress, Status>) -> Option<String> {
     match result {
         Ok(result) if result.damaged.is_empty() => None,
@@ -367,7 +366,7 @@ fn problem_of(subject: &str, result: Result<v1::BackupProgress, Status>) -> Opti
 /// Returns the VMs to back up, in groups that share a point in time. Also returns the policy's problems, such as a
 /// missing VM, or a time zone that this controller does not know.
 fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<String>) {
-    let covered = Vec::from_iter(state.vms_after("").filter(|vm| settings.covers(vm)));
+    let covered = settings.covered_vms(state);
     let is_gone = |id: &&VmId| !state.vms.contains_key(*id) && state.replication_of(**id).is_none();
     let deleted = settings.vm_ids.iter().filter(is_gone);
     let unknown = settings.vms.iter().filter(|name| state.find_vm(name).is_none());

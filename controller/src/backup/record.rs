@@ -7,6 +7,7 @@ mod read;
 mod tests;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
 use bellwether_core::vm::definition::{Definition, Forward, NicSettings};
@@ -197,15 +198,20 @@ pub fn missing_cd(vm: &str, cd: &v1::BackedUpCd) -> String {
     )
 }
 
+/// The source of the errors that [`unreadable`] makes.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the VM's specification in the backup")]
+struct Unreadable;
+
 pub fn unreadable(why: impl std::fmt::Display) -> Status {
-    Status::failed_precondition(format!(
-        "{UNREADABLE}: {why}; `bell backup export` can still write its disks"
-    ))
+    let mut status = Status::failed_precondition(format!(
+        "{Unreadable}: {why}; `bell backup export` can still write its disks"
+    ));
+    status.set_source(Arc::new(Unreadable));
+    status
 }
 
-/// Whether [`unreadable`] has made this error.
+/// Whether [`unreadable`] has made this error. A status that was sent, or rebuilt from its message, does not count.
 pub fn is_unreadable(status: &Status) -> bool {
-    status.message().starts_with(UNREADABLE)
+    std::error::Error::source(status).is_some_and(|source| source.is::<Unreadable>())
 }
-
-const UNREADABLE: &str = "cannot read the VM's specification in the backup";

@@ -18,7 +18,7 @@ use bellwether_types::text::excerpt;
 
 use super::{GROUP_MAX, TEXT_BYTES_MAX, is_line};
 use crate::command::Rejection;
-use crate::state::Vm;
+use crate::state::{State, Vm};
 
 /// The most VMs that one policy can select. The same limit applies to its tags.
 pub const SELECTORS_MAX: usize = 256;
@@ -174,6 +174,11 @@ impl PolicySettings {
         self.vm_ids.contains(&vm.id)
             || self.vms.contains(&vm.spec.name)
             || self.tags.iter().any(|tag| vm.profile.has_tag(tag))
+    }
+
+    /// The VMs that the policy covers, in the order of their names.
+    pub fn covered_vms<'a>(&self, state: &'a State) -> Vec<&'a Vm> {
+        state.vms_after("").filter(|vm| self.covers(vm)).collect()
     }
 
     pub fn schedule_of(&self, job: PolicyJob) -> &str {

@@ -73,6 +73,20 @@ fn finds_incomplete(case: &mut Case, fill: Fill) {
     contents.fills.insert(DISK.into(), fill);
 }
 
+/// A finished copy of `DISK`.
+fn found_copy(vm: VmId, checkpoint: &str, path: String) -> FoundCopy {
+    FoundCopy {
+        vm,
+        checkpoint: checkpoint.into(),
+        path,
+        disks: vec![DISK.into()],
+        slot: None,
+        bytes: 512,
+        at: 5,
+        may_be_unfinished: false,
+    }
+}
+
 fn mark(case: &Case) -> Option<&Restoring> {
     case.model.state.vms[&case.vm].profile.restoring.as_ref()
 }
@@ -173,16 +187,7 @@ fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
     storage.checkpoints.insert((vm, TaskId(77)));
     let disk = Relocation { from: DISK.into(), to: ENCRYPTED.into() };
     storage.moves.insert(vm, vec![Moved { epoch: case.recorded.epoch, disk }]);
-    storage.contents.copies.push(FoundCopy {
-        vm,
-        checkpoint: "77".into(),
-        path: path.clone(),
-        disks: vec![DISK.into()],
-        slot: None,
-        bytes: 512,
-        at: 5,
-        may_be_unfinished: false,
-    });
+    storage.contents.copies.push(found_copy(vm, "77", path.clone()));
     case.settle();
     let state = &case.model.state;
     assert!(state.vms[&vm].checkpoint_names().eq(["recovered-77"]));
@@ -201,16 +206,11 @@ fn case_with_copy(path: impl FnOnce(VmId) -> String, may_be_unfinished: bool) ->
     let vm = case.vm;
     finds(&mut case, DISK, &[DISK]);
     case.survey.storage.checkpoints.insert((vm, TaskId(77)));
-    case.survey.storage.contents.copies.push(FoundCopy {
-        vm,
-        checkpoint: "77".into(),
-        path: path(vm),
-        disks: vec![DISK.into()],
-        slot: None,
-        bytes: 512,
-        at: 5,
-        may_be_unfinished,
-    });
+    case.survey
+        .storage
+        .contents
+        .copies
+        .push(FoundCopy { may_be_unfinished, ..found_copy(vm, "77", path(vm)) });
     case.settle();
     let stopped = case.model.state.vms.get_mut(&vm).unwrap();
     (stopped.place, stopped.desired) = (Place::Stopped, Desired::Stopped);
@@ -256,16 +256,11 @@ fn case_with_nvram(snapshot: &str) -> Case {
     finds(&mut case, DISK, &[DISK, NVRAM, snapshot]);
     let disks = vec![DiskSpec::raw(DISK), disk_on(DiskBus::Nvram, NVRAM)];
     case.runs(vm, &runner, Some(case.spec().map(|it| VmSpec { disks, ..it })));
-    case.survey.storage.contents.copies.push(FoundCopy {
+    case.survey.storage.contents.copies.push(found_copy(
         vm,
-        checkpoint: "s1a2b3c4d".into(),
-        path: format!("/s/state/{vm}.thin/disk-s1a2b3c4d-0.raw"),
-        disks: vec![DISK.into()],
-        slot: None,
-        bytes: 512,
-        at: 5,
-        may_be_unfinished: false,
-    });
+        "s1a2b3c4d",
+        format!("/s/state/{vm}.thin/disk-s1a2b3c4d-0.raw"),
+    ));
     case.settle();
     case
 }
@@ -336,13 +331,19 @@ fn the_files_of_an_unknown_replica_do_not_become_disks() {
     assert!(has_event(&case, &format!("from the other site: {known}, {ENCRYPTED}")));
 }
 
-#[test]
-fn a_vm_whose_disk_has_become_a_replica_cannot_start_until_the_disk_is_removed() {
+/// The VM has `DISK`, and its node reports no VMM.
+fn case_without_vmm() -> Case {
     let mut case = case_after(|model, vm| {
         model.state.vms.get_mut(&vm).unwrap().spec.disks = vec![DiskSpec::raw(DISK)];
     });
     let recorded = case.recorded.clone();
     case.node(&recorded);
+    case
+}
+
+#[test]
+fn a_vm_whose_disk_has_become_a_replica_cannot_start_until_the_disk_is_removed() {
+    let mut case = case_without_vmm();
     case.survey.storage.contents.replica_files.insert(DISK.into());
     case.settle();
     let halted = case.model.state.vms[&case.vm].halted.as_deref().unwrap();
@@ -376,11 +377,7 @@ fn disks_that_an_unreadable_replica_may_have_are_listed_as_doubtful() {
 
 #[test]
 fn a_stopped_vm_is_halted_if_an_unreadable_replica_may_have_its_disk() {
-    let mut case = case_after(|model, vm| {
-        model.state.vms.get_mut(&vm).unwrap().spec.disks = vec![DiskSpec::raw(DISK)];
-    });
-    let recorded = case.recorded.clone();
-    case.node(&recorded);
+    let mut case = case_without_vmm();
     case.survey.storage.contents.unreadable_replicas.insert("1d".into());
     case.settle();
     let halted = case.model.state.vms[&case.vm].halted.as_deref().unwrap();

@@ -382,7 +382,9 @@ mod tests {
         let backup = v1::Backup { id: "b".into(), repository: "nas".into(), ..<_>::default() };
         let failure = Status::failed_precondition("node1: connection refused");
         assert!(!is_damage(&state, &backup, &failure));
-        assert!(is_damage(&state, &backup, &record::unreadable("a file is missing")));
+        let unreadable = record::unreadable("a file is missing");
+        assert!(is_damage(&state, &backup, &unreadable));
+        assert!(!is_damage(&state, &backup, &Status::failed_precondition(unreadable.message())));
         let nas = Repository { damaged: ["b".to_owned()].into(), ..Repository::default() };
         state.backups.repositories.insert("nas".into(), nas);
         assert!(is_damage(&state, &backup, &failure));

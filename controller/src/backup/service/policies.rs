@@ -67,8 +67,8 @@ impl AdminApi {
         let state = self.controller.state();
         let deleted = || Status::aborted(format!("backup policy {name} was deleted meanwhile"));
         let policy = state.backups.policies.get(&name).ok_or_else(deleted)?;
-        let covered = state.vms_after("").filter(|vm| policy.settings.covers(vm));
-        Ok(view(&state, &name, policy, covered.map(|vm| vm.spec.name.clone()).collect()))
+        let covered = policy.settings.covered_vms(&state);
+        Ok(view(&state, &name, policy, covered.iter().map(|vm| vm.spec.name.clone()).collect()))
     }
 
     /// Resolves the VM names that an operator gave for a policy. Returns the IDs of the resolved VMs, and the names

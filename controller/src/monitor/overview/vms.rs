@@ -11,6 +11,8 @@ use bellwether_proto::v1;
 use bellwether_types::{Strength, VmState};
 
 use super::{item, offering};
+use crate::backup::Activity;
+use crate::backup::health::Probes;
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
 use crate::monitor::protection::{Protections, permission};
@@ -195,7 +197,14 @@ impl Summary {
         self.note(problem, &vm.spec.name, &format!("{worst}; {}", state.cause_of(vm, &worst)));
     }
 
-    fn add_protection(&mut self, state: &State, vm: &Vm, protections: &Protections, now_ms: u64) {
+    fn add_protection(
+        &mut self,
+        state: &State,
+        vm: &Vm,
+        protections: &Protections,
+        probes: &Probes,
+        now_ms: u64,
+    ) {
         let name = &vm.spec.name;
         let [fails_over, is_restorable, ..] = Protection::ALL.map(|protection| {
             let status = protections.status(state, vm, protection);
@@ -210,7 +219,7 @@ impl Summary {
             status.is_ready()
         });
         self.failover_ready += u64::from(fails_over);
-        let backup_age_ms = vm.last_backup().map(|(_, backup)| now_ms.saturating_sub(backup.at));
+        let backup_age_ms = probes.backup_age_ms(state, vm, now_ms);
         let is_recent = backup_age_ms.is_some_and(|age| age <= BACKUP_AGE_MS_MAX);
         self.backed_up += u64::from(is_restorable && is_recent);
         if let Some(error) = &vm.profile.backup_error {
@@ -223,12 +232,13 @@ impl Summary {
 /// Scans all VMs. Call it on a blocking thread.
 pub fn summarise(controller: &Arc<Controller>) -> ByPool {
     let (protections, now_ms) = (Protections::new(controller), wall_ms());
+    let probes = &controller.part::<Activity>().probes;
     let (mut pools, mut is_within_rpo) = (ByPool::new(), BTreeMap::new());
     scan::each_vm(controller, |state, vm, seen, reason| {
         let summary = pools.entry(vm.profile.pool.clone()).or_default();
         summary.add_health(state, vm, seen, reason);
         summary.add_violations(state, vm);
-        summary.add_protection(state, vm, &protections, now_ms);
+        summary.add_protection(state, vm, &protections, probes, now_ms);
         if let Some(replication) = state.replication_of(vm.id) {
             let is_within = is_within_rpo.entry(replication.id.clone()).or_insert_with(|| {
                 let described = crate::dr::outgoing::describe(controller, replication);
