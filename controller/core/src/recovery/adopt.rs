@@ -111,6 +111,7 @@ impl State {
             mut replica_files,
             doubtful_disks,
         } = adoption;
+        self.forget_missing_checkpoints(at, &missing);
         self.forget_missing(at, &missing);
         let set_aside = self.set_doubtful_disks_aside(at, doubtful_disks);
         volumes.retain(|path, _| !set_aside.contains(path));
@@ -146,6 +147,33 @@ impl State {
         self.report_unfed(at);
         for note in notes {
             self.event(at, Level::Warn, EventSubject::default(), format!("recovery: {note}"));
+        }
+    }
+
+    /// Forgets the checkpoints without memory that have no file left. One with an unfinished revert stays, because the
+    /// VM's disks may be half reverted.
+    fn forget_missing_checkpoints(&mut self, at: u64, missing: &BTreeSet<String>) {
+        let mut gone = Vec::new();
+        for vm in self.vms.values() {
+            for DiskCheckpoint { name, copies, .. } in &vm.profile.checkpoints {
+                let is_gone =
+                    !copies.is_empty() && copies.values().all(|path| missing.contains(path));
+                if is_gone && vm.profile.reverting.as_ref() != Some(name) {
+                    gone.push((vm.id, vm.spec.name.clone(), name.clone()));
+                }
+            }
+        }
+        for (id, vm_name, name) in gone {
+            self.change_and_settle(at, Some(id), |state| {
+                if let Some(vm) = state.vms.get_mut(&id) {
+                    vm.profile.checkpoints.retain(|it| it.name != name);
+                }
+                Ok(Outcome::Done)
+            });
+            let text = format!(
+                "recovery: checkpoint {name} of VM {vm_name} is forgotten, because its files are gone"
+            );
+            self.event(at, Level::Warn, EventSubject::vm(id), text);
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use bellwether_types::capability::REVISED_HARDWARE_3;
 use bellwether_types::encryption::KeyId;
 use bellwether_types::{TaskId, VmId, thin};
 
@@ -126,9 +127,30 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
         &unfinished_checkpoints(state, survey),
     );
     compare_volumes(state, contents, &mut adoption);
+    adoption.missing.extend(missing_copies(state, contents));
     // A node that is away may still return with their VM.
     adoption.volumes.retain(|path, _| !ownerless.contains(path));
     adoption
+}
+
+/// The copies below `state` that belong to checkpoints without memory, and are gone.
+fn missing_copies(state: &State, contents: &Contents) -> Vec<String> {
+    // An agent of release 0.3 lists no copies, and any node may have answered. The capability came with that listing.
+    let mut registered = state.nodes.values().filter(|node| node.boot_id.is_some());
+    if registered.any(|node| !node.capabilities.contains(REVISED_HARDWARE_3)) {
+        return Vec::new();
+    }
+    let found = BTreeSet::from_iter(contents.copies.iter().map(|copy| copy.path.as_str()));
+    let mut missing = Vec::new();
+    for checkpoint in state.vms.values().flat_map(|vm| &vm.profile.checkpoints) {
+        for path in checkpoint.copies.values() {
+            let is_below_state = thin::is_thin(path) || task_of_copy(path).is_some();
+            if is_below_state && !found.contains(path.as_str()) {
+                missing.push(path.clone());
+            }
+        }
+    }
+    missing
 }
 
 /// The NVRAM copies of stopped VMs' thin checkpoints. They are not below `state`; see [`thin::nvram_copy`].

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bellwether_types::capability::REVISED_HARDWARE_3;
 use bellwether_types::vm::{DiskBus, DiskSpec, MachineType, VmSpec};
 use bellwether_types::{TaskId, VmId, thin};
 
@@ -21,7 +22,7 @@ use crate::storage::catalog::{CatalogChange, Storage, Volume, VolumeKind, Volume
 use crate::storage::disk_move::Relocation;
 use crate::tasks::task::TaskRequest;
 use crate::vm::hardware::drives::disk_on;
-use crate::vm::profile::ProfileChange;
+use crate::vm::profile::{DiskCheckpoint, ProfileChange};
 use crate::{Outcome, TaskKind, version};
 
 const DISK: &str = "/s/disks/web-0000000a.raw";
@@ -305,6 +306,60 @@ fn a_checkpoint_without_complete_copies_is_listed_but_not_adopted() {
     case.settle();
     assert_eq!(case.model.state.vms[&vm].checkpoint_names().count(), 0);
     assert!(has_event(&case, &format!("left alone: state/{vm}.checkpoint.77")));
+}
+
+const SNAPSHOT: &str = "/s/snapshots/web-0000002a.raw";
+
+fn thin_copy(vm: VmId) -> String {
+    format!("/s/state/{vm}.thin/disk-s1a2b3c4d-0.raw")
+}
+
+/// The state has the checkpoints `full`, with `SNAPSHOT`, and `thin`. The survey finds only `files`.
+fn case_with_checkpoints(files: &[&str]) -> Case {
+    let mut case = case_after(|model, vm| {
+        for (name, path) in [("full", SNAPSHOT.to_owned()), ("thin", thin_copy(vm))] {
+            add_volume(model, VolumeKind::Snapshot, "web", &path);
+            let copies = [(DISK.to_owned(), path)].into();
+            let checkpoint = DiskCheckpoint { name: name.into(), copies, ..Default::default() };
+            model.state.vms.get_mut(&vm).unwrap().profile.checkpoints.push(checkpoint);
+        }
+        for node in model.state.nodes.values_mut() {
+            node.capabilities.insert(REVISED_HARDWARE_3.into());
+        }
+    });
+    finds(&mut case, DISK, files);
+    case
+}
+
+fn checkpoints_after_recovery(case: &mut Case) -> Vec<String> {
+    case.settle();
+    case.model.state.vms[&case.vm].checkpoint_names().map(String::from).collect()
+}
+
+#[test]
+fn a_checkpoint_without_memory_is_forgotten_if_its_files_are_gone() {
+    let mut case = case_with_checkpoints(&[DISK]);
+    assert!(checkpoints_after_recovery(&mut case).is_empty());
+    assert!(case.model.state.catalog.volumes.keys().eq([DISK]));
+    assert!(has_event(&case, "is forgotten, because its files are gone"));
+
+    let mut case = case_with_checkpoints(&[DISK, SNAPSHOT]);
+    let copy = found_copy(case.vm, "s1a2b3c4d", thin_copy(case.vm));
+    case.survey.storage.contents.copies.push(copy);
+    assert_eq!(checkpoints_after_recovery(&mut case), ["full", "thin"]);
+}
+
+#[test]
+fn a_checkpoint_stays_if_the_survey_cannot_have_seen_its_files() {
+    let mut unlisted = case_with_checkpoints(&[DISK]);
+    unlisted.survey.storage.contents.files.clear();
+    assert_eq!(checkpoints_after_recovery(&mut unlisted), ["full"]);
+
+    let mut old_agent = case_with_checkpoints(&[DISK]);
+    let state = &mut old_agent.model.state;
+    state.nodes.get_mut(&old_agent.recorded.node).unwrap().capabilities.remove(REVISED_HARDWARE_3);
+    state.index = Index::of(state);
+    assert_eq!(checkpoints_after_recovery(&mut old_agent), ["thin"]);
 }
 
 #[test]
