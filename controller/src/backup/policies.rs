@@ -9,6 +9,7 @@ use bellwether_core::backup::{
     BackupChange, GROUP_MAX, PolicyJob, PolicySettings, Retention, RunStep,
 };
 use bellwether_core::tasks::work::Operation;
+use bellwether_core::version::ADOPTION;
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -391,10 +392,10 @@ fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<Stri
     (together.into_iter().chain(alone.iter().map(|vm| vec![vm.id])).collect(), problems)
 }
 
-/// The repositories that may have newer backups than a recovered state knows. Nothing records whether an earlier leader
-/// has listed them since the recovery, so each leader does it once.
+/// The repositories that may have newer backups than a recovered state knows. From cluster version 4, the recovery
+/// raises their revisions. Before that, nothing records whether they were listed, so each leader does it once.
 fn outdated_by_recovery(state: &State) -> BTreeSet<String> {
-    if state.recovery.term == 0 {
+    if state.recovery.term == 0 || state.version >= ADOPTION {
         return BTreeSet::new();
     }
     state.backups.repositories.keys().cloned().collect()
@@ -407,12 +408,15 @@ pub async fn correct_last_backups(controller: Arc<Controller>) {
         let mut delay = INTERVAL;
         let names = Vec::from_iter(controller.state().backups.repositories.keys().cloned());
         let is_idle = names.is_empty();
-        for name in names {
-            if outdated.contains(&name)
-                && repository::request_correction(&controller, &name).await.is_ok()
+        // Commit all requests before any listing, because the cluster version may rise, and the leader change.
+        for name in &names {
+            if outdated.contains(name)
+                && repository::request_correction(&controller, name).await.is_ok()
             {
-                outdated.remove(&name);
+                outdated.remove(name);
             }
+        }
+        for name in names {
             if let Err(status) = repository::correct_last(&controller, &name).await {
                 tracing::warn!(repository = name, error = status.message(), "cannot list backups");
                 delay = CORRECTION_RETRY_DELAY;
@@ -438,6 +442,8 @@ mod tests {
         assert!(outdated_by_recovery(&state).is_empty());
         state.recovery.term = 7;
         assert_eq!(Vec::from_iter(outdated_by_recovery(&state)), ["nas"]);
+        state.version = ADOPTION;
+        assert!(outdated_by_recovery(&state).is_empty(), "the recovery has requested the listing");
     }
 
     #[test]

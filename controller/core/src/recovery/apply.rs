@@ -71,6 +71,7 @@ impl State {
             it.is_unconfirmed |= it.owns() || matches!(it.role, Role::Surrendered { .. });
         }
         self.end_cluster_work(at);
+        self.doubt_repositories();
         let recovery = &mut self.recovery;
         (recovery.term, recovery.began_at, recovery.is_under_way) = (term, at, true);
         recovery.members_below = self.next_member;
@@ -80,6 +81,18 @@ impl State {
         self.event(at, Level::Warn, EventSubject::default(), text);
         if suspends {
             self.suspend_access(at);
+        }
+    }
+
+    /// Has the leader list every repository, and verify those with damage. A damaged backup may have been deleted or
+    /// repaired since, and newer backups may share its damage.
+    fn doubt_repositories(&mut self) {
+        if self.version < crate::version::ADOPTION {
+            return;
+        }
+        for repository in self.backups.repositories.values_mut() {
+            repository.revision += 1;
+            repository.needs_verification |= !repository.damaged.is_empty();
         }
     }
 
@@ -223,7 +236,13 @@ impl State {
         (vm.epoch, vm.changed_at) = (vm.epoch.max(epoch), at);
         (vm.pending, vm.to_place, vm.retry_at) = (None, None, 0);
         let (id, name) = (vm.id, vm.spec.name.clone());
-        self.vms.insert(id, vm);
+        let is_adopted = self.vms.insert(id, vm).is_none();
+        if is_adopted && self.version >= crate::version::ADOPTION {
+            // Have the leader list the repositories again, to find this VM's backups.
+            for repository in self.backups.repositories.values_mut() {
+                repository.revision += 1;
+            }
+        }
         if !note.is_empty() {
             let text = format!("recovery: VM {name} {note}{}", describe_lost(&lost));
             self.event(at, Level::Warn, EventSubject::vm(id), text);

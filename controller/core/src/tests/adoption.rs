@@ -88,6 +88,13 @@ fn found_copy(vm: VmId, checkpoint: &str, path: String) -> FoundCopy {
     }
 }
 
+fn repository(id: &str) -> Repository {
+    let mut repository = Repository { id: id.into(), ..Repository::default() };
+    repository.location.path = format!("/backups/{id}");
+    repository.secrets.key = vec![1; 32];
+    repository
+}
+
 fn mark(case: &Case) -> Option<&Restoring> {
     case.model.state.vms[&case.vm].profile.restoring.as_ref()
 }
@@ -117,13 +124,38 @@ fn a_restore_from_an_unknown_repository_continues_once_that_is_added() {
     finds_incomplete(&mut case, fill);
     case.settle();
     assert!(mark(&case).is_none() && has_event(&case, "the repository with the ID 1d"));
-    let mut repository = Repository { id: "1d".into(), ..Repository::default() };
-    repository.location.path = "/backups".into();
-    repository.secrets.key = vec![1; 32];
-    let add = BackupChange::AddRepository { name: "nas".into(), repository };
+    let add = BackupChange::AddRepository { name: "nas".into(), repository: repository("1d") };
     assert_eq!(case.model.apply(Change::Backup(add)), Outcome::Done);
     assert_eq!(mark(&case).unwrap().repository, "nas");
     assert!(case.model.state.recovery.unfed.is_empty());
+}
+
+#[test]
+fn a_recovery_has_all_repositories_listed_and_the_damaged_ones_verified() {
+    let case = case_after(|model, _| {
+        let damaged = Repository { damaged: ["b1".to_owned()].into(), ..repository("1d") };
+        model.state.backups.repositories.insert("damaged".into(), damaged);
+        model.state.backups.repositories.insert("sound".into(), repository("2d"));
+    });
+    let all = &case.model.state.backups.repositories;
+    assert!(all.values().all(|it| it.revision > it.checked_revision));
+    assert!(all["damaged"].needs_verification && !all["sound"].needs_verification);
+    assert!(all["damaged"].damaged.contains("b1"), "only the verification may clear it");
+}
+
+#[test]
+fn the_repositories_are_listed_again_for_a_vm_that_is_adopted_late() {
+    let mut case = case_after(|_, _| {});
+    finds(&mut case, DISK, &[DISK]);
+    case.settle();
+    case.model.state.backups.repositories.insert("nas".into(), repository("1d"));
+    case.survey = Default::default();
+    let (late, runner) = (VmId::from_uuid(uuid::Uuid::from_u128(77)), case.recorded.clone());
+    case.runs(late, &runner, Some(case.spec().map(|it| VmSpec { disks: Vec::new(), ..it })));
+    case.settle();
+    assert!(case.model.state.vms.contains_key(&late));
+    let nas = &case.model.state.backups.repositories["nas"];
+    assert!(nas.revision > nas.checked_revision);
 }
 
 #[test]

@@ -45,8 +45,10 @@ pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
         let damaged = health::damaged_backups(repository);
         if damaged > 0 {
             let text = format!("Repository {name} has damaged backups: {damaged}.");
-            let remedy =
-                format!("Back up the affected VMs again; see `bell backup list --repo {name}`.");
+            let remedy = format!(
+                "Back up the affected VMs again; see `bell backup list --repo {name}`. Once the backups are deleted \
+                 or repaired, run `bell backup verify --repo {name}`."
+            );
             items.push(item(Error, "backup", name, text, remedy));
         }
     }
