@@ -7,7 +7,6 @@ mod read;
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
 use bellwether_core::vm::definition::{Definition, Forward, NicSettings};
@@ -18,6 +17,7 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{DiskSpec, Spec};
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 use crate::base::files::file_ref;
 use crate::base::view;
@@ -198,20 +198,19 @@ pub fn missing_cd(vm: &str, cd: &v1::BackedUpCd) -> String {
     )
 }
 
-/// The source of the errors that [`unreadable`] makes.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot read the VM's specification in the backup")]
-struct Unreadable;
-
 pub fn unreadable(why: impl std::fmt::Display) -> Status {
     let mut status = Status::failed_precondition(format!(
-        "{Unreadable}: {why}; `bell backup export` can still write its disks"
+        "cannot read the VM's specification in the backup: {why}; `bell backup export` can still write its disks"
     ));
-    status.set_source(Arc::new(Unreadable));
+    status.metadata_mut().insert(UNREADABLE, MetadataValue::from_static("true"));
     status
 }
 
-/// Whether [`unreadable`] has made this error. A status that was sent, or rebuilt from its message, does not count.
+/// Whether [`unreadable`] has made this error.
 pub fn is_unreadable(status: &Status) -> bool {
-    std::error::Error::source(status).is_some_and(|source| source.is::<Unreadable>())
+    status.metadata().contains_key(UNREADABLE)
 }
+
+/// The metadata key that marks those errors. A source error cannot, because a status with one counts as a lost
+/// connection.
+const UNREADABLE: &str = "bellwether-unreadable-record";
