@@ -9,6 +9,7 @@ use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::{State, TaskKind, Vm};
 use bellwether_proto::v1;
+use bellwether_types::VmId;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -35,11 +36,15 @@ impl AdminApi {
         for dependent in &request.ignored_dependents {
             ignored.push(self.find_vm(dependent)?.id);
         }
-        let request =
-            TaskRequest { vm: vm.id, kind: TaskKind::Delete, node: None, by: self.by.clone() };
-        let now = self.controller.clock.now_ms();
-        self.controller.state().precheck_deletion(now, request, &ignored).map_err(refusal)?;
+        self.precheck_deletion(vm.id, &ignored)?;
         Ok(v1::Done {})
+    }
+
+    /// Fails as the VM's deletion would once the VM is off.
+    pub fn precheck_deletion(&self, vm: VmId, ignored_dependents: &[VmId]) -> Result<(), Status> {
+        let request = TaskRequest { vm, kind: TaskKind::Delete, node: None, by: self.by.clone() };
+        let now = self.controller.clock.now_ms();
+        self.controller.state().precheck_deletion(now, request, ignored_dependents).map_err(refusal)
     }
 
     pub async fn purge_vm(&self, request: v1::PurgeRequest) -> Result<v1::PurgeReply, Status> {

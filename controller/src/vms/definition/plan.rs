@@ -131,17 +131,11 @@ impl Plan {
 
     /// Finds what would refuse the deletion only after the VM was stopped for it.
     fn check_deletion(&mut self, api: &AdminApi) {
-        let (state, Ok(id)) = (api.controller.state(), self.vm.id.parse()) else { return };
-        let why = if !self.vm.checkpoints.is_empty() {
-            "has checkpoints; delete them first"
-        } else if state.replication_of(id).is_some() {
-            "is replicated; disable its replication first"
-        } else if state.vms.values().any(|other| other.rules.start_after.contains(&id)) {
-            "starts before another VM; remove it from that VM's `start_after` first"
-        } else {
-            return;
-        };
-        self.problem = Some(format!("VM {} {why}", self.spec.name));
+        let Ok(id) = self.vm.id.parse() else { return };
+        if let Err(status) = api.precheck_deletion(id, &[]) {
+            // A plan is a reply, so nothing else hides what the caller may not see.
+            self.problem = Some(api.censor(status).message().to_owned());
+        }
     }
 
     pub fn is_new(&self) -> bool {

@@ -72,5 +72,14 @@ async fn each_change_in_a_definition_needs_its_own_permission() -> Result<()> {
     ensure!(
         tenant.post("/api/v1/definitions/plan", json!({ "vm": "foreign" })).await?.status == 404
     );
+
+    // The plan of a deletion has the real refusal, but does not name another pool's VM to a tenant.
+    site.bell("vm set foreign --after web").await?;
+    let absent = json!({ "definition": { "name": "web", "state": "absent" } });
+    for (caller, sees_it) in [(&admin, true), (&tenant, false)] {
+        let plan = caller.post("/api/v1/definitions/plan", absent.clone()).await?.text;
+        ensure!(plan.contains("cannot delete VM web"), "{plan}");
+        ensure!(plan.contains("foreign") == sees_it, "{plan}");
+    }
     site.cluster.finish()
 }
