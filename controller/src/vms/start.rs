@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::{Outcome, State, TaskKind};
 use bellwether_proto::v1;
-use bellwether_types::TaskId;
+use bellwether_types::{TaskId, VmId};
 use futures::future::BoxFuture;
 use prost::Message;
 use tonic::Status;
 
-use crate::base::commit::until;
+use crate::base::commit::{refusal, until};
 use crate::scope::handler::AdminApi;
 use crate::tasks::{Begin, Job, Step, Task, job};
 
@@ -100,6 +101,7 @@ impl AdminApi {
     pub async fn reboot_vm(&self, mut request: v1::RebootRequest) -> Result<v1::VmReply, Status> {
         self.require_tasks()?;
         let vm = self.find_vm(&request.vm)?;
+        self.precheck_start(vm.id).await?;
         request.vm = vm.id.to_string();
         let task = Task::new(self, Operation::Reboot, true);
         let mut reports = task.progress.watch();
@@ -109,6 +111,18 @@ impl AdminApi {
             ended = task.ended() => drop(ended?),
         }
         self.vm_reply(&vm, task.id().0)
+    }
+
+    /// Fails as the VM's start would once the VM is off.
+    async fn precheck_start(&self, vm: VmId) -> Result<(), Status> {
+        let request = TaskRequest { vm, kind: TaskKind::Start, node: None, by: self.by.clone() };
+        let now = self.controller.clock.now_ms();
+        let checked = self.controller.state().precheck_start(now, request);
+        let stopped = checked.map_err(|mut rejection| {
+            rejection.text = format!("the VM would not start again: {}", rejection.text);
+            refusal(rejection)
+        })?;
+        self.task_change(TaskKind::Start, &stopped, None, self.by.clone()).await.map(drop)
     }
 
     async fn stop_and_start(

@@ -116,6 +116,12 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     }
     assert_eq!(cluster.admin().vm("db").await?.desired, "running");
 
+    // A VM that the cluster would not start again is not rebooted.
+    bell.text(&["cluster", "set", "--reserve-nodes", "1"]).await?;
+    bell.refused(&["vm", "reboot", "db", "--stop", "--yes"], 4, &["would not start again"]).await?;
+    assert_eq!(cluster.admin().vm("db").await?.desired, "running");
+    bell.text(&["cluster", "set", "--reserve-nodes", "0"]).await?;
+
     std::fs::write(&file, &second)?;
     bell.refused(&apply, 2, &["confirmation"]).await?;
     assert_eq!(cluster.admin().vm("web").await?.tags.len(), 2);

@@ -329,3 +329,13 @@ fn a_running_vm_is_prechecked_as_if_it_were_off() {
     let deletion = model.state.precheck_deletion(0, request(vm, TaskKind::Delete), &[]);
     assert!(deletion.unwrap_err().text.contains("it has checkpoints"));
 }
+
+#[test]
+fn the_precheck_of_a_start_applies_the_reserve_to_a_running_vm() {
+    let (mut model, vm, _) = running();
+    let request = TaskRequest { vm, kind: TaskKind::Start, node: None, by: "admin".into() };
+    model.state.settings.reserve_nodes = 1;
+    assert_eq!(model.state.precheck_start(0, request.clone()).unwrap().place, Place::Stopped);
+    model.state.settings.reserve_nodes = 3;
+    assert_eq!(model.state.precheck_start(0, request).unwrap_err().kind, RejectionKind::Conflict);
+}

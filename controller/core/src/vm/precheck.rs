@@ -4,7 +4,7 @@
 use bellwether_types::VmId;
 
 use crate::command::{Change, Outcome, Rejection};
-use crate::state::{Desired, Index, Place, State};
+use crate::state::{Desired, Index, Place, State, Vm};
 use crate::tasks::exclusion::{Rule, with_remedy};
 use crate::tasks::task::TaskRequest;
 use crate::tasks::work::{Operation, Target, Work};
@@ -41,13 +41,7 @@ impl State {
         name: &str,
     ) -> Result<(), Rejection> {
         let id = request.vm;
-        let mut copy = self.clone();
-        if let Some(vm) = copy.vms.get_mut(&id) {
-            // A power-off cancels the move of a disk.
-            vm.profile.disk_move = None;
-        }
-        copy.assume_stopped(id);
-        copy.index = Index::of(&copy);
+        let mut copy = self.after_power_off(id);
         if let Some(vm) = copy.vms.get(&id)
             && vm.profile.checkpoint(name).is_some()
         {
@@ -61,6 +55,31 @@ impl State {
         })?;
         let begin = |it: &mut Self| it.begin_checkpoint(at, request, name, false);
         accepted(copy.change_and_settle(at, Some(id), begin))
+    }
+
+    /// Checks the request to start a VM, as if it had been powered off. Returns the VM as it would then be.
+    pub fn precheck_start(&self, at: u64, request: TaskRequest) -> Result<Vm, Rejection> {
+        let id = request.vm;
+        let mut copy = self.after_power_off(id);
+        // Settle the VM as the end of a stop does. That drops the guest's CPU features, which limit its nodes.
+        accepted(copy.change_and_settle(at, Some(id), |_| Ok(Outcome::Unchanged)))?;
+        let Some(stopped) = copy.vms.get(&id).cloned() else {
+            return Err(Rejection::not_found(format!("there is no VM {id}")));
+        };
+        copy.check_recovered(&Change::BeginTask(request.clone()))?;
+        accepted(copy.change_and_settle(at, Some(id), |it| it.begin_task(at, request, None)))?;
+        Ok(stopped)
+    }
+
+    fn after_power_off(&self, id: VmId) -> Self {
+        let mut copy = self.clone();
+        if let Some(vm) = copy.vms.get_mut(&id) {
+            // A power-off cancels the move of a disk.
+            vm.profile.disk_move = None;
+        }
+        copy.assume_stopped(id);
+        copy.index = Index::of(&copy);
+        copy
     }
 
     /// Leaves the VM as a stop would: without a runner or a task, and with its pending changes made.
