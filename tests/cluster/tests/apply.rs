@@ -116,6 +116,12 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
     }
     assert_eq!(cluster.admin().vm("db").await?.desired, "running");
 
+    // A paused VM cannot be shut down, and even a dry run says so.
+    bell.text(&["vm", "pause", "db"]).await?;
+    std::fs::write(&file, first.replace("state = \"running\"", "state = \"stopped\""))?;
+    bell.refused(&["apply", "-f", &file, "--dry-run"], 4, &["it is paused"]).await?;
+    bell.text(&["vm", "resume", "db"]).await?;
+
     // A VM that the cluster would not start again is not rebooted.
     bell.text(&["cluster", "set", "--reserve-nodes", "1"]).await?;
     bell.refused(&["vm", "reboot", "db", "--stop", "--yes"], 4, &["would not start again"]).await?;

@@ -114,6 +114,11 @@ impl Devices {
         Ok(devices)
     }
 
+    /// Whether a running VM needs a hotplug for these changes.
+    pub fn adds_or_removes(&self) -> bool {
+        !self.add_disks.is_empty() || !self.add_nics.is_empty() || !self.removals.is_empty()
+    }
+
     pub fn removing(removals: Vec<Removal>) -> Self {
         Self { removals, ..Self::default() }
     }

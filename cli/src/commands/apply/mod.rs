@@ -94,6 +94,7 @@ async fn plan(
     steps.extend(policies::plan(cluster, wanted).await?);
     preflight::check(cluster, wanted, &steps).await?;
     preflight::check_deletions(cluster, wanted, &steps, is_dry_run).await?;
+    preflight::check_ready(cluster, &steps).await?;
     // The sort is stable, so VMs stay in dependency order.
     steps.sort_by_key(|step| step.work.phase());
     handover::order(steps)

@@ -1,6 +1,6 @@
 //! Finds, before the first change, why the cluster would refuse a VM the disks and MAC addresses that it takes. A
 //! refusal after another VM has released a disk would leave that disk with neither. Also asks the cluster whether it
-//! would refuse to delete a VM, which is shut down first.
+//! would refuse to delete a VM, which is shut down first, and finds the VMs that are too busy for their steps.
 
 use bellwether_proto::v1;
 use bellwether_schema::compare::spelled_out;
@@ -10,9 +10,12 @@ use super::file::{Wanted, about};
 use super::step::{Step, Work};
 use super::vms::next_spec;
 use crate::client::{Cluster, Machines, Pools};
-use crate::commands::{node, vm};
+use crate::commands::{node, task, vm};
 use crate::exit::{Exit, Failure, Subject};
 use crate::spec_file::{Draft, owner_numbers};
+
+/// The kinds of task that the cluster ends for another one, so they keep no VM busy.
+const REPLACEABLE_TASKS: [&str; 3] = ["discard", "delete-checkpoint", "protect"];
 
 /// `steps` are not yet ordered, so each VM has one step with all that it takes and releases.
 pub async fn check(cluster: &Cluster, wanted: &Wanted, steps: &[Step]) -> Result<(), Failure> {
@@ -62,6 +65,43 @@ pub async fn check_deletions(
                 return Err(failure);
             }
         }
+    }
+    Ok(())
+}
+
+/// Fails if a step needs a task for a VM that is busy with another one, or shuts a paused VM down.
+pub async fn check_ready(cluster: &Cluster, steps: &[Step]) -> Result<(), Failure> {
+    for step in steps {
+        let Some(id) = &step.vm_id else { continue };
+        let is_hotplug = match &step.work {
+            Work::ShutDownVm | Work::StartVm => false,
+            Work::ChangeVm(change) if change.devices.adds_or_removes() => true,
+            _ => continue,
+        };
+        let vm = vm::get(cluster, id).await?;
+        if is_hotplug && vm.desired != "running" {
+            continue;
+        }
+        let task = if vm.task == 0 { None } else { Some(task::get(cluster, vm.task).await?) };
+        check_vm_ready(step, &vm, task.as_ref())?;
+    }
+    Ok(())
+}
+
+fn check_vm_ready(step: &Step, vm: &v1::Vm, task: Option<&v1::Task>) -> Result<(), Failure> {
+    let (title, name) = (step.title(), &step.name);
+    if let Some(v1::Task { id, kind, outcome, .. }) = task
+        && outcome == "running"
+        && !REPLACEABLE_TASKS.contains(&kind.as_str())
+    {
+        let why = format!("cannot {title}: it is busy with task {id} ({kind})");
+        return Err(Failure::new(Exit::Conflict, why)
+            .remedy(format!("wait for that with `bell task wait {id}`")));
+    }
+    // `pending` is set if the VMM has paused the guest by itself. The cluster accepts a shutdown then.
+    if matches!(step.work, Work::ShutDownVm) && vm.state == "paused" && vm.pending.is_empty() {
+        return Err(Failure::new(Exit::Conflict, format!("cannot {title}: it is paused"))
+            .remedy(format!("resume it first with `bell vm resume {name}`")));
     }
     Ok(())
 }
@@ -291,6 +331,20 @@ mod tests {
         ];
         assert_eq!(former_dependents(&steps, "db"), ["deleted", "reordered"]);
         assert!(former_dependents(&steps, "other").is_empty());
+    }
+
+    #[test]
+    fn a_busy_vm_is_refused_unless_its_task_gives_way() {
+        let (shutdown, vm) =
+            (step("old", Work::ShutDownVm, Ties::default()), holder("running", ""));
+        let check = |kind: &str, outcome: &str| {
+            let (kind, outcome) = (kind.into(), outcome.into());
+            let task = v1::Task { id: 7, kind, outcome, ..Default::default() };
+            check_vm_ready(&shutdown, &vm, Some(&task))
+        };
+        assert!(check("migrate", "running").unwrap_err().message.contains("busy with task 7"));
+        check("migrate", "done").unwrap();
+        check("protect", "running").unwrap();
     }
 
     #[test]
