@@ -121,6 +121,8 @@ pub const THIRD_REVISION: u32 = 4;
 pub const CLOCK_FREE_EXPIRY: u32 = 4;
 /// From this version on, each host has its own key for managed Ceph. An older leader would send keys that are revoked.
 pub const CEPH_HOST_KEYS: u32 = 4;
+/// From this version on, the stopped copy of a replicated VM can take the name that the VM has at its owner site.
+pub const COPY_NAMES: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -49,10 +49,13 @@ async fn replication_follows_changes_at_both_sites() -> Result<()> {
         east.refused(&format!("vm set web {change}"), "site west owns it").await?;
     }
     east.bell("vm set web --owner node1").await?;
-    let disabled = west.cluster.bell().text(&["replication", "disable", "data", "--yes"]).await?;
+    west.bell("vm set data --name store").await?;
+    let renamed = async || east.bell("vm show store").await.map(Some);
+    wait_for("east's copy to follow the rename", SOON, renamed).await?;
+    let disabled = west.cluster.bell().text(&["replication", "disable", "store", "--yes"]).await?;
     ensure!(disabled.contains("the whole group web"), "{disabled}");
     east.event(&["checkpoints (before)"]).await?;
-    let kept = east.bell("vm checkpoint list data").await?;
+    let kept = east.bell("vm checkpoint list store").await?;
     ensure!(kept[0]["name"] == "before", "broken promise: the checkpoint is lost: {kept}");
     drop((web, db));
     pair.finish()

@@ -48,7 +48,7 @@ impl State {
         self.check_affinity(&next)?;
         crate::standby::check_kept(vm, &next, &hardware)?;
         if let Some(name) = name.filter(|name| *name != vm.spec.name) {
-            if self.version >= crate::version::BY_ID {
+            if self.version >= crate::version::BY_ID && !self.may_rename_copy(id, &name) {
                 self.check_owned(id, "rename")?;
             }
             self.check_name_free(&name)?;

@@ -186,7 +186,7 @@ impl<'a> Arrival<'a> {
     /// Chooses the VM's name at this site, which is normally its name at the other site. If that name is taken at this
     /// site, or the other site generated it to avoid a conflict, a VM that this site already has (`kept`) keeps its
     /// name. A new VM whose name is taken gets a fallback name.
-    fn name(&self, sent: &v1::ReplicaVm, record: &v1::BackedUpVm, kept: Option<&Vm>) -> String {
+    pub fn name(&self, sent: &v1::ReplicaVm, record: &v1::BackedUpVm, kept: Option<&Vm>) -> String {
         let Some(kept) = kept else { return self.free_name(&sent.name) };
         let own = &kept.spec.name;
         let is_made_up =

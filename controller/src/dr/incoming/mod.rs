@@ -9,6 +9,7 @@ mod failover;
 mod files;
 mod install;
 mod local;
+mod names;
 mod points;
 mod preflight;
 mod quarantine;

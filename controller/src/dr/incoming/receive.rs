@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use super::described::{self, Described, EPOCH_MAX};
 use super::files::{self, Layout, Origins};
 use super::reception::Newest;
-use super::{points, reported};
+use super::{names, points, reported};
 use crate::backup::record;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
@@ -189,6 +189,9 @@ impl<'a> Inbound<'a> {
         if placed != replication.vms {
             let (id, generation) = (opened.id.clone(), opened.generation);
             change(controller, DrChange::SetFiles { id, generation, vms: placed }).await?;
+        }
+        if attempt == 0 {
+            names::follow(controller, &vms, &described).await;
         }
         self.stream.begun.store(fingerprint(&vms), Ordering::Relaxed);
         Ok(v1::ReplicaPoint { vms, attempt, ..<_>::default() })

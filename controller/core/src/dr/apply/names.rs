@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bellwether_types::VmId;
 
-use crate::dr::Plan;
+use crate::dr::{Plan, Role};
 use crate::state::State;
 use crate::version;
 
@@ -36,6 +36,14 @@ impl State {
                 }
             }
         }
+    }
+
+    /// Whether `vm` is this site's stopped copy of a VM that has this name at its owner site. The copy can take no
+    /// other name.
+    pub fn may_rename_copy(&self, vm: VmId, name: &str) -> bool {
+        self.version >= version::COPY_NAMES
+            && self.replication_of(vm).is_some_and(|it| it.role == Role::Replica)
+            && self.replicated_name(vm) == Some(name)
     }
 
     /// Renames a VM in its replication. A replication that is named after its only VM is renamed too, unless the new

@@ -27,6 +27,27 @@ fn a_replication_follows_the_name_of_its_vm() {
 }
 
 #[test]
+fn a_stopped_copy_can_take_only_the_name_at_the_owner_site() {
+    let (mut a, mut b, vm) = upgraded_sites();
+    switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+    let rename = |name: &str| Change::Reconfigure {
+        vm,
+        name: Some(name.into()),
+        patch: VmPatch::default(),
+        hardware: Vec::new(),
+    };
+    let mut vms = a.replication().vms.clone();
+    vms.get_mut(&vm).unwrap().name = "shop".into();
+    a.once(DrChange::SetFiles { id: id(), generation: a.replication().generation, vms });
+    assert_refused(a.apply(rename("other")), "site b owns");
+    a.state.version = crate::version::BY_ID;
+    assert_refused(a.apply(rename("shop")), "site b owns");
+    a.state.version = crate::version::COPY_NAMES;
+    assert_eq!(a.apply(rename("shop")), Outcome::Done);
+    assert_eq!(a.state.find_vm("shop").unwrap().id, vm);
+}
+
+#[test]
 fn a_network_cannot_be_deleted_while_a_replica_needs_it() {
     let (_, mut b, vm) = upgraded_sites();
     for name in ["lan", "dr-lan"] {

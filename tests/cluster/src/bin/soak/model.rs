@@ -134,7 +134,7 @@ pub struct Backup {
 pub struct Replication {
     pub group: Option<String>,
     pub home: usize,
-    /// The name of the stopped copy that the other site keeps of this VM, if the VM has run there before.
+    /// The name with which this VM left its stopped copy at the other site, if it has run there before.
     pub standby: Option<String>,
 }
 
