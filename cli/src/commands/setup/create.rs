@@ -312,7 +312,9 @@ async fn ensure_network(
     open: impl Fn() -> Result<Cluster, Failure>,
 ) -> Result<Option<v1::Network>, Failure> {
     let (cluster, output) = (open()?, run.session.output);
-    if let Some(obstacle) = network::obstacle(node, cluster_version).filter(|_| !plan.is_finished) {
+    if !plan.is_finished
+        && let Some(obstacle) = network::obstacle(node, cluster_version)
+    {
         output.warning(&obstacle);
         return Ok(None);
     }
