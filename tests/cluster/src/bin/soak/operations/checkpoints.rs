@@ -45,8 +45,10 @@ fn has_disks_of(vm: &Vm, then: &Vm) -> bool {
     then.disks.iter().all(|disk| vm.disks.iter().any(|it| it.key == disk.key))
 }
 
-fn revert_command(vm: &Vm, checkpoint: &Checkpoint) -> String {
-    format!("vm checkpoint restore {} {} --yes", vm.name, checkpoint.name)
+/// The VM is already off. With `--stop`, `bell` still calls `CheckRevert`, which must accept what the revert accepts.
+fn revert_command(soak: &mut Soak, vm: &Vm, checkpoint: &Checkpoint) -> String {
+    let stop = soak.rng.option("--stop", 2);
+    format!("vm checkpoint restore {} {} --yes {stop}", vm.name, checkpoint.name)
 }
 
 /// Reverts a VM to a checkpoint with memory. This reverts its disks, NICs and hardware, but not its other settings.
@@ -70,7 +72,8 @@ async fn revert_with_memory(soak: &mut Soak) -> Result<()> {
         vm.settings.extend([CDROM, MEMORY_TARGET].map(|it| (it, then.settings[it].clone())));
         (vm.power, vm.writes, vm.nics) = (then.power, then.writes, then.nics.clone());
     };
-    let step = soak.step(vm.site, revert_command(&vm, &checkpoint));
+    let line = revert_command(soak, &vm, &checkpoint);
+    let step = soak.step(vm.site, line);
     step.may_be_refused(checkpoint.has_travelled).changes(effect).await?;
     soak.check_guests(|it| it.key == vm.key).await
 }
@@ -86,7 +89,8 @@ async fn revert_disks(soak: &mut Soak) -> Result<()> {
     let effect = |model: &mut Model| {
         checkpoint.vm.disks.iter().for_each(|it| model.disk(it.key).contents = it.contents);
     };
-    let step = soak.step(vm.site, revert_command(&vm, &checkpoint));
+    let line = revert_command(soak, &vm, &checkpoint);
+    let step = soak.step(vm.site, line);
     step.may_be_refused(checkpoint.has_travelled).changes(effect).await
 }
 

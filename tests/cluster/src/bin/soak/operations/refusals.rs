@@ -30,6 +30,12 @@ async fn at_own_site(soak: &mut Soak) -> Result<()> {
         ];
         lines.extend(ceph.map(|it| format!("storage ceph {it}")));
     }
+    if soak.release >= V0_4 && vm.is_replicated() {
+        // `CheckDeleteVm` must refuse this before the VM is shut down.
+        let absent = format!("[[vms]]\nname = \"{}\"\nstate = \"absent\"\n", vm.name);
+        let file = soak.write_file(vm.site, "absent.toml", absent)?;
+        lines.push(format!("apply --yes -f {file}"));
+    }
     let line = soak.rng.one_of(lines)?;
     soak.refused(vm.site, &line).await
 }
@@ -77,14 +83,21 @@ fn mistakes(model: &Model, vm: &Vm) -> Vec<String> {
 async fn at_other_site(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.standby().is_some())?;
     let id = vm.id.as_deref().unwrap_or_default();
-    let line = soak.rng.one_of([
+    let mut lines = vec![
         format!("vm start {id}"),
         format!("vm delete {id} --delete-disks --yes"),
         format!("vm set {id} --memory 64M"),
         format!("vm disk add {id} size=1M"),
         format!("backup restore {id} --latest --replace"),
         format!("replication disable {} --yes", vm.replication_name()),
-    ])?;
+    ];
+    for checkpoint in &vm.checkpoints {
+        // `bell` calls `CheckRevert` only for a checkpoint that exists.
+        if soak.release >= V0_4 && checkpoint.vm.site != vm.site && checkpoint.vm.is_running() {
+            lines.push(format!("vm checkpoint restore {id} {} --stop --yes", checkpoint.name));
+        }
+    }
+    let line = soak.rng.one_of(lines)?;
     soak.refused(vm.other_site(), &line).await
 }
 
