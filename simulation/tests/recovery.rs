@@ -60,3 +60,25 @@ fn recovery_finds_changes_the_survivor_missed_and_restarts_no_guest() {
     let since: Vec<_> = result.timeline.begun.iter().filter(|it| it.at_ms > 15_000).collect();
     assert!(since.is_empty(), "{since:?}");
 }
+
+#[test]
+fn recovery_stops_a_vm_whose_witness_the_survivor_missed() {
+    let mut cluster = Cluster { is_latest: true, ..Cluster::of(3, &["web"]) };
+    cluster.vms[0].lease_arbiter = true;
+    let mut scenario = Scenario { opening: Opening::WhenReady, ..Scenario::calm(cluster) };
+    scenario.heal_at_ms = 50_000;
+    let loss = QuorumLoss {
+        survivor: 1,
+        log_until_ms: 1_000,
+        lost_at_ms: 2_000,
+        recovered_at_ms: 30_000,
+        others_return_at_ms: 49_000,
+    };
+    let result = recovery::run_with_lost_witness(&scenario, loss);
+    assert_eq!(result.verdict, RunResult::Held);
+    for text in ["the other site may be running it", "it should be stopped, but is running"] {
+        assert!(result.log.iter().any(|line| line.text.contains(text)), "{text}");
+    }
+    let since: Vec<_> = result.timeline.begun.iter().filter(|it| it.at_ms > 2_000).collect();
+    assert!(since.is_empty(), "{since:?}");
+}

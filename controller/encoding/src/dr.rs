@@ -144,4 +144,5 @@ oneof!(DrChange => DrChange in dr_change {
     Joined { id, generation, vms },
     Withdraw { id, generation, vms, why },
     NoteForgotten { id, generation, is_forgotten },
+    CompareSite { site, unknown },
 });

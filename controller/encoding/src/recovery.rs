@@ -11,6 +11,7 @@ use crate::{Convert, DecodeError, pb};
 message!(Recovery => RecoveryState {
     key, backup_at, backup_error, term, began_at, is_under_way, members_below, unsurveyed, spared,
     kept_checkpoints, summary, lost, former_keys, suspended, unfed, replica_disks,
+    uncompared_sites,
 });
 message!(SuspendedAccess => SuspendedAccess {
     users, token_keys, directories, certificates, certificates_before_ms, confirmed_certificates,
@@ -26,6 +27,7 @@ pair!((u64, String) => LostController { id, address });
 pair!((VmId, TaskId) => KeptCheckpoint { vm, task });
 message!(ReconstructedVm => RecoveryVerdict {
     vm, epoch, place, desired, paused, arbiter, spec, has_run, checkpoints, note, disk_move, halts,
+    may_run_elsewhere,
 });
 oneof!(RecoveryChange => RecoveryChange in recovery_change {
     SetKey { key, by },

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bellwether_core::command::Change;
 use bellwether_core::recovery::{
     Adoption, Contents, Fill, FoundCopy, FoundFile, FoundTestVm, NodeSurvey, RecoveryChange,
-    adoption_of_added_storage,
+    WitnessRecord, adoption_of_added_storage,
 };
 use bellwether_core::storage::catalog::Storage;
 use bellwether_core::version;
@@ -149,7 +149,8 @@ pub fn disk_paths(
     Vec::from_iter(paths)
 }
 
-/// Adds what the default storage records: checkpoints, the sources of incomplete disks, test VMs and replicas.
+/// Adds what the default storage records: checkpoints, the sources of incomplete disks, test VMs, replicas and
+/// witnesses.
 pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<(), Status> {
     for copy in &read.copies {
         contents.copies.push(FoundCopy {
@@ -168,6 +169,13 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
     }
     contents.replica_files.extend(read.replica_files.iter().cloned());
     contents.unreadable_replicas.extend(read.unreadable_replicas.iter().cloned());
+    for record in &read.witnesses {
+        contents.witnesses.push(WitnessRecord {
+            vm: parse(&record.vm_id)?,
+            replication: record.replication_id.clone(),
+            witness: parse(&record.witness_id)?,
+        });
+    }
     for test in &read.test_vms {
         contents
             .test_vms

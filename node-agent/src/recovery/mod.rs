@@ -8,6 +8,7 @@ pub(crate) mod moves;
 pub(crate) mod notice;
 pub(crate) mod relocation;
 mod survey;
+mod witnesses;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -139,6 +140,18 @@ impl HostRecovery for RecoveryService {
         let vm = crate::wire::vm_id(&test.vm_id)?;
         self.on_storage(storage, move |root| {
             moves::record_test_vm(&root, vm, &test).map(|()| v1::Done {})
+        })
+        .await
+    }
+
+    async fn record_witnesses(
+        &self,
+        request: Request<v1::RecordWitnessesRequest>,
+    ) -> Answered<v1::Done> {
+        let v1::RecordWitnessesRequest { storage, witnesses: records, keeps_earlier } =
+            request.into_inner();
+        self.on_storage(storage, move |root| {
+            witnesses::record(&root, records, keeps_earlier).map(|()| v1::Done {})
         })
         .await
     }

@@ -3,8 +3,8 @@
 use bellwether_controller_steps::Leader;
 use bellwether_core::Place;
 use bellwether_core::command::Change;
-use bellwether_core::recovery::{self, RecoveryChange, Survey, nodes_to_survey};
-use bellwether_types::NodeId;
+use bellwether_core::recovery::{self, RecoveryChange, Survey, WitnessRecord, nodes_to_survey};
+use bellwether_types::{ClusterId, NodeId};
 
 use super::agent::{Call, Reply};
 use crate::controller::Leadership;
@@ -88,7 +88,14 @@ impl Recoverer {
     }
 
     async fn settle(&self, may_skip: bool) -> Option<()> {
-        let survey = self.survey(may_skip).await?;
+        let mut survey = self.survey(may_skip).await?;
+        if self.world.recovery.borrow().has_witness_records {
+            for &vm in survey.storage.claims.keys() {
+                let record =
+                    WitnessRecord { vm, replication: "lost".into(), witness: ClusterId::MIN };
+                survey.storage.contents.witnesses.push(record);
+            }
+        }
         let changes = recovery::reconcile(&self.leader.state(), &survey);
         for change in changes {
             if let Change::Recovery(RecoveryChange::Settle(verdict)) = &change {

@@ -40,6 +40,8 @@ pub struct Recovery {
     /// Whether this run has a recovery from a lost quorum. Only then do agents check the storage for a recovery's
     /// notice, so other runs are unaffected.
     pub is_planned: bool,
+    /// Whether the storage records an automatic failover for every VM, which the survivor's log lacks.
+    has_witness_records: bool,
     /// The surviving controller, once it has been recovered.
     survivor: Option<u64>,
     /// The controllers that cannot start at present.
@@ -102,7 +104,17 @@ pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
 }
 
 pub fn run(scenario: &Scenario, loss: QuorumLoss) -> Run {
+    run_with_loss(World::new(scenario.seed, &scenario.cluster), scenario, loss)
+}
+
+/// Like [`run`], but the survivor's log ends before the VMs were replicated with a witness.
+pub fn run_with_lost_witness(scenario: &Scenario, loss: QuorumLoss) -> Run {
     let world = World::new(scenario.seed, &scenario.cluster);
+    world.recovery.borrow_mut().has_witness_records = true;
+    run_with_loss(world, scenario, loss)
+}
+
+fn run_with_loss(world: Shared, scenario: &Scenario, loss: QuorumLoss) -> Run {
     world.recovery.borrow_mut().is_planned = true;
     run_in(world, scenario, |world| {
         let at = |at_ms: u64, work: Box<dyn FnOnce(&Shared)>| {

@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{JOURNAL_BYTES, SOON, Subject};
 use bellwether_cluster_tests::dr::{DATA_BYTES, EAST, Pair, WEST, continues, start_site};
+use bellwether_cluster_tests::encryption::RECOVERY_KEY;
 use bellwether_cluster_tests::wan::{Cut, Shape};
 use bellwether_cluster_tests::{Cluster, Options, sites, wait_for};
 use bellwether_fencer::device::WatchdogFacts;
@@ -12,6 +13,8 @@ use bellwether_fencer::facts::Facts;
 use bellwether_fencer::fencer::GRANT_FILE;
 use bellwether_lease::LeasePage;
 use bellwether_proto::v1;
+
+use crate::recovery::restore_site;
 
 const VM: &str = "web";
 
@@ -281,6 +284,45 @@ async fn with_a_witness_an_isolated_site_stops_before_the_other_takes_over() -> 
     pair.wan.heal();
     east_north.heal();
     pair.is_replicated(WEST, VM).await?;
+    pair.runs_at(WEST, &web).await?;
+    drop(web);
+    north.cluster.finish()?;
+    pair.finish()
+}
+
+/// The old VMM is only paused, and would resume with its first lease from the restored controller.
+#[tokio::test]
+async fn an_owner_restored_from_before_the_replication_yields_to_an_automatic_failover()
+-> Result<()> {
+    let (mut pair, north) =
+        tokio::try_join!(Pair::small(), start_site("north", Options::patient(1)))?;
+    let east_north = sites::pair([pair.cluster(EAST), &north.cluster], Shape::NEAR).await?;
+    let _west_north = sites::pair([pair.cluster(WEST), &north.cluster], Shape::NEAR).await?;
+    let _grants = [imitate_fencer(pair.cluster(EAST))?, imitate_fencer(pair.cluster(WEST))?];
+    let (east, web) = (&pair.sites[EAST], pair.run(&pair.guest(VM, DATA_BYTES / 12)?).await?);
+    let mark = web.watch.mark();
+    for line in ["vm stop web --yes", "vm set web --arbiter lease", "vm start web"] {
+        east.bell(line).await?;
+    }
+    web.boots(mark).await?;
+    east.new_recovery_key().await?;
+    east.bell(&format!("cluster backup --to {}/before", east.cluster.root().display())).await?;
+    pair.enable(VM).await?;
+    let set = "replication set web --witness north";
+    wait_for("the witness to be accepted", SOON, async || east.bell(set).await.map(Some)).await?;
+    pair.caught_up(WEST, VM).await?;
+
+    let mark = web.watch.mark();
+    pair.wan.cut(Cut::BlackHole);
+    east_north.cut(Cut::BlackHole);
+    sites::recovered(&web.watch, mark, 2 * SOON).await?;
+    restore_site(&mut pair.sites[EAST], "before", RECOVERY_KEY).await?;
+    pair.sites[EAST].event(&["VM web", "the other site may be running it"]).await?;
+    pair.cluster(EAST).admin().settled(VM, &["failed", "saved"], SOON).await?;
+    pair.runs_at(WEST, &web).await?;
+
+    pair.wan.heal();
+    pair.sites[EAST].event(&["site west has replications"]).await?;
     pair.runs_at(WEST, &web).await?;
     drop(web);
     north.cluster.finish()?;

@@ -109,6 +109,11 @@ pub enum DrChange {
         generation: u64,
         is_forgotten: bool,
     },
+    /// Records a site's first answer since a recovery. It listed `unknown` replications that this state lacks.
+    CompareSite {
+        site: ClusterId,
+        unknown: u64,
+    },
     /// Changes the role from `Owner` to `Disabling`.
     Disable {
         id: ReplicationId,
@@ -263,7 +268,7 @@ impl DrChange {
             Self::Invite { invitation, .. } if invitation.only_mapped_networks => {
                 version::SITE_SAFEGUARDS
             }
-            Self::NoteForgotten { .. } => version::SITE_SAFEGUARDS,
+            Self::NoteForgotten { .. } | Self::CompareSite { .. } => version::SITE_SAFEGUARDS,
             Self::AddVms { .. } | Self::Joined { .. } | Self::Withdraw { .. } => version::BY_ID,
             Self::Failover { quarantines, vms, .. }
                 if !quarantines.is_empty() || !vms.is_empty() =>

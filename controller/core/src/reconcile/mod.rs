@@ -240,7 +240,12 @@ pub fn grants(state: &State, node: NodeId, boot_id: BootId) -> Vec<(VmId, Epoch)
         return Vec::new();
     }
     let runs = state.index.runs(node).filter(|(_, run)| run.boot_id == boot_id);
-    runs.map(|(vm, run)| (vm, run.epoch)).collect()
+    let mut grants: Vec<(VmId, Epoch)> = runs.map(|(vm, run)| (vm, run.epoch)).collect();
+    if state.recovery.term > 0 {
+        grants
+            .retain(|(id, _)| state.vms.get(id).is_none_or(|vm| !state.is_stopped_by_recovery(vm)));
+    }
+    grants
 }
 
 /// A VMM that the state does not expect, left over from an abandoned attempt or a lost node.

@@ -70,6 +70,9 @@ impl State {
         for it in self.dr.replications.values_mut() {
             it.is_unconfirmed |= it.owns() || matches!(it.role, Role::Surrendered { .. });
         }
+        if self.version >= crate::version::SITE_SAFEGUARDS {
+            self.recovery.uncompared_sites = self.dr.sites.keys().copied().collect();
+        }
         self.end_cluster_work(at);
         self.doubt_repositories();
         let recovery = &mut self.recovery;
@@ -249,6 +252,9 @@ impl State {
         }
         if verdict.has_run {
             self.end_outdated_replication(at, id);
+        }
+        if verdict.may_run_elsewhere {
+            self.halt_for_other_site(at, id);
         }
         Outcome::Done
     }

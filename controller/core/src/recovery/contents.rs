@@ -9,6 +9,7 @@ use bellwether_types::{TaskId, VmId, thin};
 
 use super::adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
 use super::doubt::doubt_disks;
+use super::sites::WitnessRecord;
 use super::survey::{Moved, Survey};
 use crate::state::{State, Vm};
 use crate::storage::catalog::{Volume, VolumeKind, VolumeState};
@@ -43,6 +44,7 @@ pub struct Contents {
     pub replica_files: BTreeSet<String>,
     /// The IDs of the replications whose record on the storage is unreadable, so that their files are unknown.
     pub unreadable_replicas: BTreeSet<String>,
+    pub witnesses: Vec<WitnessRecord>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Debug)]

@@ -17,12 +17,13 @@ mod contents;
 mod doubt;
 mod hardware;
 mod reconstruct;
+mod sites;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::vm::Spec;
-use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId};
+use bellwether_types::{Arbiter, ClusterId, Epoch, NodeId, TaskId, VmId};
 
 use crate::access::auth::Secret;
 use crate::command::{Change, Rejection};
@@ -33,6 +34,7 @@ pub use access::{AccessList, SuspendedAccess};
 pub use adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
 pub use contents::{Contents, FoundFile, adoption_of_added_storage};
 pub use reconstruct::reconcile;
+pub use sites::WitnessRecord;
 pub use survey::{
     ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, is_overdue,
     is_ready, nodes_to_survey,
@@ -83,6 +85,8 @@ pub struct Recovery {
     pub unfed: BTreeMap<String, Fill>,
     /// The disks that a recovery found to be replicas of another site's VMs, by path. Their VMs cannot start.
     pub replica_disks: BTreeSet<String>,
+    /// The paired sites that have not answered since the recovery. They may have replications that the state lacks.
+    pub uncompared_sites: BTreeSet<ClusterId>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -132,6 +136,9 @@ pub struct ReconstructedVm {
     /// Whether only an operator may restart the VM. The old state says that it should run, but no VMM was found, and
     /// the VM may have been stopped or given other disks since that state was written.
     pub halts: bool,
+    /// Whether the VM is halted because the other site may have failed it over; see [`WitnessRecord`]. Never set before
+    /// cluster version 4.
+    pub may_run_elsewhere: bool,
     /// Whether a guest may have run since the old state was written. True if the VM's claim records an attempt (an
     /// epoch) whose outcome the old state does not know.
     pub has_run: bool,
@@ -156,6 +163,7 @@ impl RecoveryChange {
 
     pub(crate) fn min_version(&self) -> u32 {
         match self {
+            Self::Settle(verdict) if verdict.may_run_elsewhere => crate::version::SITE_SAFEGUARDS,
             Self::EndFills { .. } | Self::Adopt(_) | Self::ConfirmAccess { .. } => {
                 crate::version::ADOPTION
             }

@@ -15,7 +15,8 @@
 //!
 //! The claim records a guest's shutdown, but neither a forced stop nor a change of hardware, and a node forgets at a
 //! reboot what it has released. If a VM's VMM was not found, the VM may thus have been stopped on purpose or changed.
-//! It is therefore not restarted until an operator starts it.
+//! It is therefore not restarted until an operator starts it. Nor is a VM that the other site may have failed over, and
+//! its VMM is stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -154,7 +155,16 @@ impl<'a> Evidence<'a> {
         };
         let (spec, hardware_note) = self.hardware(vm).unzip();
         let is_sealed = matches!(place, Place::Sealed { .. });
-        let halts = vmm.is_none() && desired == Desired::Running && !is_sealed;
+        let has_run = self.was_claimed_since(vm)
+            || vmm.is_some_and(|(runner, _)| runner.epoch >= self.horizon(vm));
+        let may_run_elsewhere = self.may_run_elsewhere(has_run);
+        let halts =
+            may_run_elsewhere || (vmm.is_none() && desired == Desired::Running && !is_sealed);
+        let desired = match place {
+            _ if !may_run_elsewhere => desired,
+            Place::Sealed { .. } => Desired::Saved,
+            _ => Desired::Stopped,
+        };
         let notes = [
             (!note.is_empty()).then(|| note.replace("NODE", &holder)),
             hardware_note,
@@ -176,11 +186,19 @@ impl<'a> Evidence<'a> {
             spec,
             disk_move: open_move(vm, vmm),
             halts,
-            has_run: self.was_claimed_since(vm)
-                || vmm.is_some_and(|(runner, _)| runner.epoch >= self.horizon(vm)),
+            // A state of an earlier cluster version halts the VM too, but with the usual explanation.
+            may_run_elsewhere: may_run_elsewhere
+                && self.state.version >= crate::version::SITE_SAFEGUARDS,
+            has_run,
             checkpoints: self.survey.storage.checkpoints.range(of_vm).map(|it| it.1).collect(),
             note,
         }
+    }
+
+    /// Whether the storage records an automatic failover of the VM that the state would not respect.
+    fn may_run_elsewhere(&self, has_run: bool) -> bool {
+        let mut records = self.survey.storage.contents.witnesses.iter();
+        records.any(|it| it.vm == self.id && self.state.ignores_witness(it, has_run))
     }
 
     /// The VM's actual specification and a note for the event log, if the specification in the old state is out of

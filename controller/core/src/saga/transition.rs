@@ -92,7 +92,9 @@ impl State {
             self.finish_volumes(&sizes);
         }
         vm.changed_at = at;
-        if vm.place.runner().is_some() && self.is_halted_by_recovery(&vm) {
+        let stays_halted =
+            self.version >= crate::version::SITE_SAFEGUARDS && self.is_stopped_by_recovery(&vm);
+        if vm.place.runner().is_some() && self.is_halted_by_recovery(&vm) && !stays_halted {
             vm.halted = None;
         }
         let gives_up = |old: &Vm| old.halted.is_none() && vm.halted.is_some();

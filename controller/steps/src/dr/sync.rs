@@ -55,6 +55,10 @@ pub async fn exchange<S: Site, T>(
         for own in shared(&state, peer).filter(|it| known.contains(&it.id)) {
             changes.extend(state.forgotten_update(own, reports.contains_key(&own.id)));
         }
+        if state.recovery.uncompared_sites.contains(&peer) {
+            let unknown = reports.keys().filter(|id| !state.dr.replications.contains_key(*id));
+            changes.push(DrChange::CompareSite { site: peer, unknown: unknown.count() as u64 });
+        }
         changes
     };
     commit_all(site, changes).await;

@@ -85,6 +85,7 @@ impl State {
             To::Pair { site, invitation } => self.pair(at, site, invitation),
             To::EditSite { site, edit } => self.edit_site(at, site, edit),
             To::RemoveSite { site } => self.remove_site(at, site),
+            To::CompareSite { site, unknown } => self.compare_site(at, site, unknown),
             To::Vote { id, vote } => self.vote(at, id, vote),
 
             To::Create { id, name, peer, is_home, vms, settings, seed_repository } => {

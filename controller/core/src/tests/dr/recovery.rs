@@ -1,8 +1,10 @@
 //! Replications at a site that recovers from a lost quorum.
 
+use bellwether_types::Arbiter;
+
 use super::*;
-use crate::dr::Role;
-use crate::recovery::{ClaimSeen, reconcile};
+use crate::dr::{Automatic, Role};
+use crate::recovery::{ClaimSeen, WitnessRecord, reconcile};
 use crate::tests::recovery::Case;
 use crate::{Desired, Runner};
 
@@ -104,5 +106,134 @@ fn a_former_owner_stays_a_replica_unless_the_claim_shows_that_the_vm_came_back()
         assert_eq!(case.settle(), (place, Desired::Stopped));
         let role = case.model.state.replication_of(vm).map(|it| it.role.clone());
         assert_eq!(role, (!came_back).then_some(Role::Replica));
+    }
+}
+
+/// The storage's record that the VM's replication has cluster 3 as its witness.
+fn witnessed(vm: VmId) -> WitnessRecord {
+    WitnessRecord { vm, replication: id(), witness: cluster(3) }
+}
+
+fn set_witness(model: &mut Model, vm: VmId, witness: u8) {
+    model.once(DrChange::Pair { site: site(witness, "w"), invitation: None });
+    model.state.vms.get_mut(&vm).unwrap().arbiter = Arbiter::Lease;
+    model.state.index = crate::state::Index::of(&model.state);
+    let automatic = Some(Automatic { witness: cluster(witness), fence_ms: 9_000 });
+    model.once(DrChange::SetAutomatic { id: id(), generation: 1, automatic });
+}
+
+fn forget_replication(model: &mut Model) {
+    model.state.dr.replications.clear();
+    model.state.index = crate::state::Index::of(&model.state);
+}
+
+/// Recovers a site on whose storage `record` is found, while the VM's VMM is alive.
+fn recover_with(model: Model, record: WitnessRecord) -> (Case, Desired) {
+    let (vm, runner) = (record.vm, runner(&model, record.vm));
+    let mut case = Case::of(model, vm, runner.clone());
+    case.runs(vm, &runner, None);
+    case.survey.storage.contents.witnesses.push(record);
+    let (_, desired) = case.settle();
+    (case, desired)
+}
+
+fn is_granted(case: &Case) -> bool {
+    let Runner { node, boot_id, .. } = case.recorded;
+    crate::reconcile::grants(&case.model.state, node, boot_id).iter().any(|it| it.0 == case.vm)
+}
+
+#[test]
+fn a_vm_whose_automatic_failover_the_state_lacks_is_stopped_until_an_operator_starts_it() {
+    for lost in ["replication", "witness", "new witness", "new replication"] {
+        let (mut a, _, vm) = upgraded_sites();
+        let mut record = witnessed(vm);
+        match lost {
+            "replication" => forget_replication(&mut a),
+            "new witness" => set_witness(&mut a, vm, 4),
+            "new replication" => {
+                set_witness(&mut a, vm, 3);
+                record.replication = "another".into();
+            }
+            _ => {}
+        }
+        let (mut case, desired) = recover_with(a, record);
+        assert_eq!(desired, Desired::Stopped, "{lost}");
+        assert!(!is_granted(&case), "{lost}");
+        let a = &mut case.model;
+        assert_eq!(a.events(Level::Error, "the other site may be running it"), 1, "{lost}");
+        assert!(a.state.needs_earlier_witness_records());
+        a.settle(8);
+        assert!(a.running(vm).is_empty(), "{lost}");
+        assert!(a.state.vms[&vm].halted.as_ref().unwrap().contains("automatic failover"));
+        if lost == "replication" {
+            a.begin(vm, TaskKind::Start);
+            a.settle(8);
+            assert_eq!((a.running(vm).len(), &a.state.vms[&vm].halted), (1, &None));
+        }
+    }
+}
+
+#[test]
+fn a_state_that_knows_the_witness_leaves_its_vm_to_the_site_lease() {
+    let (mut a, _, vm) = upgraded_sites();
+    set_witness(&mut a, vm, 3);
+    assert_eq!(Vec::from_iter(a.state.witness_records()), [witnessed(vm)]);
+    let (case, desired) = recover_with(a, witnessed(vm));
+    assert_eq!(desired, Desired::Running);
+    assert!(is_granted(&case));
+}
+
+#[test]
+fn a_state_of_an_earlier_cluster_version_respects_the_recorded_witness_too() {
+    let (a, _, vm) = two_sites();
+    let (case, desired) = recover_with(a, witnessed(vm));
+    assert_eq!(desired, Desired::Stopped);
+    assert!(!is_granted(&case));
+}
+
+#[test]
+fn a_witnessed_vm_that_arrived_in_the_lost_log_is_stopped() {
+    let (a, mut b, vm) = upgraded_sites();
+    let old = b.state.clone();
+    take_over(&a, &mut b, vm);
+    let (runner, spec) = (runner(&b, vm), b.state.vms[&vm].spec.clone());
+    b.state = old;
+    let mut case = Case::of(b, vm, runner.clone());
+    case.runs(vm, &runner, Some(spec));
+    case.survey.storage.contents.witnesses.push(witnessed(vm));
+    assert_eq!(case.settle(), (Place::Runner(runner), Desired::Stopped));
+    assert!(!is_granted(&case));
+}
+
+#[test]
+fn a_witnessed_vm_on_a_node_that_returns_late_gets_no_lease() {
+    let (mut a, _, vm) = upgraded_sites();
+    forget_replication(&mut a);
+    let runner = runner(&a, vm);
+    let mut case = Case::of(a, vm, runner.clone());
+    case.claim(vm, &runner, true, None);
+    case.survey.storage.contents.witnesses.push(witnessed(vm));
+    assert_eq!(case.settle(), (Place::Revoked(runner.clone()), Desired::Stopped));
+    case.runs(vm, &runner, None);
+    assert_eq!(case.settle().1, Desired::Stopped);
+    for _ in 0..8 {
+        case.model.settle(1);
+        assert!(!is_granted(&case));
+    }
+    assert!(case.model.running(vm).is_empty());
+    assert!(case.model.state.vms[&vm].halted.is_some());
+}
+
+#[test]
+fn a_recovered_site_reports_once_that_it_has_lost_replications() {
+    for unknown in [0, 2] {
+        let (a, _, vm) = upgraded_sites();
+        let runner = runner(&a, vm);
+        let mut case = Case::of(a, vm, runner.clone());
+        case.runs(vm, &runner, None);
+        case.settle();
+        case.model.once(DrChange::CompareSite { site: cluster(2), unknown });
+        let events = case.model.events(Level::Error, "site b has replications");
+        assert_eq!(events, usize::from(unknown > 0));
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::faults::FEEDING;
-use bellwether_cluster_tests::dr::WEST;
+use bellwether_cluster_tests::dr::{EAST, WEST};
 use bellwether_cluster_tests::encryption::RECOVERY_KEY;
 use bellwether_cluster_tests::rest::Rest;
 use bellwether_cluster_tests::wait_for;
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::crashes::recover;
 use super::readiness::{self, PROBE};
+use super::replication::enable_for;
 use super::{Need, Operation};
 use crate::choice::{Choose, require};
 use crate::compare::{items, same, text};
@@ -31,6 +32,12 @@ pub const OPERATIONS: &[Operation] = &[
         Need::Release(V0_3)
     ),
     operation!("cluster restore around an instant restore", 2, forget_copy, Need::Release(V0_3)),
+    operation!(
+        "cluster restore from before a replication",
+        1,
+        forget_replication,
+        Need::Release(V0_4)
+    ),
     operation!("cluster confirm-access", 1, confirm_access, Need::Release(V0_4)),
 ];
 
@@ -167,4 +174,29 @@ async fn forget_copy(soak: &mut Soak) -> Result<()> {
     readiness::delete_probe(soak, WEST).await?;
     readiness::delete_backups(soak, WEST, |it| it.id == backup.id).await?;
     recover(soak, WEST).await
+}
+
+/// West owns a VM, and forgets that it is replicated. Both sites must say so, and east must refuse a failover.
+async fn forget_replication(soak: &mut Soak) -> Result<()> {
+    require(soak.may_kill)?;
+    let vm = soak.vm(|vm| vm.site == WEST && !vm.is_replicated())?;
+    let configuration = save(soak).await?;
+    enable_for(soak, std::slice::from_ref(&vm), None).await?;
+    restore(soak, &configuration).await?;
+    let status = format!("replication status {}", vm.name);
+    for (site, line, words) in
+        [(WEST, "event list", "has replications that"), (EAST, status.as_str(), "no longer knows")]
+    {
+        let has_words = |shown: Value| {
+            ensure!(shown.to_string().contains(words), "`{words}` is not in {shown}");
+            Ok(())
+        };
+        soak.until(site, line, has_words).await?;
+    }
+    let line = format!("dr failover {} --yes", vm.name);
+    ensure!(!soak.attempt(EAST, &line).await?, "`bell {line}` was not refused");
+    soak.command(EAST, &format!("replication disable {} --force --yes", vm.name)).await?;
+    soak.model.vm(vm.key).replication = None;
+    recover(soak, WEST).await?;
+    soak.verify(WEST, Scope::Replicas).await
 }
