@@ -150,18 +150,23 @@ impl State {
         }
     }
 
-    /// Forgets the checkpoints without memory that have no file left. One with an unfinished revert stays, because the
-    /// VM's disks may be half reverted.
+    /// Forgets the checkpoints without memory that have no file left. One with an unfinished revert stays as lost: the
+    /// files may have vanished in mid-revert, or another revert may have replaced this one and not finished either.
     fn forget_missing_checkpoints(&mut self, at: u64, missing: &BTreeSet<String>) {
-        let mut gone = Vec::new();
+        let (mut gone, mut lost) = (Vec::new(), Vec::new());
         for vm in self.vms.values() {
             for DiskCheckpoint { name, copies, .. } in &vm.profile.checkpoints {
                 let is_gone =
                     !copies.is_empty() && copies.values().all(|path| missing.contains(path));
-                if is_gone && vm.profile.reverting.as_ref() != Some(name) {
+                if is_gone && vm.profile.reverting.as_ref() == Some(name) {
+                    lost.push((vm.id, name.clone()));
+                } else if is_gone {
                     gone.push((vm.id, vm.spec.name.clone(), name.clone()));
                 }
             }
+        }
+        for (id, name) in lost {
+            self.mark_checkpoint_lost(at, id, &name);
         }
         for (id, vm_name, name) in gone {
             self.change_and_settle(at, Some(id), |state| {
@@ -174,6 +179,23 @@ impl State {
                 "recovery: checkpoint {name} of VM {vm_name} is forgotten, because its files are gone"
             );
             self.event(at, Level::Warn, EventSubject::vm(id), text);
+        }
+    }
+
+    /// Leaves the VM unable to start until an operator decides. See [`DiskCheckpoint::is_lost`].
+    fn mark_checkpoint_lost(&mut self, at: u64, id: VmId, name: &str) {
+        self.change_and_settle(at, Some(id), |state| {
+            if let Some(vm) = state.vms.get_mut(&id)
+                && let Some(lost) = vm.profile.checkpoints.iter_mut().find(|it| it.name == name)
+            {
+                lost.copies.clear();
+                lost.may_be_unfinished = true;
+            }
+            Ok(Outcome::Done)
+        });
+        if let Some(Err(refusal)) = self.vms.get(&id).map(Vm::check_not_reverting) {
+            let text = format!("recovery: {}", refusal.text);
+            self.event(at, Level::Error, EventSubject::vm(id), text);
         }
     }
 

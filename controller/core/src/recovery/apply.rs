@@ -228,6 +228,10 @@ impl State {
             // The VM may have been reverted in the lost part of the log, and its guest may not have run since.
             vm.profile.begin_generation(self.version, at);
             vm.profile.seed_before_revert = vm.profile.generation_seed;
+            // A VM starts only after its revert has ended. To repeat that would discard what the guest has written.
+            if verdict.has_run && self.version >= crate::version::ADOPTION {
+                vm.profile.reverting = None;
+            }
         }
         let ReconstructedVm { epoch, place, desired, paused, arbiter, note, .. } = verdict;
         (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);

@@ -394,6 +394,72 @@ fn a_checkpoint_stays_if_the_survey_cannot_have_seen_its_files() {
     assert_eq!(checkpoints_after_recovery(&mut old_agent), ["thin"]);
 }
 
+/// The state has the VM stopped, in the middle of a revert. Only the files of the checkpoint `full` still exist.
+fn case_with_revert(checkpoint: &str) -> Case {
+    let mut case = case_with_checkpoints(&[DISK, SNAPSHOT]);
+    let runner = case.recorded.clone();
+    case.node(&runner).incarnations.clear();
+    let stopped = case.model.state.vms.get_mut(&case.vm).unwrap();
+    (stopped.place, stopped.desired) = (Place::Stopped, Desired::Stopped);
+    stopped.spec.disks = vec![DiskSpec::raw(DISK)];
+    stopped.profile.reverting = Some(checkpoint.into());
+    case.model.state.index = Index::of(&case.model.state);
+    case
+}
+
+fn change_profile(case: &mut Case, change: ProfileChange) -> Outcome {
+    case.model.apply(Change::Profile { vm: case.vm, change })
+}
+
+fn reverting(case: &Case) -> Option<&str> {
+    case.model.state.vms[&case.vm].profile.reverting.as_deref()
+}
+
+#[test]
+fn a_revert_whose_files_are_gone_blocks_the_vm_until_its_checkpoint_is_deleted() {
+    let mut case = case_with_revert("thin");
+    assert_eq!(case.settle(), (Place::Stopped, Desired::Stopped));
+    assert_eq!(reverting(&case), Some("thin"));
+    assert!(has_event(&case, "accept the disks as they are"));
+    assert!(matches!(case.model.begin(case.vm, TaskKind::Start), Outcome::Rejected(_)));
+    let delete = ProfileChange::DeleteCheckpoint { name: "thin".into() };
+    assert_eq!(change_profile(&mut case, delete), Outcome::Done);
+    assert_eq!(reverting(&case), None);
+    assert!(has_event(&case, "the disks may be partly reverted, so check them"));
+    assert_eq!(case.model.state.vms[&case.vm].desired, Desired::Stopped);
+}
+
+#[test]
+fn another_checkpoint_or_a_backup_can_replace_a_revert_whose_files_are_gone() {
+    let mut case = case_with_revert("thin");
+    case.settle();
+    let state = &case.model.state;
+    assert_eq!(state.check_replaceable(&state.vms[&case.vm]), Ok(()));
+    let refusal = state.check_revertible(&state.vms[&case.vm], "thin").unwrap_err();
+    assert!(refusal.text.contains("its files are gone"), "{refusal:?}");
+    let begin = ProfileChange::BeginRevert { name: "full".into() };
+    assert_eq!(change_profile(&mut case, begin), Outcome::Done);
+    change_profile(&mut case, ProfileChange::DeleteCheckpoint { name: "thin".into() });
+    assert_eq!(reverting(&case), Some("full"));
+}
+
+#[test]
+fn a_recorded_revert_ends_only_if_the_vm_has_run_since() {
+    let mut idle = case_with_revert("full");
+    idle.settle();
+    let delete = ProfileChange::DeleteCheckpoint { name: "full".into() };
+    assert!(matches!(change_profile(&mut idle, delete), Outcome::Rejected(_)));
+    assert_eq!(reverting(&idle), Some("full"));
+
+    let mut case = case_with_revert("full");
+    let (vm, mut later) = (case.vm, case.recorded.clone());
+    later.epoch = case.model.state.vms[&vm].epoch.next();
+    case.claim(vm, &later, false, None);
+    case.node(&later).floors.insert(vm, later.epoch);
+    assert_eq!(case.settle(), (Place::Stopped, Desired::Stopped));
+    assert_eq!(reverting(&case), None);
+}
+
 #[test]
 fn a_test_vm_that_only_the_storage_knows_is_marked_for_deletion() {
     let mut case = case_after(|_, _| {});

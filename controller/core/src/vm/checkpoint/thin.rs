@@ -111,6 +111,12 @@ impl State {
 
     /// Why a checkpoint cannot be restored any more.
     pub fn why_invalid<'a>(&self, vm: &'a Vm, checkpoint: &str) -> Option<&'a str> {
+        if vm.is_reverting_to_lost(checkpoint) {
+            return Some("its files are gone, and the VM's disks may be partly reverted to it");
+        }
+        if vm.profile.checkpoint(checkpoint).is_some_and(|it| it.is_lost()) {
+            return Some("its files are gone");
+        }
         if vm.profile.checkpoint(checkpoint).is_some_and(|it| it.may_be_unfinished) {
             return Some("a recovery found no proof that it was finished");
         }

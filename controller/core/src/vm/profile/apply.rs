@@ -163,6 +163,15 @@ impl State {
                 }
                 format!("VM {name} was reverted to checkpoint {checkpoint}{warning}")
             }
+            ProfileChange::DeleteCheckpoint { name: checkpoint }
+                if vm.is_reverting_to_lost(&checkpoint) =>
+            {
+                (profile.reverting, level) = (None, Level::Warn);
+                profile.checkpoints.retain(|it| it.name != checkpoint);
+                format!(
+                    "checkpoint {checkpoint} of VM {name} was deleted; the disks may be partly reverted, so check them"
+                )
+            }
             ProfileChange::DeleteCheckpoint { name: checkpoint } => {
                 disk_checkpoint(vm, &checkpoint)?;
                 // A revert in place may need the space of the other checkpoints.
@@ -326,10 +335,23 @@ impl Vm {
         }
     }
 
+    /// Whether the VM has an unfinished revert to this checkpoint, whose files are gone.
+    pub(crate) fn is_reverting_to_lost(&self, checkpoint: &str) -> bool {
+        self.profile.reverting.as_deref() == Some(checkpoint)
+            && self.profile.checkpoint(checkpoint).is_some_and(DiskCheckpoint::is_lost)
+    }
+
     /// Refuses to use disks that may be only partly reverted.
     pub fn check_not_reverting(&self) -> Result<(), Rejection> {
         let name = &self.spec.name;
         self.profile.reverting.as_ref().map_or(Ok(()), |checkpoint| {
+            if self.is_reverting_to_lost(checkpoint) {
+                return Err(Rejection::conflict(format!(
+                    "the disks of VM {name} may be partly reverted to checkpoint {checkpoint}, whose files are gone; \
+                     restore another checkpoint or a backup, or accept the disks as they are with `bell vm \
+                     checkpoint delete {name} {checkpoint}`"
+                )));
+            }
             Err(Rejection::conflict(format!(
                 "the disks of VM {name} are not fully reverted to checkpoint {checkpoint}; finish the revert \
                  with `bell vm checkpoint restore {name} {checkpoint}`"

@@ -107,8 +107,16 @@ pub struct DiskCheckpoint {
     pub secure_firmware: Option<bool>,
     /// A recovery found it on the storage, so nothing records which disks it should have.
     pub is_adopted: bool,
-    /// Its copies may lack data. It was adopted only so that it can be deleted.
+    /// Its copies may lack data. It is listed only so that it can be deleted.
     pub may_be_unfinished: bool,
+}
+
+impl DiskCheckpoint {
+    /// Whether a recovery found its files gone while a revert to it was recorded as unfinished. Another checkpoint or a
+    /// backup can replace that revert. Deleting the checkpoint ends it, and leaves the disks as they are.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.may_be_unfinished && self.copies.is_empty()
+    }
 }
 
 /// Changes to the parts of a profile that depend on nothing else in the cluster.
