@@ -150,15 +150,16 @@ impl State {
         }
     }
 
-    /// Forgets the checkpoints without memory that have no file left. One with an unfinished revert stays as lost: the
-    /// files may have vanished in mid-revert, or another revert may have replaced this one and not finished either.
+    /// Forgets the checkpoints without memory that have no file left. One that lacks a file for an unfinished revert
+    /// stays as lost: the file may have vanished in mid-revert, or another revert may have replaced this one.
     fn forget_missing_checkpoints(&mut self, at: u64, missing: &BTreeSet<String>) {
         let (mut gone, mut lost) = (Vec::new(), Vec::new());
         for vm in self.vms.values() {
             for DiskCheckpoint { name, copies, .. } in &vm.profile.checkpoints {
                 let is_gone =
                     !copies.is_empty() && copies.values().all(|path| missing.contains(path));
-                if is_gone && vm.profile.reverting.as_ref() == Some(name) {
+                let lacks_file = copies.values().any(|path| missing.contains(path));
+                if lacks_file && vm.profile.reverting.as_ref() == Some(name) {
                     lost.push((vm.id, name.clone()));
                 } else if is_gone {
                     gone.push((vm.id, vm.spec.name.clone(), name.clone()));
