@@ -61,7 +61,7 @@ async fn accept_missing_policy(soak: &mut Soak, vm: &Vm) -> Result<()> {
     }
     let replication = vm.replication.as_ref().context("only a replicated VM needs two policies")?;
     let name = replication.group.as_ref().unwrap_or(&vm.name);
-    soak.command(vm.site, &format!("replication set {name} {REMEDY}")).await
+    soak.command(vm.site, &format!("replication set {name} {REMEDY}")).await.map(drop)
 }
 
 /// Waits until a VM's backup is called ready, and then requires that `--latest` restores the VM's present data at the
