@@ -172,6 +172,39 @@ impl State {
         ))
     }
 
+    /// The cause and the remedy, if the owner site was recovered from a state with an earlier generation than the
+    /// replica has. `theirs` is the other site's generation, from an answer to a request that was sent while this site
+    /// had its present generation.
+    ///
+    /// The owner does not take the later generation by itself. It has lost the record of that generation: which disks
+    /// the VMs arrived with, whether they arrived completely, and whether it has offered them to the other site since.
+    pub fn why_owner_outdated(&self, replication: &Replication, theirs: u64) -> Option<String> {
+        let Replication { id, name, generation, .. } = replication;
+        let (ours, is_owner) = (*generation, replication.owns());
+        let is_outdated = match replication.role {
+            Role::Replica | Role::Leaving { .. } => {
+                (1..ours).contains(&theirs) && !replication.is_own_generation(theirs)
+            }
+            _ => is_owner && theirs > ours && replication.is_own_generation(theirs),
+        };
+        if !is_outdated {
+            return None;
+        }
+        let (here, there) =
+            ("this site".to_owned(), format!("site {}", self.site_name(replication.peer)));
+        let (owner, replica) = if is_owner { (here, there) } else { (there, here) };
+        let (old, new) = (ours.min(theirs), ours.max(theirs));
+        // The witness cannot be removed without the replica. Once that is gone, nothing can fail over.
+        let site_lost = if replication.automatic.is_some() { " --site-lost" } else { "" };
+        // The commands name the ID, because the two sites may have different names for the replication.
+        Some(format!(
+            "{owner} was recovered with generation {old} of {name}, but the replica has generation {new}, so nothing \
+             is replicated. Check that the VMs have their current data at {owner}. Then run `bell replication disable \
+             {id} --force` at {replica}, then `bell replication disable {id} --force{site_lost}` at {owner}, and \
+             enable the replication again"
+        ))
+    }
+
     /// The command that records whether the owner site lists a replica's replication, if that has changed. The answer
     /// must be to a request that was sent after the replica was created.
     pub fn forgotten_update(&self, replica: &Replication, is_listed: bool) -> Option<DrChange> {

@@ -17,7 +17,7 @@ use super::quarantine::{self, Quarantines};
 use super::{Takeover, forgotten_note, preflight, rpo_ms};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
-use crate::dr::{change, find, link};
+use crate::dr::{change, find, link, outgoing};
 use crate::tasks::Progress;
 use crate::tasks::{Step, Task};
 
@@ -238,7 +238,9 @@ fn warnings(
     let (name, site) = (&replication.name, controller.state().site_name(replication.peer));
     let mut notes = Vec::new();
     notes.extend(forgotten_note(&controller.state(), replication));
-    if !replication.is_forgotten && link::contact(controller, replication.peer).reachable {
+    if let Err(outdated) = outgoing::check_owner_current(controller, replication) {
+        notes.push(format!("a failover may not be needed: {}", outdated.message()));
+    } else if !replication.is_forgotten && link::contact(controller, replication.peer).reachable {
         notes.push(format!(
             "site {site} answers right now, so `bell dr switchover {name}` would lose nothing"
         ));

@@ -94,16 +94,30 @@ fn new_members(
     for (sent, vm) in sent.iter().zip(&described::from_peer(state, sent, None)?) {
         // Refuse an ID that a VM here already has. That VM would be mistaken for an earlier copy of the replicated VM,
         // and its disks would be overwritten.
-        if state.vms.contains_key(&vm.id) {
-            return Err(Status::already_exists(format!(
-                "the recovery site still has VM {} from an earlier replication; delete it there",
-                sent.name
-            )));
+        if let Some(kept) = state.vms.get(&vm.id) {
+            return Err(Status::already_exists(still_here(state, peer, kept, &sent.name)));
         }
         check_macs(state, &arrival.draft(sent)?.0)?;
         vms.insert(vm.id, layout.place((sent, vm), &ReplicaVm::default(), &Origins::new(), 0)?);
     }
     Ok(vms)
+}
+
+/// The refusal of a VM that this site already has. The other site learns this site's name for the VM only if the two
+/// share its replication.
+fn still_here(state: &State, peer: ClusterId, kept: &Vm, sent_name: &str) -> String {
+    match state.replication_of(kept.id).filter(|it| it.peer == peer) {
+        Some(earlier) => format!(
+            "the recovery site still has VM {} from an earlier replication; if its copy is not needed, run `bell \
+             replication disable {} --force` there",
+            kept.spec.name, earlier.name
+        ),
+        None => format!(
+            "the recovery site still has VM {sent_name} (ID {}) from an earlier replication, possibly under another \
+             name; delete it there",
+            kept.id
+        ),
+    }
 }
 
 /// Serves `SiteLink.ExtendReplica`.

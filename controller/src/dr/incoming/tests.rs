@@ -288,6 +288,23 @@ fn a_new_replica_gets_local_paths_on_the_mapped_storage() {
 }
 
 #[test]
+fn a_refused_replica_names_the_earlier_copy_as_this_site_does() {
+    let (mut state, mut kept) = (here("10.1.0.0/24"), web("/here"));
+    let (id, name, vms) = (ID.into(), "web".into(), vec![sent(&web("/there"))]);
+    let request = v1::CreateReplicaRequest { id, name, vms, ..Default::default() };
+    kept.spec.name = "shop".into();
+    add(&mut state, kept.clone());
+    let refused = replica::first_files(&state, PEER, &request).unwrap_err();
+    assert!(!refused.message().contains("shop"), "{refused}");
+
+    state.dr.replications.insert(ID.into(), Replication { name: "shop".into(), ..replication() });
+    add(&mut state, kept);
+    let refused = replica::first_files(&state, PEER, &request).unwrap_err();
+    assert!(refused.message().contains("still has VM shop"), "{refused}");
+    assert!(refused.message().contains("`bell replication disable shop --force`"), "{refused}");
+}
+
+#[test]
 fn a_disk_that_replaces_another_does_not_overwrite_a_volume() {
     let (mut state, mut theirs) = (here("10.1.0.0/24"), web("/there"));
     add(&mut state, web("/here"));

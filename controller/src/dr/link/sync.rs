@@ -108,8 +108,10 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
     let call = async {
         let request = site_view(&controller.state(), site);
         let (asked, asked_us) = (announced(&controller.state(), site), controller.clock.now_us());
+        let generations = generations_of(&request);
         let reply = answer(controller, site, client.sync(request)).await?;
         let round_trip_us = controller.clock.now_us() - asked_us;
+        note_generations(controller, site, &generations, &reply);
         note_readiness(controller, site, &asked, &reply);
         Ok((reports(&reply), (reply, round_trip_us)))
     };
@@ -125,6 +127,26 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
 /// The replications that this site owns and has announced to `site`, which therefore has a replica of them.
 fn announced(state: &State, site: ClusterId) -> BTreeSet<ReplicationId> {
     shared(state, site).filter(|it| it.owns() && it.is_announced).map(|it| it.id.clone()).collect()
+}
+
+fn generations_of(view: &v1::SiteView) -> BTreeMap<ReplicationId, u64> {
+    view.replications.iter().map(|it| (it.id.clone(), it.generation)).collect()
+}
+
+/// Records the generations that the other site reports in a `Sync` reply. `sent` are this site's own in the request. If
+/// one has changed since, the reply may be from before that change, and is ignored.
+fn note_generations(
+    controller: &Controller,
+    site: ClusterId,
+    sent: &BTreeMap<ReplicationId, u64>,
+    reply: &v1::SiteView,
+) {
+    let (theirs, state) = (generations_of(reply), controller.state());
+    for own in shared(&state, site) {
+        if sent.get(&own.id) == Some(&own.generation) {
+            controller.part::<Outgoing>().note_peer_generation(own, theirs.get(&own.id).copied());
+        }
+    }
 }
 
 /// Records the failover readiness that the other site reports in a `Sync` reply. It covers only the replications in

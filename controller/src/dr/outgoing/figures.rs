@@ -43,6 +43,8 @@ pub struct Figures {
     /// The reason why the next point cannot be taken yet.
     pub obstacle: Option<String>,
     pub readiness: Option<Readiness>,
+    /// The generation that the other site last reported. A replica site records it too.
+    pub peer_generation: Option<u64>,
     pub frozen_ms: Option<u64>,
     pub comparisons_asked: u64,
     pub comparisons_done: u64,

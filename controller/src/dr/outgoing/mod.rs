@@ -89,6 +89,20 @@ impl Outgoing {
         self.flow(replication).figures().readiness = readiness;
     }
 
+    pub fn note_peer_generation(&self, replication: &Replication, generation: Option<u64>) {
+        self.flow(replication).figures().peer_generation = generation;
+    }
+
+    /// [`State::why_owner_outdated`], according to the other site's last report.
+    pub fn why_owner_outdated(&self, state: &State, replication: &Replication) -> Option<String> {
+        let flow = self.flow(replication);
+        let theirs = flow.figures().peer_generation?;
+        if flow.generation != replication.generation {
+            return None;
+        }
+        state.why_owner_outdated(replication, theirs)
+    }
+
     pub(super) fn last_switch(&self, replication: &Replication) -> Arc<LastSwitch<Pieces>> {
         Arc::clone(&self.flow(replication).switch)
     }
@@ -124,6 +138,18 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 fn generation(replication: &Replication) -> v1::Generation {
     v1::Generation { id: replication.id.clone(), generation: replication.generation }
+}
+
+/// Refuses a request that needs both sites, if the owner site has lost the replica's generation in a recovery.
+pub fn check_owner_current(
+    controller: &Controller,
+    replication: &Replication,
+) -> Result<(), Status> {
+    let why = controller.part::<Outgoing>().why_owner_outdated(&controller.state(), replication);
+    match why {
+        Some(why) => Err(Status::failed_precondition(why)),
+        None => Ok(()),
+    }
 }
 
 /// Tells the other site that this site has surrendered the VMs, and returns the other site's answer.

@@ -70,8 +70,10 @@ pub fn problem(controller: &Arc<Controller>, replication: &Replication) -> Optio
         (!contact.reachable).then(|| format!("site {site} is unreachable"))
     };
     let forgotten = controller.state().why_forgotten(replication);
+    let outdated =
+        controller.part::<Outgoing>().why_owner_outdated(&controller.state(), replication);
     let failed = || controller.part::<Problems>().of(&replication.id);
-    forgotten.or_else(failed).or_else(silence).or_else(obstacle)
+    forgotten.or(outdated).or_else(failed).or_else(silence).or_else(obstacle)
 }
 
 /// Describes a replication for the API, whether this site is the owner or the replica.

@@ -46,6 +46,7 @@ impl AdminApi {
         let comes_here = task.once("comes here", is_replica).await?;
         if !task.is_resumed {
             check_destination(&self.controller.state(), &replication, &request, comes_here)?;
+            outgoing::check_owner_current(&self.controller, &replication)?;
         }
         task.begin(about("switchover", &replication, request.encode_to_vec())).await?;
         let mut report = if comes_here {

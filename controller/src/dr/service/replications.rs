@@ -67,6 +67,7 @@ impl AdminApi {
             Role::Removing { .. } => {}
             _ if request.force => self.remove_replication(&replication, request.site_lost).await?,
             _ => {
+                outgoing::check_owner_current(&self.controller, &replication)?;
                 let remedy = "disable its replication there, or delete the replica with --force";
                 self.require_owner(&replication, remedy)?;
                 self.check_nothing_to_rescue(&replication).await?;
