@@ -58,7 +58,10 @@ pub fn replicas(storage: &Path) -> Result<Replicas, StorageError> {
             continue;
         }
         match bellwether_replica::replica_files(storage, &id) {
-            Ok(files) => replicas.files.extend(files),
+            Ok(mut files) => {
+                files.retain(|path| !is_deleted(storage, Path::new(path)));
+                replicas.files.extend(files);
+            }
             Err(error) => {
                 tracing::warn!(replication = id, %error, "cannot read the record of a replica");
                 replicas.unreadable.push(id);
@@ -66,6 +69,15 @@ pub fn replicas(storage: &Path) -> Result<Replicas, StorageError> {
         }
     }
     Ok(replicas)
+}
+
+/// Whether a file is certainly gone. One outside `storage` may only be on a storage that this node has not mounted.
+fn is_deleted(storage: &Path, path: &Path) -> bool {
+    if !path.starts_with(storage) {
+        return false;
+    }
+    refresh_name(path);
+    matches!(metadata(path), Ok(None))
 }
 
 /// The disks' copies in the checkpoints below `state`. A thin copy stores only a hash of its disk's path, which is
@@ -193,6 +205,17 @@ mod tests {
         let found = replicas(dir.path()).unwrap();
         assert_eq!(found.unreadable, ["damaged"]);
         assert!(found.files.is_empty());
+    }
+
+    #[test]
+    fn a_replicas_file_counts_as_deleted_only_on_the_surveyed_storage() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = dir.path().join("storage");
+        fs::create_dir(&storage).unwrap();
+        fs::write(storage.join("kept.raw"), [1; 512]).unwrap();
+        assert!(is_deleted(&storage, &storage.join("gone.raw")));
+        assert!(!is_deleted(&storage, &storage.join("kept.raw")));
+        assert!(!is_deleted(&storage, &dir.path().join("unmounted/web.raw")));
     }
 
     #[test]

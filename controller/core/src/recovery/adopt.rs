@@ -224,11 +224,14 @@ impl State {
 
     /// Keeps the files of unknown replicas from passing as usable disks, and halts the VMs that would start from them.
     fn set_replica_files_aside(&mut self, at: u64, paths: &BTreeSet<String>) {
+        let (mut used, mut unused) = (BTreeSet::new(), BTreeSet::new());
         for path in paths {
             let users = Vec::from_iter(self.users_of(path).map(|vm| vm.id));
             if users.is_empty() {
+                unused.insert(path.clone());
                 self.forget_volume_at(path);
             } else {
+                used.insert(path.clone());
                 self.recovery.replica_disks.insert(path.clone());
             }
             for id in users {
@@ -238,11 +241,20 @@ impl State {
                 });
             }
         }
-        if !paths.is_empty() {
+        if !unused.is_empty() {
+            let text = format!(
+                "recovery: these files are left from replicas that were not recorded, and may be inconsistent. No VM \
+                 or replica here uses them; if their VMs run on other disks, at either site, delete the files from \
+                 the storage: {}",
+                in_words(&unused)
+            );
+            self.event(at, Level::Warn, EventSubject::default(), text);
+        }
+        if !used.is_empty() {
             let text = format!(
                 "recovery: these files belong to replicas that were not recorded, may be inconsistent, and are left \
                  alone; replicate their VMs again from the other site: {}",
-                in_words(paths)
+                in_words(&used)
             );
             self.event(at, Level::Error, EventSubject::default(), text);
         }

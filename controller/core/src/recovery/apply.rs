@@ -75,6 +75,12 @@ impl State {
         }
         self.end_cluster_work(at);
         self.doubt_repositories();
+        if self.version >= crate::version::ADOPTION {
+            // A later backup may have succeeded in the lost part of the log.
+            for vm in self.vms.values_mut() {
+                vm.profile.backup_error = None;
+            }
+        }
         let recovery = &mut self.recovery;
         (recovery.term, recovery.began_at, recovery.is_under_way) = (term, at, true);
         recovery.members_below = self.next_member;

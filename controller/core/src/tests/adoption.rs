@@ -481,7 +481,8 @@ fn the_files_of_an_unknown_replica_do_not_become_disks() {
     case.survey.storage.contents.replica_files = [DISK, ENCRYPTED, known].map(String::from).into();
     case.settle();
     assert!(case.model.state.catalog.volumes.keys().eq([DISK]), "a VM runs on this one");
-    assert!(has_event(&case, &format!("from the other site: {known}, {ENCRYPTED}")));
+    assert!(has_event(&case, &format!("delete the files from the storage: {known}, {ENCRYPTED}")));
+    assert!(!has_event(&case, "replicate their VMs again"), "that may have been done");
 }
 
 /// The VM has `DISK`, and its node reports no VMM.
@@ -501,6 +502,7 @@ fn a_vm_whose_disk_has_become_a_replica_cannot_start_until_the_disk_is_removed()
     case.settle();
     let halted = case.model.state.vms[&case.vm].halted.as_deref().unwrap();
     assert!(halted.contains("has become a replica"), "{halted}");
+    assert!(has_event(&case, &format!("again from the other site: {DISK}")));
 
     let Case { mut model, vm, .. } = case;
     // A stop ends the halt, but must not allow a start.

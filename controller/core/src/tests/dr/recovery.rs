@@ -237,3 +237,45 @@ fn a_recovered_site_reports_once_that_it_has_lost_replications() {
         assert_eq!(events, usize::from(unknown > 0));
     }
 }
+
+#[test]
+fn both_sites_name_the_remedy_if_the_owner_was_recovered_from_before_two_switchovers() {
+    let why = |own: &Model, other: &Model| {
+        own.state.why_owner_outdated(own.replication(), other.replication().generation)
+    };
+    let (mut a, mut b, vm) = two_sites();
+    let old = a.state.clone();
+    switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+    // A site that has only missed the other's takeover learns of it in the ordinary way.
+    assert_eq!(old.why_owner_outdated(&old.dr.replications[ID], 2), None);
+    assert_eq!(b.state.why_owner_outdated(b.replication(), 1), None);
+    switch(&mut b, &mut a, vm, [DISK_AT_B, DISK_AT_A]);
+    assert_eq!((why(&a, &b), why(&b, &a)), (None, None));
+
+    let last = runner(&a, vm);
+    a.state = old;
+    let mut case = Case::of(a, vm, last.clone());
+    case.runs(vm, &last, None);
+    case.settle();
+    let a = &mut case.model;
+    let command = format!("`bell replication disable {ID} --force`");
+    let (at_a, at_b) = (why(a, &b).unwrap(), why(&b, a).unwrap());
+    assert!(at_a.contains(&format!("{command} at site b, then {command} at this site")), "{at_a}");
+    assert!(at_b.contains(&format!("{command} at this site, then {command} at site a")), "{at_b}");
+
+    set_witness(a, vm, 3);
+    assert!(why(a, &b).unwrap().contains("--force --site-lost` at this site"));
+    b.once(DrChange::Remove { id: id(), generation: 3 });
+    a.once(DrChange::Remove { id: id(), generation: 1 });
+    assert_eq!(a.replication().role, Role::Removing { keeps_vms: true });
+    assert_eq!((why(a, &b), why(&b, a)), (None, None));
+}
+
+#[test]
+fn a_recovery_forgets_a_backup_error_that_a_lost_backup_may_have_superseded() {
+    let (mut a, _, vm) = upgraded_sites();
+    a.state.vms.get_mut(&vm).unwrap().profile.backup_error = Some("full".into());
+    let runner = runner(&a, vm);
+    let case = Case::of(a, vm, runner);
+    assert_eq!(case.model.state.vms[&vm].profile.backup_error, None);
+}
