@@ -61,6 +61,19 @@ fn a_vm_keeps_running_after_a_checkpoint_and_can_be_reverted_repeatedly() {
 }
 
 #[test]
+fn a_refusal_names_a_remedy_that_suits_the_state_of_the_vm() {
+    let (mut model, vm, _) = running();
+    let text = |model: &Model| model.state.check_stopped(&model.state.vms[&vm]).unwrap_err().text;
+    assert!(text(&model).contains("first with `bell vm shutdown web`"));
+    model.apply(Change::SetPaused { vm, paused: true });
+    assert!(text(&model).contains("`bell vm resume web`"));
+    model.apply(Change::SetPaused { vm, paused: false });
+    model.begin(vm, TaskKind::Save);
+    model.settle(6);
+    assert!(text(&model).contains("`bell vm restore web`"));
+}
+
+#[test]
 fn invalid_or_destructive_checkpoint_requests_are_refused() {
     let (mut model, vm, _) = kept("a");
     let (taken, conflict) = (RejectionKind::AlreadyExists, RejectionKind::Conflict);

@@ -168,7 +168,7 @@ impl State {
         for vm in self.vms.values() {
             let name = &vm.spec.name;
             if vm.place != Place::Stopped || vm.task.is_some() || !vm.changes.is_empty() {
-                return refuse(format!("VM {name} is not stopped; run `bell vm shutdown {name}`"));
+                return refuse(vm.not_stopped_text());
             }
             vm.check_not_restoring("move the storage of")?;
             if let Some(checkpoint) = vm.checkpoints.first() {

@@ -10,7 +10,7 @@ use super::{DiskCheckpoint, Profile, ProfileChange};
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::network::apply::{all_nics, check_rule_count};
-use crate::state::{Desired, Level, State, Vm};
+use crate::state::{Desired, Level, Place, State, Vm};
 use crate::storage::catalog::{CopiedAt, Finished, VolumeKind};
 use crate::version;
 use crate::vm::checkpoint::{CHECKPOINTS_MAX, refuse_name};
@@ -68,13 +68,10 @@ impl State {
     /// Checks that a VM is stopped, that the cluster is not about to start it, and that its disks are not a replica.
     pub fn check_stopped(&self, vm: &Vm) -> Result<(), Rejection> {
         self.check_owned(vm.id, "change or copy the disks of")?;
-        let name = &vm.spec.name;
         if self.is_off(vm) && vm.task.is_none() && vm.desired == Desired::Stopped {
             Ok(())
         } else {
-            Err(Rejection::conflict(format!(
-                "VM {name} is not stopped; stop it first with `bell vm shutdown {name}`"
-            )))
+            Err(Rejection::conflict(vm.not_stopped_text()))
         }
     }
 
@@ -333,6 +330,30 @@ impl Vm {
         } else {
             Ok(())
         }
+    }
+
+    /// Says that the VM is not stopped, with a remedy that works in its present state.
+    pub(crate) fn not_stopped_text(&self) -> String {
+        let name = &self.spec.name;
+        let remedy = match (&self.place, self.task) {
+            (_, Some(task)) if self.desired != Desired::Running => {
+                format!("wait for its task with `bell task wait {task}`")
+            }
+            (Place::Sealed { .. }, _) => format!(
+                "resume it with `bell vm restore {name}` and shut it down, or discard its saved memory with `bell vm \
+                 discard {name}`"
+            ),
+            (Place::Runner(_), _) if self.paused => {
+                format!(
+                    "resume it with `bell vm resume {name}`, and then run `bell vm shutdown {name}`"
+                )
+            }
+            (Place::Runner(_), _) => format!("stop it first with `bell vm shutdown {name}`"),
+            (Place::Stopped | Place::Revoked(_), _) => {
+                format!("stop it first with `bell vm stop {name}`")
+            }
+        };
+        format!("VM {name} is not stopped; {remedy}")
     }
 
     /// Whether the VM has an unfinished revert to this checkpoint, whose files are gone.
