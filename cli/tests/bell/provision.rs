@@ -218,3 +218,19 @@ fn a_checkpoint_of_a_stopped_vm_has_only_disks() {
     old.bell("vm checkpoint create idle --name a");
     assert_eq!(take_requests(&calls), ["take a of idle"]);
 }
+
+#[test]
+fn apply_says_when_a_failed_change_was_made_in_part() {
+    let (lab, _) = Lab::with(Behaviour::ServeAll);
+    // The mock edits the VM `locked`, and refuses it a NIC.
+    let vm =
+        "[[vms]]\nname = 'locked'\nmemory = 256\nkernel = '/k'\nnics = [{ network = 'lan' }]\n";
+    for (rest, summary) in [
+        ("", "0 of 1 changes were made; "),
+        ("description = 'new'", "were made, and \"change VM locked\" was made in part; "),
+    ] {
+        let file = lab.file("vms.toml", format!("{vm}{rest}"));
+        let ran = lab.bell(&format!("apply -f {file} --yes"));
+        assert!(ran.code == 4 && ran.stderr.contains(summary), "{ran:?}");
+    }
+}

@@ -88,7 +88,7 @@ pub struct Devices {
     pub descriptions: Vec<String>,
     pub add_disks: Vec<DiskArg>,
     pub set_disks: Vec<v1::Disk>,
-    grow_disks: Vec<v1::ResizeVolumeRequest>,
+    pub grow_disks: Vec<v1::ResizeVolumeRequest>,
     /// For the existing disks that the VM gets. These grow only once it has them: the cluster may refuse a disk as
     /// another VM's, and a growth cannot be undone.
     pub grow_attached: Vec<v1::ResizeVolumeRequest>,
@@ -117,6 +117,11 @@ impl Devices {
     /// Whether a running VM needs a hotplug for these changes.
     pub fn adds_or_removes(&self) -> bool {
         !self.add_disks.is_empty() || !self.add_nics.is_empty() || !self.removals.is_empty()
+    }
+
+    /// Whether these changes alter the VM's specification. The size of a disk is not part of that.
+    pub fn changes_spec(&self) -> bool {
+        self.adds_or_removes() || !self.set_disks.is_empty() || !self.set_nics.is_empty()
     }
 
     pub fn removing(removals: Vec<Removal>) -> Self {
@@ -333,7 +338,7 @@ impl Devices {
         Ok(())
     }
 
-    /// Creates and grows managed disks, and adds the other changes to `hardware`. New disks are appended to `created`.
+    /// Creates managed disks, and adds the other changes to `hardware`. New disks are appended to `created`.
     pub async fn prepare(
         self,
         session: &Session<'_>,
@@ -342,7 +347,6 @@ impl Devices {
         hardware: &mut v1::HardwareChanges,
         created: &mut Vec<v1::Volume>,
     ) -> Result<(), Failure> {
-        grow(cluster, self.grow_disks).await?;
         for arg in &self.add_disks {
             let DiskSource::New(new) = &arg.source else {
                 hardware.add_disks.push(resolve::disk(cluster, arg).await?);
@@ -369,13 +373,16 @@ impl Devices {
     }
 }
 
+/// Sets `has_changed` once a disk has grown.
 pub async fn grow(
     cluster: &Cluster,
     requests: Vec<v1::ResizeVolumeRequest>,
+    has_changed: &mut bool,
 ) -> Result<(), Failure> {
     for request in requests {
         let call = async |mut client: Storages| client.resize_volume(request.clone()).await;
         cluster.change(&format!("grow disk {}", request.name), &Subject::Cluster, call).await?;
+        *has_changed = true;
     }
     Ok(())
 }

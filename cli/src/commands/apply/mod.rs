@@ -30,10 +30,11 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     let cluster = session.cluster()?;
     let mut notes = policies::time_zone_notes(&wanted);
     let mut ignored = Ignored::default();
-    let steps = plan(&cluster, &wanted, args.dry_run, &mut ignored).await?;
+    let mut warnings = policies::absent_vm_warnings(&wanted);
+    let steps = plan(&cluster, &wanted, args.dry_run, &mut ignored, &mut warnings).await?;
     notes.extend(ignored.notes());
     notes.iter().for_each(|note| session.output.note(note));
-    for warning in policies::absent_vm_warnings(&wanted) {
+    for warning in warnings {
         session.output.warning(&warning);
     }
     let listing = steps.iter().map(Step::describe).collect::<Vec<_>>().join("\n");
@@ -56,14 +57,21 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     }
     let (count, handovers) = (steps.len(), handover::list(&steps));
     for (done, step) in steps.into_iter().enumerate() {
+        let (title, mut has_changed) = (step.title(), false);
         let carried_out = async {
             session.signals.check()?;
-            session.output.note(&format!("[{}/{count}] {}", done + 1, step.title()));
-            step.carry_out(session, &cluster).await
-        };
-        if let Err(failure) = carried_out.await {
+            session.output.note(&format!("[{}/{count}] {title}", done + 1));
+            step.carry_out(session, &cluster, &mut has_changed).await
+        }
+        .await;
+        if let Err(failure) = carried_out {
+            let part = if has_changed {
+                format!(", and \"{title}\" was made in part")
+            } else {
+                String::new()
+            };
             let progress = format!(
-                "{done} of {count} changes were made; applying the file again makes the rest"
+                "{done} of {count} changes were made{part}; applying the file again makes the rest"
             );
             let unfinished = handover::unfinished(&cluster, &handovers, done).await;
             return Err(failure.details([progress]).details(unfinished));
@@ -78,6 +86,7 @@ async fn plan(
     wanted: &file::Wanted,
     is_dry_run: bool,
     ignored: &mut Ignored,
+    warnings: &mut Vec<String>,
 ) -> Result<Vec<Step>, Failure> {
     let existing = if wanted.networks.is_empty() && !wanted.names_a_network() {
         Vec::new()
@@ -90,7 +99,7 @@ async fn plan(
         networks::check_exceptions(network, wanted, &existing)?;
     }
     networks::check_version(cluster, &steps).await?;
-    steps.extend(vms::plan(cluster, wanted, &existing, ignored).await?);
+    steps.extend(vms::plan(cluster, wanted, &existing, ignored, warnings).await?);
     steps.extend(policies::plan(cluster, wanted).await?);
     preflight::check(cluster, wanted, &steps).await?;
     preflight::check_deletions(cluster, wanted, &steps, is_dry_run).await?;

@@ -1,20 +1,20 @@
 //! Finds, before the first change, why the cluster would refuse a VM the disks and MAC addresses that it takes. A
 //! refusal after another VM has released a disk would leave that disk with neither. Also asks the cluster whether it
-//! would refuse to delete a VM, which is shut down first, and finds the VMs that are too busy for their steps.
+//! would refuse to delete a VM, which is shut down first, and finds the VMs whose task or state rules out a step.
 
 use bellwether_proto::v1;
 use bellwether_schema::compare::spelled_out;
 
 use super::devices::{Claim, Device};
 use super::file::{Wanted, about};
-use super::step::{Step, Work};
+use super::step::{Step, VmChange, Work};
 use super::vms::next_spec;
 use crate::client::{Cluster, Machines, Pools};
 use crate::commands::{node, task, vm};
 use crate::exit::{Exit, Failure, Subject};
 use crate::spec_file::{Draft, owner_numbers};
 
-/// The kinds of task that the cluster ends for another one, so they keep no VM busy.
+/// The kinds of task that the cluster ends for another one, so they delay no start or shutdown.
 const REPLACEABLE_TASKS: [&str; 3] = ["discard", "delete-checkpoint", "protect"];
 
 /// `steps` are not yet ordered, so each VM has one step with all that it takes and releases.
@@ -69,30 +69,79 @@ pub async fn check_deletions(
     Ok(())
 }
 
-/// Fails if a step needs a task for a VM that is busy with another one, or shuts a paused VM down.
+/// Fails if the cluster would refuse a part of a step because its VM is busy, paused or saved.
 pub async fn check_ready(cluster: &Cluster, steps: &[Step]) -> Result<(), Failure> {
-    for step in steps {
+    for step in steps.iter().filter(|step| depends_on_state(step, steps)) {
         let Some(id) = &step.vm_id else { continue };
-        let is_hotplug = match &step.work {
-            Work::ShutDownVm | Work::StartVm => false,
-            Work::ChangeVm(change) if change.devices.adds_or_removes() => true,
-            _ => continue,
-        };
         let vm = vm::get(cluster, id).await?;
-        if is_hotplug && vm.desired != "running" {
-            continue;
-        }
         let task = if vm.task == 0 { None } else { Some(task::get(cluster, vm.task).await?) };
         check_vm_ready(step, &vm, task.as_ref())?;
     }
     Ok(())
 }
 
+/// Whether the present task or state of the step's VM can make the cluster refuse the step.
+fn depends_on_state(step: &Step, steps: &[Step]) -> bool {
+    match &step.work {
+        Work::ShutDownVm | Work::StartVm => true,
+        Work::ChangeVm(change) => {
+            // A shutdown comes first, and leaves the VM stopped and without a task.
+            let stops_it =
+                |it: &Step| it.vm_id == step.vm_id && matches!(it.work, Work::ShutDownVm);
+            let grows = !change.devices.grow_disks.is_empty();
+            (grows || change.changes_hardware()) && !steps.iter().any(stops_it)
+        }
+        _ => false,
+    }
+}
+
+/// Whether the cluster refuses a part of the step while the VM has a task of this kind.
+fn is_blocked(step: &Step, vm: &v1::Vm, kind: &str) -> bool {
+    let Work::ChangeVm(change) = &step.work else { return !REPLACEABLE_TASKS.contains(&kind) };
+    match kind {
+        "protect" => false,
+        "move-disk" if change.changes_hardware() => true,
+        _ => {
+            grows_own_disk(change, vm)
+                || (has_runner(vm) && changes_running_guest(change, vm))
+                // A VM that is starting may run by the time of the step.
+                || (vm.desired == "running" && change.devices.adds_or_removes())
+        }
+    }
+}
+
+fn has_runner(vm: &v1::Vm) -> bool {
+    !vm.node.is_empty() || matches!(vm.state.as_str(), "running" | "paused")
+}
+
+/// Whether a disk grows while the VM has it. A disk whose addition waits for the next stop grows without the VM.
+fn grows_own_disk(change: &VmChange, vm: &v1::Vm) -> bool {
+    let devices = &change.devices;
+    let attaches_at_once = !has_runner(vm) && vm.state != "saved";
+    if attaches_at_once && !devices.grow_attached.is_empty() {
+        return true;
+    }
+    let disks = vm.spec.iter().flat_map(|spec| &spec.disks);
+    let mut names = disks.filter_map(|disk| vm.managed_disks.get(&disk.path));
+    names.any(|name| devices.grow_disks.iter().any(|it| it.name == *name))
+}
+
+/// Whether a running VM takes a part of the change at once: a device, a CD, or growth within its maximum.
+fn changes_running_guest(change: &VmChange, vm: &v1::Vm) -> bool {
+    let Some(is) = &vm.spec else { return false };
+    let hardware = &change.hardware;
+    change.devices.adds_or_removes()
+        || hardware.cdrom.is_some()
+        || hardware.second_cdrom.is_some()
+        || hardware.vcpus.is_some_and(|it| it > is.vcpus && it <= is.max_vcpus)
+        || hardware.memory_mib.is_some_and(|it| it > is.memory_mib && it <= is.max_memory_mib)
+}
+
 fn check_vm_ready(step: &Step, vm: &v1::Vm, task: Option<&v1::Task>) -> Result<(), Failure> {
     let (title, name) = (step.title(), &step.name);
     if let Some(v1::Task { id, kind, outcome, .. }) = task
         && outcome == "running"
-        && !REPLACEABLE_TASKS.contains(&kind.as_str())
+        && is_blocked(step, vm, kind)
     {
         let why = format!("cannot {title}: it is busy with task {id} ({kind})");
         return Err(Failure::new(Exit::Conflict, why)
@@ -102,6 +151,29 @@ fn check_vm_ready(step: &Step, vm: &v1::Vm, task: Option<&v1::Task>) -> Result<(
     if matches!(step.work, Work::ShutDownVm) && vm.state == "paused" && vm.pending.is_empty() {
         return Err(Failure::new(Exit::Conflict, format!("cannot {title}: it is paused"))
             .remedy(format!("resume it first with `bell vm resume {name}`")));
+    }
+    if let Work::ChangeVm(change) = &step.work
+        && grows_own_disk(change, vm)
+    {
+        return check_disks_can_grow(step, vm);
+    }
+    Ok(())
+}
+
+/// A disk grows only while its VM has a runner, or is stopped on purpose.
+fn check_disks_can_grow(step: &Step, vm: &v1::Vm) -> Result<(), Failure> {
+    let (title, name) = (step.title(), &step.name);
+    if vm.state == "saved" {
+        let why = format!("cannot {title}: it is saved, so its disks cannot grow");
+        return Err(Failure::new(Exit::Conflict, why).remedy(format!(
+            "resume it first with `bell vm restore {name}`, or discard its saved memory with `bell vm discard {name}`"
+        )));
+    }
+    let is_down = !has_runner(vm) && matches!(vm.state.as_str(), "stopped" | "failed");
+    if is_down && vm.desired == "running" {
+        let why = format!("cannot {title}: it is waiting to start, so its disks cannot grow");
+        return Err(Failure::new(Exit::Conflict, why)
+            .remedy(format!("wait until it runs, or stop it with `bell vm stop {name}`")));
     }
     Ok(())
 }
@@ -202,8 +274,16 @@ fn check_released(claim: &Claim, vm: &v1::Vm, steps: &[Step]) -> Result<(), Fail
     if !has_now || is_off || is_unplugged {
         return Ok(());
     }
+    let remedy = if vm.desired == "saved" {
+        format!(
+            "first resume it with `bell vm restore {holder}` and shut it down, or discard its saved memory with \
+             `bell vm discard {holder}`"
+        )
+    } else {
+        format!("stop VM {holder} first")
+    };
     Err(Failure::new(Exit::Conflict, format!("VM {holder} keeps {label} until it is stopped"))
-        .remedy(format!("stop VM {holder} first")))
+        .remedy(remedy))
 }
 
 fn check_fits(draft: &Draft, nodes: &[v1::Node]) -> Result<(), Failure> {
@@ -259,7 +339,6 @@ async fn check_pool(cluster: &Cluster, draft: &Draft) -> Result<(), Failure> {
 mod tests {
     use super::super::devices::Removal;
     use super::super::handover::Ties;
-    use super::super::step::VmChange;
     use super::*;
 
     fn disk() -> Device {
@@ -345,6 +424,75 @@ mod tests {
         assert!(check("migrate", "running").unwrap_err().message.contains("busy with task 7"));
         check("migrate", "done").unwrap();
         check("protect", "running").unwrap();
+    }
+
+    /// A VM with the managed disk `x`, 1 of at most 2 vCPUs, and 256 of at most 512 MiB.
+    fn growable(desired: &str, state: &str) -> v1::Vm {
+        let mut vm = holder(desired, "");
+        vm.state = state.into();
+        vm.managed_disks.insert("/x".into(), "x".into());
+        let spec = vm.spec.as_mut().unwrap();
+        (spec.vcpus, spec.max_vcpus, spec.memory_mib, spec.max_memory_mib) = (1, 2, 256, 512);
+        vm
+    }
+
+    fn changing(edit: impl FnOnce(&mut VmChange)) -> Step {
+        let mut change = VmChange::default();
+        edit(&mut change);
+        step("old", Work::ChangeVm(change.into()), Ties::default())
+    }
+
+    fn disk_growth() -> Step {
+        let growth = v1::ResizeVolumeRequest { name: "x".into(), bytes: 1 << 30 };
+        changing(|it| it.devices.grow_disks.push(growth))
+    }
+
+    fn is_refused(step: &Step, vm: &v1::Vm, kind: &str) -> bool {
+        let (kind, outcome) = (kind.into(), "running".into());
+        let task = v1::Task { id: 7, kind, outcome, ..Default::default() };
+        depends_on_state(step, &[]) && check_vm_ready(step, vm, Some(&task)).is_err()
+    }
+
+    #[test]
+    fn a_busy_vm_is_refused_every_change_that_it_would_take_at_once() {
+        let vm = growable("running", "running");
+        let removal = Removal { device: disk(), description: String::new() };
+        let at_once = [
+            disk_growth(),
+            changing(|it| it.devices.removals.push(removal)),
+            changing(|it| it.hardware.cdrom = Some(v1::Cdrom::default())),
+            changing(|it| it.hardware.second_cdrom = Some(v1::Cdrom::default())),
+            changing(|it| it.hardware.vcpus = Some(2)),
+            changing(|it| it.hardware.memory_mib = Some(512)),
+        ];
+        for (index, step) in at_once.iter().enumerate() {
+            assert!(is_refused(step, &vm, "checkpoint"), "{index}");
+            assert!(is_refused(step, &vm, "delete-checkpoint"), "{index}");
+            assert!(!is_refused(step, &vm, "protect"), "{index}");
+        }
+        let pending = changing(|it| it.hardware.vcpus = Some(3));
+        assert!(!is_refused(&pending, &vm, "checkpoint"));
+        assert!(is_refused(&pending, &vm, "move-disk"));
+        let described = changing(|it| it.edit.description = Some("new".into()));
+        assert!(!is_refused(&described, &vm, "move-disk"));
+        assert!(is_refused(&disk_growth(), &growable("stopped", "stopped"), "discard"));
+
+        let shutdown = step("old", Work::ShutDownVm, Ties::default());
+        assert!(!depends_on_state(&disk_growth(), &[shutdown]));
+    }
+
+    #[test]
+    fn a_disk_grows_only_while_its_vm_is_up_or_stopped() {
+        let check = |desired: &str, state: &str| {
+            check_vm_ready(&disk_growth(), &growable(desired, state), None)
+        };
+        assert!(check("saved", "saved").unwrap_err().remedy.unwrap().contains("vm restore old"));
+        assert!(check("running", "failed").unwrap_err().remedy.unwrap().contains("vm stop old"));
+        check("running", "running").unwrap();
+        check("running", "paused").unwrap();
+        check("stopped", "stopped").unwrap();
+        let pending = changing(|it| it.hardware.vcpus = Some(2));
+        check_vm_ready(&pending, &growable("saved", "saved"), None).unwrap();
     }
 
     #[test]

@@ -136,7 +136,14 @@ impl Step {
         })
     }
 
-    pub async fn carry_out(self, session: &Session<'_>, cluster: &Cluster) -> Result<(), Failure> {
+    /// A step of several requests sets `has_changed` once one of them has taken effect, which a later failure does
+    /// not undo.
+    pub async fn carry_out(
+        self,
+        session: &Session<'_>,
+        cluster: &Cluster,
+        has_changed: &mut bool,
+    ) -> Result<(), Failure> {
         let (what, name) = (self.title(), self.name);
         let subject = match self.kind {
             "VM" => Subject::Vm(name.clone()),
@@ -170,11 +177,12 @@ impl Step {
             Work::CreateVm(new) => {
                 let NewVm { draft, growths: of_its_disks } = *new;
                 growths = of_its_disks;
-                drop(vm::provision(session, cluster, draft, (false, false)).await?)
+                drop(vm::provision(session, cluster, draft, (false, false)).await?);
+                *has_changed = true;
             }
             Work::ChangeVm(mut change) => {
                 growths = std::mem::take(&mut change.devices.grow_attached);
-                task = change.carry_out(session, cluster, &what, name, vm).await?
+                task = change.carry_out(session, on, name, vm, has_changed).await?
             }
             Work::StartVm => {
                 let request = v1::StartVmRequest { vm: vm.clone(), node: String::new() };
@@ -192,22 +200,26 @@ impl Step {
         }
         let tasks = Vec::from_iter((task != 0).then_some(task));
         check_tasks(&session.wait(cluster, &tasks).await?.unwrap_or_default())?;
-        grow(cluster, growths).await
+        grow(cluster, growths, has_changed).await
     }
 }
 
 impl VmChange {
+    pub fn changes_hardware(&self) -> bool {
+        self.hardware != v1::HardwareChanges::default() || self.devices.changes_spec()
+    }
+
     /// Changes the VM. Returns the ID of the task that completes the change, or 0 if there is no such task.
     async fn carry_out(
         self,
         session: &Session<'_>,
-        cluster: &Cluster,
-        what: &str,
+        on: (&Cluster, &str, &Subject),
         name: String,
         id: String,
+        has_changed: &mut bool,
     ) -> Result<u64, Failure> {
-        let on = (cluster, what, &Subject::Vm(name.clone()));
-        let VmChange { mut edit, changes, mut hardware, devices, pool } = self;
+        let cluster = on.0;
+        let VmChange { mut edit, changes, mut hardware, mut devices, pool } = self;
         let is_revised = hardware.needs_revisions()
             || vm::resolve::is_revised(&edit)
             || devices.add_disks.iter().any(|it| it.sector_bytes > 512);
@@ -215,6 +227,7 @@ impl VmChange {
         if let Some(pool) = pool {
             let request = v1::AssignPoolRequest { vm: id.clone(), pool };
             call!(on, crate::client::Pools, assign_pool, request);
+            *has_changed = true;
         }
         let warn =
             |reply: &v1::VmReply| reply.notes.iter().for_each(|it| session.output.warning(it));
@@ -222,7 +235,9 @@ impl VmChange {
         let fault_tolerance = edit.fault_tolerance.take_if(|it| it != "off");
         if edit != v1::EditVmRequest::default() {
             warn(&call!(on, Machines, edit_vm, v1::EditVmRequest { vm: id.clone(), ..edit }));
+            *has_changed = true;
         }
+        grow(cluster, std::mem::take(&mut devices.grow_disks), has_changed).await?;
         let mut created = Vec::new();
         let changed: Result<u64, Failure> = async {
             devices.prepare(session, cluster, &name, &mut hardware, &mut created).await?;
@@ -232,6 +247,7 @@ impl VmChange {
             let (vm, changes, hardware) = (id.clone(), Some(changes), Some(hardware));
             let request = v1::SetVmRequest { vm, changes, hardware, name: String::new() };
             let reply = call!(on, Client, set_vm, request);
+            *has_changed = true;
             warn(&reply);
             Ok(reply.task)
         }

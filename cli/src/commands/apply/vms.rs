@@ -21,6 +21,7 @@ pub async fn plan(
     wanted: &Wanted,
     networks: &[v1::Network],
     ignored: &mut Ignored,
+    warnings: &mut Vec<String>,
 ) -> Result<Vec<Step>, Failure> {
     let names_nodes = |vm: &Draft| !vm.owners.is_empty() || vm.rules.preferred_owners.is_some();
     let nodes = if wanted.vms.iter().any(|(vm, _)| names_nodes(vm)) {
@@ -34,6 +35,9 @@ pub async fn plan(
     let mut steps = Vec::new();
     for (draft, state) in &wanted.vms {
         let existing = find(cluster, &draft.spec.name).await?;
+        if let Some(vm) = &existing {
+            warnings.extend(state_warning(&draft.spec.name, *state, vm));
+        }
         let planned = plan_one(draft, *state, existing, &nodes, &known, ignored);
         steps.extend(planned.map_err(|failure| about("VM", &draft.spec.name, failure))?);
     }
@@ -55,7 +59,21 @@ pub async fn plan(
     Ok(steps)
 }
 
+/// A paused VM counts as running, and a saved one as stopped, so that its saved memory is never discarded.
+fn state_warning(name: &str, wanted: Option<VmState>, vm: &v1::Vm) -> Option<String> {
+    match wanted? {
+        VmState::Running if vm.state == "paused" => Some(format!(
+            "VM {name} is paused, and stays so. To resume it, run `bell vm resume {name}`."
+        )),
+        VmState::Stopped if vm.desired == "saved" => Some(format!(
+            "VM {name} is saved, and stays so. To discard its saved memory, run `bell vm discard {name}`."
+        )),
+        _ => None,
+    }
+}
+
 fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
+    // Controllers up to release 0.3 cannot answer `preflight::check_deletions`, and would refuse after the shutdown.
     if !vm.checkpoints.is_empty() {
         return Err(Failure::new(Exit::Conflict, format!("VM {name} has checkpoints"))
             .remedy(format!("delete them first; see `bell vm checkpoint list {name}`")));
@@ -119,7 +137,8 @@ fn plan_one(
         Some(VmState::Stopped) if desired == "running" => Some(step("shut down", Work::ShutDownVm)),
         _ => None,
     };
-    let keeps_running = desired != "stopped" && state != Some(VmState::Stopped);
+    let keeps_memory =
+        desired == "saved" || (desired == "running" && state != Some(VmState::Stopped));
     let is_new = existing.is_none();
     // For a new VM the differences are not used, but computing them checks that everything the VM refers to exists.
     let mut differences = Differences::default();
@@ -144,7 +163,7 @@ fn plan_one(
         details.extend(change.devices.descriptions.clone());
         let pending =
             v1::HardwareChanges { cdrom: None, second_cdrom: None, ..change.hardware.clone() };
-        if keeps_running && pending != v1::HardwareChanges::default() {
+        if keeps_memory && pending != v1::HardwareChanges::default() {
             let can_grow = draft.spec.ext.max_vcpus > 0 || draft.spec.ext.max_memory_mib > 0;
             let except = if can_grow { ", except growth within its present maximum" } else { "" };
             details.push(format!("hardware changes take effect after its next stop{except}"));
@@ -350,6 +369,20 @@ fn monitor(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_paused_or_saved_vm_that_is_left_alone_gets_a_warning() {
+        let warning = |wanted: Option<VmState>, desired: &str, state: &str| {
+            let vm = v1::Vm { desired: desired.into(), state: state.into(), ..Default::default() };
+            state_warning("a", wanted, &vm).unwrap_or_default()
+        };
+        let (running, stopped) = (Some(VmState::Running), Some(VmState::Stopped));
+        assert!(warning(running, "running", "paused").contains("`bell vm resume a`"));
+        assert!(warning(stopped, "saved", "saved").contains("`bell vm discard a`"));
+        assert_eq!(warning(running, "saved", "saved"), "");
+        assert_eq!(warning(running, "running", "running"), "");
+        assert_eq!(warning(None, "running", "paused"), "");
+    }
 
     #[test]
     fn a_vm_with_incomplete_disks_is_not_deleted() {
