@@ -329,6 +329,42 @@ async fn an_owner_restored_from_before_the_replication_yields_to_an_automatic_fa
     pair.finish()
 }
 
+#[tokio::test]
+async fn an_owner_restored_from_before_two_switchovers_is_told_how_to_replicate_again() -> Result<()>
+{
+    let mut pair = Pair::small().await?;
+    let web = pair.protected(VM).await?;
+    let east = &pair.sites[EAST];
+    east.new_recovery_key().await?;
+    east.bell(&format!("cluster backup --to {}/before", east.cluster.root().display())).await?;
+    east.bell("dr switchover web").await?;
+    pair.caught_up(EAST, VM).await?;
+    fail_back(&pair, &web).await?;
+    pair.caught_up(WEST, VM).await?;
+    restore_site(&mut pair.sites[EAST], "before", RECOVERY_KEY).await?;
+
+    const CAUSE: &str = "was recovered with generation";
+    for site in &pair.sites {
+        wait_for("the status to name the cause", SOON, async || {
+            let status = site.bell("replication status web").await?.to_string();
+            ensure!(status.contains(CAUSE), "{status}");
+            Ok(Some(()))
+        })
+        .await?;
+    }
+    pair.sites[WEST].refused("dr switchover web", CAUSE).await?;
+    pair.sites[EAST].refused("replication disable web --yes", CAUSE).await?;
+
+    for site in [WEST, EAST] {
+        pair.sites[site].bell("replication disable web --force --yes").await?;
+    }
+    pair.enable(VM).await?;
+    pair.caught_up(WEST, VM).await?;
+    pair.runs_at(EAST, &web).await?;
+    drop(web);
+    pair.finish()
+}
+
 /// Writes the files that a fencer would write after arming a hardware watchdog.
 fn imitate_fencer(cluster: &Cluster) -> Result<LeasePage> {
     let directory = cluster.nodes()[0].runtime_dir().join("fencer");
