@@ -201,17 +201,15 @@ impl Import<'_> {
         partial: &Partial,
         report: &mut impl FnMut(u64, u64) -> ControlFlow<()>,
     ) -> Result<u64, ImportError> {
-        let storage = statvfs(&partial.path).map_err(io::Error::from);
-        let storage = storage.map_err(partial.failed("check the free space for"))?;
-        let free = storage.f_bavail.saturating_mul(storage.f_frsize);
+        let free = free_bytes(&partial.path).map_err(partial.failed("check the free space for"))?;
         let (mut total, mut from) = (0, 0);
         while from < self.source.bytes() {
             let Stretch { end, is_data } = self.source.stretch(from).map_err(ImportError::Read)?;
             total += if is_data { end - from } else { 0 };
             from = end;
-            if total > free {
-                let path = self.target.to_owned();
-                return Err(ImportError::NoSpace { path, needed: total >> 20, free: free >> 20 });
+            if let Some(free) = free.filter(|free| total > *free) {
+                let (path, needed) = (self.target.to_owned(), total.div_ceil(1 << 20));
+                return Err(ImportError::NoSpace { path, needed, free: free >> 20 });
             }
             if report(0, 0).is_break() {
                 return Err(ImportError::Cancelled);
@@ -316,5 +314,22 @@ impl Drop for Partial {
     fn drop(&mut self) {
         // If the removal fails, the next import of the same disk reports the file.
         let _removed = std::fs::remove_file(&self.path);
+    }
+}
+
+/// The free space at `path`. `None` if the file system reports no size, as CephFS does before a manager has run.
+fn free_bytes(path: &Path) -> io::Result<Option<u64>> {
+    let storage = statvfs(path)?;
+    Ok((storage.f_blocks > 0).then(|| storage.f_bavail.saturating_mul(storage.f_frsize)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_system_without_a_size_is_not_full() {
+        assert_eq!(free_bytes(Path::new("/proc")).unwrap(), None);
+        assert!(free_bytes(&std::env::temp_dir()).unwrap().is_some());
     }
 }
