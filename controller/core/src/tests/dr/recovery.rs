@@ -34,15 +34,21 @@ fn a_recovered_owner_starts_nothing_until_the_other_site_has_answered() {
     }
 }
 
-#[test]
-fn a_vm_that_arrived_in_the_lost_log_is_adopted_and_its_replication_ends() {
-    let (a, mut b, vm) = two_sites();
+/// Site `b` has taken the VM over and runs it, but is recovered from a state before that.
+fn arrived_in_lost_log(a: Model, mut b: Model, vm: VmId) -> (Case, Runner) {
     let old = b.state.clone();
     take_over(&a, &mut b, vm);
     let (runner, spec) = (runner(&b, vm), b.state.vms[&vm].spec.clone());
     b.state = old;
     let mut case = Case::of(b, vm, runner.clone());
     case.runs(vm, &runner, Some(spec));
+    (case, runner)
+}
+
+#[test]
+fn a_vm_that_arrived_in_the_lost_log_is_adopted_and_its_replication_ends() {
+    let (a, b, vm) = two_sites();
+    let (mut case, runner) = arrived_in_lost_log(a, b, vm);
     assert_eq!(case.settle(), (Place::Runner(runner), Desired::Running));
     assert!(case.model.state.dr.replications.is_empty());
     assert_eq!(case.model.events(Level::Error, "no longer replicated"), 1);
@@ -193,13 +199,8 @@ fn a_state_of_an_earlier_cluster_version_respects_the_recorded_witness_too() {
 
 #[test]
 fn a_witnessed_vm_that_arrived_in_the_lost_log_is_stopped() {
-    let (a, mut b, vm) = upgraded_sites();
-    let old = b.state.clone();
-    take_over(&a, &mut b, vm);
-    let (runner, spec) = (runner(&b, vm), b.state.vms[&vm].spec.clone());
-    b.state = old;
-    let mut case = Case::of(b, vm, runner.clone());
-    case.runs(vm, &runner, Some(spec));
+    let (a, b, vm) = upgraded_sites();
+    let (mut case, runner) = arrived_in_lost_log(a, b, vm);
     case.survey.storage.contents.witnesses.push(witnessed(vm));
     assert_eq!(case.settle(), (Place::Runner(runner), Desired::Stopped));
     assert!(!is_granted(&case));
