@@ -13,9 +13,9 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::{Open, open};
+use bellwether_broker::fs::{Open, open, space};
 use bellwether_types::DiskFormat;
-use rustix::fs::{SeekFrom as Place, seek, statvfs};
+use rustix::fs::{SeekFrom as Place, seek};
 use rustix::io::Errno;
 
 use crate::header::{ImageError, SECTOR_BYTES};
@@ -319,8 +319,8 @@ impl Drop for Partial {
 
 /// The free space at `path`. `None` if the file system reports no size, as CephFS does before a manager has run.
 fn free_bytes(path: &Path) -> io::Result<Option<u64>> {
-    let storage = statvfs(path)?;
-    Ok((storage.f_blocks > 0).then(|| storage.f_bavail.saturating_mul(storage.f_frsize)))
+    let storage = space(path)?;
+    Ok((storage.total_bytes > 0).then_some(storage.available_bytes))
 }
 
 #[cfg(test)]
