@@ -81,6 +81,7 @@ const LOOPS: &[Loop] = &[
     ("clone-clean-up", |it| Box::pin(vms::clone::clean_up(it))),
     ("test-vm-clean-up", |it| Box::pin(vms::temporary::clean_up(it))),
     ("thin-checkpoints", |it| Box::pin(storage::thin::watch(it))),
+    ("safeguards", |it| Box::pin(storage::safeguards::keep_current(it))),
     ("storage-space", |it| Box::pin(monitor::space::watch_space(it))),
     ("backup-policies", |it| Box::pin(backup::policies::run_policies(it))),
     ("last-backups", |it| Box::pin(backup::policies::correct_last_backups(it))),

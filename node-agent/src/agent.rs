@@ -214,6 +214,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::MANAGED_CEPH,
         capability::CEPH_HOST_KEY,
         capability::FAULT_TOLERANCE,
+        capability::SAFEGUARDS,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));

@@ -90,8 +90,8 @@ pub const READ_DAMAGE: u32 = 4;
 pub const AUTOMATIC_RETURNS: u32 = 4;
 /// From this version on, the wait of a site failover can be cancelled, a site records which replicated VMs the other
 /// site backs up and which replications it has forgotten, an invitation can limit its site to mapped networks, and an
-/// event tells a switchover that a recovery has lost from a failover. The storage records which VMs have a witness, and
-/// a recovered cluster reports the replications that it has lost.
+/// event tells a switchover that a recovery has lost from a failover. A recovered cluster marks the VMs that another site
+/// may run, and reports the replications that it has lost.
 pub const SITE_SAFEGUARDS: u32 = 4;
 /// From this version on, a recovery adopts the files on the storages, and suspends users and tokens.
 pub const ADOPTION: u32 = 4;

@@ -27,7 +27,7 @@ pair!((u64, String) => LostController { id, address });
 pair!((VmId, TaskId) => KeptCheckpoint { vm, task });
 message!(ReconstructedVm => RecoveryVerdict {
     vm, epoch, place, desired, paused, arbiter, spec, has_run, checkpoints, note, disk_move, halts,
-    may_run_elsewhere,
+    may_run_elsewhere, is_partly_reverted,
 });
 oneof!(RecoveryChange => RecoveryChange in recovery_change {
     SetKey { key, by },

@@ -169,7 +169,11 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
     }
     contents.replica_files.extend(read.replica_files.iter().cloned());
     contents.unreadable_replicas.extend(read.unreadable_replicas.iter().cloned());
-    for record in &read.witnesses {
+    let safeguards = read.safeguards.clone().unwrap_or_default();
+    for record in safeguards.reverts {
+        contents.reverts.insert(parse(&record.vm_id)?, record.disks);
+    }
+    for record in &safeguards.witnesses {
         contents.witnesses.push(WitnessRecord {
             vm: parse(&record.vm_id)?,
             replication: record.replication_id.clone(),

@@ -10,6 +10,7 @@ pub mod move_default;
 pub mod move_records;
 pub mod new_volumes;
 pub mod probe;
+pub mod safeguards;
 pub mod storages;
 pub mod thin;
 pub mod volumes;

@@ -13,6 +13,7 @@ use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::vm::profile::{DiskCheckpoint, ProfileChange};
+use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_proto::v1::thin_copy_request::Verb;
 use bellwether_types::Epoch;
@@ -28,7 +29,7 @@ use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, Keying, NewVolumes, copying, follow_copy};
-use crate::storage::thin;
+use crate::storage::{safeguards, thin};
 use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
 pub const DISK_CHECKPOINT: Job = job!(DiskCheckpoint, AdminApi::copy_to_checkpoint);
@@ -232,9 +233,12 @@ async fn replace_disks(
                 task.note(Step::new(step, &())).await?;
             }
         }
+        // A full storage must refuse the revert while that can still be undone.
+        safeguards::record_revert(&task.controller, vm.id).await?;
         let step = Step::new(REVERTING_STEP, &()).cannot_be_undone();
         task.commit(step, change(ProfileChange::BeginRevert { name: name.clone() })).await?;
     }
+    safeguards::record_revert(&task.controller, vm.id).await?;
     for it in staged {
         let step = format!("replace {}", it.disk);
         if task.recall::<()>(&step).is_some() {
@@ -253,6 +257,7 @@ async fn replace_disks(
         } else {
             replaced?;
         }
+        failpoint::hold("revert.replaced").await;
         task.note(Step::new(step, &())).await?;
     }
     task.commit(Step::result(done(vm)), change(ProfileChange::EndRevert { name })).await.map(drop)

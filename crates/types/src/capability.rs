@@ -76,6 +76,8 @@ pub const FAULT_TOLERANCE: &str = "fault-tolerance";
 pub const MANAGED_CEPH: &str = "managed-ceph";
 /// The agent uses a key of its own for managed Ceph.
 pub const CEPH_HOST_KEY: &str = "ceph-host-key";
+/// The agent records on the storage which VMs have automatic failover, and which are being reverted.
+pub const SAFEGUARDS: &str = "safeguards";
 /// The node runs only a Ceph monitor, and no VMs.
 pub const WITNESS: &str = "witness";
 /// The host has an OVMF that enforces Secure Boot without SMM, and Microsoft's keys for it.

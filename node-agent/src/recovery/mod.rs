@@ -7,8 +7,8 @@ pub(crate) mod hardware;
 pub(crate) mod moves;
 pub(crate) mod notice;
 pub(crate) mod relocation;
+mod safeguards;
 mod survey;
-mod witnesses;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -144,14 +144,15 @@ impl HostRecovery for RecoveryService {
         .await
     }
 
-    async fn record_witnesses(
+    async fn record_safeguards(
         &self,
-        request: Request<v1::RecordWitnessesRequest>,
+        request: Request<v1::RecordSafeguardsRequest>,
     ) -> Answered<v1::Done> {
-        let v1::RecordWitnessesRequest { storage, witnesses: records, keeps_earlier } =
+        let v1::RecordSafeguardsRequest { storage, records, keeps_earlier_witnesses } =
             request.into_inner();
         self.on_storage(storage, move |root| {
-            witnesses::record(&root, records, keeps_earlier).map(|()| v1::Done {})
+            safeguards::record(&root, records.unwrap_or_default(), keeps_earlier_witnesses)
+                .map(|()| v1::Done {})
         })
         .await
     }

@@ -7,7 +7,7 @@ use bellwether_claim::{Claim, ClaimError, claim_path};
 use bellwether_proto::v1;
 use bellwether_types::{Arbiter, VmId};
 
-use super::{contents, hardware, moves, names_in, witnesses};
+use super::{contents, hardware, moves, names_in, safeguards};
 use crate::node::Node;
 use crate::runtime_dir::{Home, IncarnationRecord};
 use crate::storage::{StorageError, state_dir};
@@ -74,7 +74,7 @@ pub fn of_storage(
         copies,
         replica_files: replicas.files,
         unreadable_replicas: replicas.unreadable,
-        witnesses: witnesses::read(storage)?,
+        safeguards: Some(safeguards::read(storage)?),
     })
 }
 

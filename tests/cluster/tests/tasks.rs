@@ -9,12 +9,15 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{SOON, Site, files_below, reach};
 use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
+use bellwether_cluster_tests::encryption::RECOVERY_KEY;
 use bellwether_cluster_tests::wan::Shape;
 use bellwether_cluster_tests::{Options, wait_for};
 use bellwether_proto::v1;
 use bellwether_proto::v1::machines_client::MachinesClient;
 use bellwether_proto::v1::storages_client::StoragesClient;
 use serde_json::Value;
+
+use crate::recovery::restore_site;
 
 /// A leader reaches one of these failpoints after each commit of a task.
 const STEPS: [&str; 3] = ["task.begun", "task.step", "task.committed"];
@@ -222,6 +225,33 @@ async fn a_revert_continues_its_own_copy_and_no_other(
     site.bell(&format!("task wait {}", revert["task_id"])).await?;
     ensure!(fs::metadata(&disks[index])?.ino() == copy.metadata()?.ino(), "it was copied again");
     has_both_disks(site, "web", contents).await
+}
+
+#[tokio::test]
+async fn a_recovery_from_before_an_unfinished_revert_does_not_start_its_vm() -> Result<()> {
+    let (mut site, contents) = site_with_vm(1).await?;
+    let root = site.cluster.root().display().to_string();
+    site.bell("vm checkpoint create web --name clean --full").await?;
+    site.new_recovery_key().await?;
+    site.bell(&format!("cluster backup --to {root}/before")).await?;
+    let disks = disks_of(&site, "web").await?;
+    for disk in &disks {
+        fs::write(disk, vec![7; DISK_BYTES])?;
+    }
+    let hold = site.cluster.failpoints()?.hold("revert.replaced")?;
+    site.bell("vm checkpoint restore web clean --yes --detach").await?;
+    hold.wait_reached(SOON).await?;
+    ensure!(fs::read(&disks[0])? != fs::read(&disks[1])?, "only one disk is reverted");
+    restore_site(&mut site, "before", RECOVERY_KEY).await?;
+    hold.release();
+
+    site.refused("vm start web", "may be partly reverted").await?;
+    site.bell("vm checkpoint restore web clean --yes").await?;
+    has_both_disks(&site, "web", &contents).await?;
+    let record = site.cluster.storage().join("claims/safeguards");
+    wait_for("the record to be removed", SOON, async || Ok((!record.exists()).then_some(())))
+        .await?;
+    site.finish().await
 }
 
 #[tokio::test]

@@ -249,7 +249,10 @@ impl State {
         }
         self.check_not_shut_down(vm, request.kind)?;
         if matches!(request.kind, TaskKind::Start | TaskKind::Restore) {
-            vm.check_not_reverting()?;
+            // A revert that cannot finish leaves no saved memory, so such a restore is that of another checkpoint.
+            if request.kind == TaskKind::Start || !vm.has_lost_revert() {
+                vm.check_not_reverting()?;
+            }
             self.check_no_replica_disk(vm)?;
         }
         match request.kind {

@@ -194,6 +194,10 @@ impl State {
             }
             Ok(Outcome::Done)
         });
+        self.report_unfinished_revert(at, id);
+    }
+
+    pub(super) fn report_unfinished_revert(&mut self, at: u64, id: VmId) {
         if let Some(Err(refusal)) = self.vms.get(&id).map(Vm::check_not_reverting) {
             let text = format!("recovery: {}", refusal.text);
             self.event(at, Level::Error, EventSubject::vm(id), text);

@@ -239,6 +239,9 @@ impl State {
                 vm.profile.reverting = None;
             }
         }
+        if verdict.is_partly_reverted {
+            super::reverts::mark_partly_reverted(&mut vm, at);
+        }
         let ReconstructedVm { epoch, place, desired, paused, arbiter, note, .. } = verdict;
         (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);
         if verdict.halts {
@@ -265,6 +268,9 @@ impl State {
         }
         if verdict.may_run_elsewhere {
             self.halt_for_other_site(at, id);
+        }
+        if verdict.is_partly_reverted {
+            self.report_unfinished_revert(at, id);
         }
         Outcome::Done
     }

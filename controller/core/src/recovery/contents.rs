@@ -45,6 +45,8 @@ pub struct Contents {
     /// The IDs of the replications whose record on the storage is unreadable, so that their files are unknown.
     pub unreadable_replicas: BTreeSet<String>,
     pub witnesses: Vec<WitnessRecord>,
+    /// The writable disks of each VM whose revert has not ended.
+    pub reverts: BTreeMap<VmId, Vec<String>>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
@@ -128,6 +130,13 @@ pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>)
         "these checkpoints may be unfinished, and are left alone",
         &unfinished_checkpoints(state, survey),
     );
+    let mut reverted = BTreeSet::new();
+    for (vm, disks) in &contents.reverts {
+        if !settled.contains(vm) {
+            reverted.extend(disks.iter().cloned());
+        }
+    }
+    adoption.note("these disks of unknown VMs may be partly reverted", &reverted);
     compare_volumes(state, contents, &mut adoption);
     adoption.missing.extend(missing_copies(state, contents));
     // A node that is away may still return with their VM.

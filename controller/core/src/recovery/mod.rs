@@ -17,6 +17,7 @@ mod contents;
 mod doubt;
 mod hardware;
 mod reconstruct;
+pub(crate) mod reverts;
 mod sites;
 mod survey;
 
@@ -139,6 +140,8 @@ pub struct ReconstructedVm {
     /// Whether the VM is halted because the other site may have failed it over; see [`WitnessRecord`]. Never set before
     /// cluster version 4.
     pub may_run_elsewhere: bool,
+    /// Whether the storage records a revert of the VM that has not ended. Never set before cluster version 4.
+    pub is_partly_reverted: bool,
     /// Whether a guest may have run since the old state was written. True if the VM's claim records an attempt (an
     /// epoch) whose outcome the old state does not know.
     pub has_run: bool,
@@ -164,6 +167,7 @@ impl RecoveryChange {
     pub(crate) fn min_version(&self) -> u32 {
         match self {
             Self::Settle(verdict) if verdict.may_run_elsewhere => crate::version::SITE_SAFEGUARDS,
+            Self::Settle(verdict) if verdict.is_partly_reverted => crate::version::ADOPTION,
             Self::EndFills { .. } | Self::Adopt(_) | Self::ConfirmAccess { .. } => {
                 crate::version::ADOPTION
             }

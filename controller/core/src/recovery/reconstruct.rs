@@ -158,6 +158,11 @@ impl<'a> Evidence<'a> {
         let has_run = self.was_claimed_since(vm)
             || vmm.is_some_and(|(runner, _)| runner.epoch >= self.horizon(vm));
         let may_run_elsewhere = self.may_run_elsewhere(has_run);
+        // A guest runs only after its revert has ended, and a state file resumes only on the disks that it records.
+        let is_partly_reverted = vmm.is_none()
+            && !is_sealed
+            && self.survey.storage.contents.reverts.contains_key(&self.id);
+        let desired = if is_partly_reverted { Desired::Stopped } else { desired };
         let halts =
             may_run_elsewhere || (vmm.is_none() && desired == Desired::Running && !is_sealed);
         let desired = match place {
@@ -165,12 +170,22 @@ impl<'a> Evidence<'a> {
             Place::Sealed { .. } => Desired::Saved,
             _ => Desired::Stopped,
         };
-        let notes = [
-            (!note.is_empty()).then(|| note.replace("NODE", &holder)),
-            hardware_note,
-            halts.then(|| "is restarted only by `bell vm start`".to_owned()),
-        ];
-        let note = Vec::from_iter(notes.into_iter().flatten()).join("; it ");
+        let mut notes = Vec::new();
+        if !note.is_empty() {
+            notes.push(note.replace("NODE", &holder));
+        }
+        notes.extend(hardware_note);
+        // A state of an earlier cluster version cannot record either doubt, so only the event tells of them.
+        let records_doubts = self.state.version >= crate::version::SITE_SAFEGUARDS;
+        if is_partly_reverted && !records_doubts {
+            notes.push("may have partly reverted disks, so restore a checkpoint first".into());
+        }
+        if may_run_elsewhere && !records_doubts {
+            notes.push("may be running at the other site, so check there first".into());
+        }
+        if halts {
+            notes.push("is restarted only by `bell vm start`".into());
+        }
         let seen = [Some(vm.epoch), self.traces.highest, self.claim.map(|it| it.by.epoch)];
         let highest = seen.into_iter().flatten().max().unwrap_or(vm.epoch);
         let of_vm = (self.id, TaskId(0))..=(self.id, TaskId(u64::MAX));
@@ -186,12 +201,11 @@ impl<'a> Evidence<'a> {
             spec,
             disk_move: open_move(vm, vmm),
             halts,
-            // A state of an earlier cluster version halts the VM too, but with the usual explanation.
-            may_run_elsewhere: may_run_elsewhere
-                && self.state.version >= crate::version::SITE_SAFEGUARDS,
+            may_run_elsewhere: may_run_elsewhere && records_doubts,
+            is_partly_reverted: is_partly_reverted && records_doubts,
             has_run,
             checkpoints: self.survey.storage.checkpoints.range(of_vm).map(|it| it.1).collect(),
-            note,
+            note: notes.join("; it "),
         }
     }
 

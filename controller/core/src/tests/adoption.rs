@@ -444,6 +444,39 @@ fn another_checkpoint_or_a_backup_can_replace_a_revert_whose_files_are_gone() {
 }
 
 #[test]
+fn a_revert_that_only_the_storage_records_blocks_the_vm_until_it_is_repeated_or_accepted() {
+    let repeat = vec![
+        ProfileChange::BeginRevert { name: "full".into() },
+        ProfileChange::EndRevert { name: "full".into() },
+    ];
+    let accept = vec![ProfileChange::DeleteCheckpoint { name: "unfinished-revert".into() }];
+    for remedy in [repeat, accept] {
+        let mut case = case_with_revert("full");
+        let mut records = case.model.state.revert_records(None);
+        case.model.state.vms.get_mut(&case.vm).unwrap().profile.reverting = None;
+        records.insert(VmId::from_uuid(uuid::Uuid::from_u128(77)), vec!["/lost.raw".into()]);
+        case.survey.storage.contents.reverts = records;
+        assert_eq!(case.settle(), (Place::Stopped, Desired::Stopped));
+        assert!(has_event(&case, "a revert that the recovered configuration lacks"));
+        assert!(has_event(&case, "unknown VMs may be partly reverted: /lost.raw"));
+        assert!(matches!(case.model.begin(case.vm, TaskKind::Start), Outcome::Rejected(_)));
+        assert_eq!(Vec::from_iter(case.model.state.revert_records(None).into_keys()), [case.vm]);
+        for change in remedy {
+            assert_eq!(change_profile(&mut case, change), Outcome::Done);
+        }
+        assert!(case.model.state.revert_records(None).is_empty());
+    }
+}
+
+#[test]
+fn an_outdated_record_of_a_revert_does_not_affect_a_running_vm() {
+    let mut case = case_with_checkpoints(&[DISK, SNAPSHOT]);
+    case.survey.storage.contents.reverts.insert(case.vm, vec![DISK.into()]);
+    assert_eq!(case.settle(), (Place::Runner(case.recorded.clone()), Desired::Running));
+    assert_eq!(reverting(&case), None);
+}
+
+#[test]
 fn a_recorded_revert_ends_only_if_the_vm_has_run_since() {
     let mut idle = case_with_revert("full");
     idle.settle();

@@ -181,6 +181,18 @@ fn a_vm_never_runs_on_partly_reverted_disks() {
     assert_eq!(model.memory(vm), Some(memory));
 }
 
+#[test]
+fn a_checkpoint_with_memory_replaces_a_revert_that_a_recovery_found_unfinished() {
+    let (mut model, vm, memory) = kept("a");
+    stop(&mut model, vm);
+    crate::recovery::reverts::mark_partly_reverted(model.state.vms.get_mut(&vm).unwrap(), 0);
+    refused(model.begin(vm, TaskKind::Start), RejectionKind::Conflict, "may be partly reverted");
+    assert!(matches!(begin(&mut model, vm, TaskKind::Restore, "a"), Outcome::Task(_)));
+    model.settle(12);
+    assert_eq!(model.memory(vm), Some(memory));
+    assert!(model.state.revert_records(None).is_empty());
+}
+
 /// Once its disks are reverted to the checkpoint, the VM is an ordinary saved VM. If its memory fails to load, the
 /// memory can be discarded and the VM booted.
 #[test]

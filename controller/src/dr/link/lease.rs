@@ -10,11 +10,12 @@ use bellwether_types::{Arbiter, ClusterId, Epoch, VmId};
 use tonic::{Code, Status};
 
 use super::connection::{answer, client};
-use super::{every_second, records};
+use super::every_second;
 use crate::base::commit::{Leading, refusal};
 use crate::base::controller::Controller;
 use crate::dr::link::Links;
 use crate::dr::{change, find};
+use crate::storage::safeguards;
 
 const FENCE_MS_MAX: u64 = 3_600_000;
 
@@ -113,13 +114,9 @@ pub async fn set_witness(
         return Err(Status::failed_precondition(text));
     }
     commit_mode(controller, &own, automatic).await?;
-    // The storage must have the record before the other site can fail over. A recovery relies on it.
-    let notified = match records::write(controller).await {
-        Ok(_) => notify_peer(controller, &own, automatic).await,
-        Err(status) => {
-            let text = format!("cannot record the witness on the storage: {}", status.message());
-            Err(Status::new(status.code(), text))
-        }
+    let notified = match safeguards::record_witnesses(controller).await {
+        Ok(()) => notify_peer(controller, &own, automatic).await,
+        Err(status) => Err(status),
     };
     let status = match notified {
         // The witness votes for a failover only if the owner has asked it for a lease in this generation. So ask now,

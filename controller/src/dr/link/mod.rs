@@ -15,7 +15,6 @@ mod connection;
 mod doubt;
 mod lease;
 pub mod pairing;
-mod records;
 mod standby;
 mod sync;
 mod witness;
@@ -53,8 +52,6 @@ pub struct Links {
     pub(super) mode: Arc<tokio::sync::RwLock<()>>,
     /// Held by `set_witness`, so that the two commits of one call do not interleave with those of another call.
     mode_turn: tokio::sync::Mutex<()>,
-    /// Held while the witnesses are recorded on the storage, so that an older state does not overwrite a newer one.
-    record_turn: tokio::sync::Mutex<()>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -89,7 +86,6 @@ pub async fn supervise_links(controller: Arc<Controller>) {
     lock(&controller.part::<Links>().peers).values().for_each(|peer| peer.forget_contact());
     let mut tasks = JoinSet::new();
     tasks.spawn(standby::watch_owners(Arc::clone(&controller), term));
-    tasks.spawn(records::keep_current(Arc::clone(&controller)));
     let mut followed = BTreeMap::<ClusterId, [AbortHandle; 2]>::new();
     let mut states = controller.raft.watch_state();
     loop {

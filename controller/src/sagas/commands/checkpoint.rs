@@ -12,10 +12,12 @@ use bellwether_core::{Attempt, StepEvent};
 use bellwether_proto::v1;
 use bellwether_types::{Handover, StateFileRef, TaskId};
 use tokio::time::sleep;
+use tonic::Code;
 
 use super::{Commands, Result, SEAL};
 use crate::base::agents::{SHORT, within};
 use crate::sagas::answers::{refused, unless_unknown_rpc};
+use crate::storage::safeguards;
 
 /// The interval between queries of the progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -51,6 +53,13 @@ pub async fn revert_disks(
     (checkpoint, file): (TaskId, &StateFileRef),
     progress: &Progress,
 ) -> Result<StepEvent> {
+    if let Err(status) = safeguards::record_revert(&commands.controller, commands.task.vm).await {
+        let error = status.message().to_owned();
+        return Err(match status.code() {
+            Code::ResourceExhausted => Failure::Refused { error, retry: Retry::OtherNode },
+            _ => Failure::Unknown(error),
+        });
+    }
     loop {
         let disks = match commands.request_revert(attempt, checkpoint, file).await {
             Err(Failure::Refused { error, retry: retry @ Retry::Never }) => {

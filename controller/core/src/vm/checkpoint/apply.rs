@@ -277,6 +277,9 @@ impl Transition<'_> {
         match event {
             StepEvent::BroughtBack => {
                 self.vm.end_return();
+                if self.vm.has_lost_revert() {
+                    self.vm.profile.reverting = None;
+                }
                 self.say("the disks were reverted to the checkpoint");
                 Next::Step(Step::Load(attempt))
             }

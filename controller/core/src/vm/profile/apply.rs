@@ -10,6 +10,7 @@ use super::{DiskCheckpoint, Profile, ProfileChange};
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::network::apply::{all_nics, check_rule_count};
+use crate::recovery::reverts::UNFINISHED_REVERT;
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::storage::catalog::{CopiedAt, Finished, VolumeKind};
 use crate::version;
@@ -362,15 +363,23 @@ impl Vm {
             && self.profile.checkpoint(checkpoint).is_some_and(DiskCheckpoint::is_lost)
     }
 
+    pub(crate) fn has_lost_revert(&self) -> bool {
+        self.profile.reverting.as_ref().is_some_and(|name| self.is_reverting_to_lost(name))
+    }
+
     /// Refuses to use disks that may be only partly reverted.
     pub fn check_not_reverting(&self) -> Result<(), Rejection> {
         let name = &self.spec.name;
         self.profile.reverting.as_ref().map_or(Ok(()), |checkpoint| {
             if self.is_reverting_to_lost(checkpoint) {
+                let cause = if checkpoint == UNFINISHED_REVERT {
+                    "by a revert that the recovered configuration lacks".to_owned()
+                } else {
+                    format!("to checkpoint {checkpoint}, whose files are gone")
+                };
                 return Err(Rejection::conflict(format!(
-                    "the disks of VM {name} may be partly reverted to checkpoint {checkpoint}, whose files are gone; \
-                     restore another checkpoint or a backup, or accept the disks as they are with `bell vm \
-                     checkpoint delete {name} {checkpoint}`"
+                    "the disks of VM {name} may be partly reverted {cause}; restore another checkpoint or a backup, \
+                     or accept the disks as they are with `bell vm checkpoint delete {name} {checkpoint}`"
                 )));
             }
             Err(Rejection::conflict(format!(
