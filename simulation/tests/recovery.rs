@@ -1,6 +1,6 @@
 //! The recovery from a lost quorum, with a survivor whose log is behind and lost controllers that return.
 
-use bellwether_simulation::recovery::{self, QuorumLoss};
+use bellwether_simulation::recovery::{self, QuorumLoss, Safeguard};
 use bellwether_simulation::{
     Cluster, Coverage, Event, Fault, Opening, Request, RunResult, Scenario, Timed,
 };
@@ -74,11 +74,36 @@ fn recovery_stops_a_vm_whose_witness_the_survivor_missed() {
         recovered_at_ms: 30_000,
         others_return_at_ms: 49_000,
     };
-    let result = recovery::run_with_lost_witness(&scenario, loss);
+    let result = recovery::run_with_safeguard(&scenario, loss, Safeguard::Witness);
     assert_eq!(result.verdict, RunResult::Held);
     for text in ["the other site may be running it", "it should be stopped, but is running"] {
         assert!(result.log.iter().any(|line| line.text.contains(text)), "{text}");
     }
+    let since: Vec<_> = result.timeline.begun.iter().filter(|it| it.at_ms > 2_000).collect();
+    assert!(since.is_empty(), "{since:?}");
+}
+
+#[test]
+fn recovery_refuses_to_start_a_vm_whose_revert_the_survivor_missed() {
+    let cluster = Cluster { is_latest: true, ..Cluster::of(3, &["web"]) };
+    let mut scenario = Scenario { opening: Opening::WhenReady, ..Scenario::calm(cluster) };
+    let (stop, start) =
+        (Request::Stop { vm: "web".into() }, Request::Start { vm: "web".into(), node: None });
+    scenario.events = vec![
+        Timed { at_ms: 2_000, event: Event::Request(stop) },
+        Timed { at_ms: 60_000, event: Event::Request(start) },
+    ];
+    scenario.heal_at_ms = 70_000;
+    let loss = QuorumLoss {
+        survivor: 1,
+        log_until_ms: 1_000,
+        lost_at_ms: 15_000,
+        recovered_at_ms: 16_000,
+        others_return_at_ms: 69_000,
+    };
+    let result = recovery::run_with_safeguard(&scenario, loss, Safeguard::Revert);
+    assert_eq!(result.verdict, RunResult::Held);
+    assert!(result.log.iter().any(|line| line.text.contains("may be partly reverted")));
     let since: Vec<_> = result.timeline.begun.iter().filter(|it| it.at_ms > 2_000).collect();
     assert!(since.is_empty(), "{since:?}");
 }

@@ -6,6 +6,7 @@ use bellwether_core::command::Change;
 use bellwether_core::recovery::{self, RecoveryChange, Survey, WitnessRecord, nodes_to_survey};
 use bellwether_types::{ClusterId, NodeId};
 
+use super::Safeguard;
 use super::agent::{Call, Reply};
 use crate::controller::Leadership;
 use crate::kernel::{HostId, MS, SECOND};
@@ -89,11 +90,18 @@ impl Recoverer {
 
     async fn settle(&self, may_skip: bool) -> Option<()> {
         let mut survey = self.survey(may_skip).await?;
-        if self.world.recovery.borrow().has_witness_records {
-            for &vm in survey.storage.claims.keys() {
-                let record =
-                    WitnessRecord { vm, replication: "lost".into(), witness: ClusterId::MIN };
-                survey.storage.contents.witnesses.push(record);
+        let safeguard = self.world.recovery.borrow().safeguard;
+        for &vm in survey.storage.claims.keys() {
+            let contents = &mut survey.storage.contents;
+            match safeguard {
+                Some(Safeguard::Witness) => {
+                    let (replication, witness) = ("lost".into(), ClusterId::MIN);
+                    contents.witnesses.push(WitnessRecord { vm, replication, witness });
+                }
+                Some(Safeguard::Revert) => {
+                    contents.reverts.insert(vm, Vec::new());
+                }
+                None => {}
             }
         }
         let changes = recovery::reconcile(&self.leader.state(), &survey);

@@ -34,14 +34,22 @@ pub struct QuorumLoss {
     pub others_return_at_ms: u64,
 }
 
+/// What the storage records of every VM, although the survivor's log lacks it.
+#[derive(Clone, Copy)]
+pub enum Safeguard {
+    /// An automatic failover.
+    Witness,
+    /// A revert that has not ended.
+    Revert,
+}
+
 /// The state of a world's recovery.
 #[derive(Default)]
 pub struct Recovery {
     /// Whether this run has a recovery from a lost quorum. Only then do agents check the storage for a recovery's
     /// notice, so other runs are unaffected.
     pub is_planned: bool,
-    /// Whether the storage records an automatic failover for every VM, which the survivor's log lacks.
-    has_witness_records: bool,
+    safeguard: Option<Safeguard>,
     /// The surviving controller, once it has been recovered.
     survivor: Option<u64>,
     /// The controllers that cannot start at present.
@@ -107,10 +115,10 @@ pub fn run(scenario: &Scenario, loss: QuorumLoss) -> Run {
     run_with_loss(World::new(scenario.seed, &scenario.cluster), scenario, loss)
 }
 
-/// Like [`run`], but the survivor's log ends before the VMs were replicated with a witness.
-pub fn run_with_lost_witness(scenario: &Scenario, loss: QuorumLoss) -> Run {
+/// Like [`run`], but the survivor's log ends before the VMs got this safeguard.
+pub fn run_with_safeguard(scenario: &Scenario, loss: QuorumLoss, safeguard: Safeguard) -> Run {
     let world = World::new(scenario.seed, &scenario.cluster);
-    world.recovery.borrow_mut().has_witness_records = true;
+    world.recovery.borrow_mut().safeguard = Some(safeguard);
     run_with_loss(world, scenario, loss)
 }
 
