@@ -84,9 +84,9 @@ impl Scope {
         });
         if is_pending && !self.may_use_host_paths() {
             Err(Status::failed_precondition(format!(
-                "VM {0} has a pending change to its disks, NICs, kernel or initrd; apply it first with \
-                 `bell vm shutdown {0}`",
-                source.spec.name
+                "VM {} has a pending change to its disks, NICs, kernel or initrd, which its next stop applies: {}",
+                source.spec.name,
+                source.not_stopped_text()
             )))
         } else {
             Ok(())

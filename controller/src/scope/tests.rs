@@ -8,11 +8,13 @@ use bellwether_core::readiness::{Protection, ReadinessChange};
 use bellwether_core::state::Index;
 use bellwether_core::storage::catalog::VolumeState;
 use bellwether_core::vm::profile::{self, Profile};
-use bellwether_core::{HardwareChange, Node};
+use bellwether_core::{Desired, HardwareChange, Node, Place};
 use bellwether_proto::v1;
 use bellwether_schema::{operation, operations};
 use bellwether_types::vm::DiskSpec;
-use bellwether_types::{Arbiter, DiskFormat, Mac, NodeId, Strength, VmId, VmRules};
+use bellwether_types::{
+    Arbiter, DiskFormat, Mac, NodeId, StateFileRef, Strength, TaskId, VmId, VmRules,
+};
 use prost::Message;
 use tonic::Code;
 use uuid::Uuid;
@@ -237,6 +239,21 @@ fn a_clone_does_not_keep_a_file_whose_removal_is_pending() {
     assert!(scope.check_clone_source(&removing).is_err());
     assert!(Scope::unlimited().check_clone_source(&removing).is_ok());
     assert!(scope.check_clone_source(&with(HardwareChange::Vcpus(2))).is_ok());
+}
+
+#[test]
+fn a_refused_copy_of_a_saved_vm_does_not_suggest_a_shutdown() {
+    let mut saved = vm(1, "web", "dev");
+    let file = StateFileRef { path: "/state".into(), hash: [0; 32], epoch: saved.epoch, bytes: 1 };
+    saved.place = Place::Sealed { file, sealer: None };
+    saved.desired = Desired::Saved;
+    saved.changes = vec![HardwareChange::RemoveDisk("/srv/file".into())];
+    let pending = operator(None, Permission::VmEdit).check_clone_source(&saved).unwrap_err();
+    assert!(pending.message().contains("`bell vm restore web`"), "{pending}");
+
+    saved.task = Some(TaskId(7));
+    let busy = volumes::at_rest(&saved).unwrap_err();
+    assert!(busy.message().contains("`bell task wait 7`"), "{busy}");
 }
 
 #[test]

@@ -359,15 +359,12 @@ impl AdminApi {
 /// Checks that nothing is writing to a VM's disks now. The returned epoch can be checked later, to show that this
 /// stayed true during a copy.
 pub fn at_rest(vm: &Vm) -> Result<CopiedAt, Status> {
-    let name = &vm.spec.name;
     vm.check_not_reverting().map_err(refusal)?;
     vm.check_not_restoring("copy the disks of").map_err(refusal)?;
     let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });
     if is_off && vm.task.is_none() && vm.coming_back().is_none() {
         Ok(CopiedAt { vm: vm.id, epoch: vm.epoch })
     } else {
-        Err(Status::failed_precondition(format!(
-            "VM {name} is running, or a task is working on it; wait for that, or stop it with `bell vm shutdown {name}`"
-        )))
+        Err(Status::failed_precondition(vm.not_stopped_text()))
     }
 }

@@ -334,7 +334,7 @@ impl Vm {
     }
 
     /// Says that the VM is not stopped, with a remedy that works in its present state.
-    pub(crate) fn not_stopped_text(&self) -> String {
+    pub fn not_stopped_text(&self) -> String {
         let name = &self.spec.name;
         let remedy = match (&self.place, self.task) {
             (_, Some(task)) if self.desired != Desired::Running => {
