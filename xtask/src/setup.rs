@@ -17,6 +17,10 @@ use crate::{kvm, qemu};
 /// themselves. Debian has no S3 server, so where micromamba exists, it installs MinIO from conda-forge into
 /// target/minio. Without `minio` there or in PATH, the tests of S3 are skipped.
 ///
+/// `cargo xtask test --full` and `--part slow-clusters` also install guestfish and libguestfs-xfs, which this
+/// command does not. They depend on QEMU and systemd. Where /boot has no kernel, Debian's is installed with
+/// them (linux-image-amd64). If that fails, the run prints a warning and continues.
+///
 /// It prints which packages apt will install or upgrade, and never removes one. Where installing QEMU for
 /// `lab` or `linux-guest` would remove a package, QEMU is unpacked into <target>/qemu and runs from there.
 /// Any other conflict is an error that names the packages.
@@ -89,6 +93,12 @@ const LINUX_PACKAGES: [(&str, &[&str]); 10] = [
     ("/usr/lib/ipxe/ipxe.iso", &["ipxe"]),
     SEABIOS,
 ];
+/// The packages that read single files from backups. apt installs no recommended packages here, so each is named.
+const GUESTFISH_PACKAGES: [(&str, &[&str]); 2] = [
+    ("guestfish", &["guestfish"]),
+    ("/usr/lib/x86_64-linux-gnu/guestfs/supermin.d/packages-xfs", &["libguestfs-xfs"]),
+];
+const KERNEL: (&str, &[&str]) = ("/boot/vmlinuz", &["linux-image-amd64"]);
 const COMPONENTS: [(&str, &str); 2] = [("cargo-fmt", "rustfmt"), ("cargo-clippy", "clippy")];
 pub const NEXTEST: &str = "cargo-nextest";
 pub const DENY: &str = "cargo-deny";
@@ -136,13 +146,19 @@ fn ensure_minio() {
 
 /// Installs what reads single files from backups, unless that would remove a package.
 pub fn ensure_guestfish() {
-    let packages: [(&str, &[&str]); 2] = [
-        ("guestfish", &["guestfish", "libguestfs-xfs", "linux-image-amd64"]),
-        ("/sbin/mkfs.xfs", &["xfsprogs"]),
-    ];
-    if let Err(error) = ensure(&packages) {
-        eprintln!("warning: cannot install guestfish, so its tests are skipped: {error:#}");
+    let mut packages = GUESTFISH_PACKAGES.to_vec();
+    // The appliance of guestfish can boot the machine's own kernel. A second one could become the default at boot.
+    if !has_kernel(Path::new("/boot")) {
+        packages.push(KERNEL);
     }
+    if let Err(error) = ensure(&packages) {
+        eprintln!("warning: cannot install what the tests of guestfish need: {error:#}");
+    }
+}
+
+fn has_kernel(boot: &Path) -> bool {
+    let Ok(entries) = std::fs::read_dir(boot) else { return false };
+    entries.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("vmlinuz-"))
 }
 
 pub fn from_conda_forge(package: &str, prefix: &Path) -> Result<()> {
