@@ -69,11 +69,17 @@ pub async fn check_deletions(
     Ok(())
 }
 
-/// Fails if the cluster would refuse a part of a step because its VM is busy, paused or saved.
+/// Fails if the cluster would refuse a part of a step because its VM is busy, paused or saved, or has incomplete
+/// disks.
 pub async fn check_ready(cluster: &Cluster, steps: &[Step]) -> Result<(), Failure> {
-    for step in steps.iter().filter(|step| depends_on_state(step, steps)) {
+    for step in steps.iter().filter(|step| depends_on_state(step, &[])) {
         let Some(id) = &step.vm_id else { continue };
         let vm = vm::get(cluster, id).await?;
+        // An earlier shutdown does not complete the disks, so check them in either case.
+        check_disks_complete(step, &vm)?;
+        if !depends_on_state(step, steps) {
+            continue;
+        }
         let task = if vm.task == 0 { None } else { Some(task::get(cluster, vm.task).await?) };
         check_vm_ready(step, &vm, task.as_ref())?;
     }
@@ -93,6 +99,33 @@ fn depends_on_state(step: &Step, steps: &[Step]) -> bool {
         }
         _ => false,
     }
+}
+
+/// Fails if an unfinished revert or restore of the VM's disks rules out the step. Neither shows in `Vm.task`.
+fn check_disks_complete(step: &Step, vm: &v1::Vm) -> Result<(), Failure> {
+    let (title, name) = (step.title(), &step.name);
+    let (grows, starts_or_reconfigures) = match &step.work {
+        Work::StartVm => (false, true),
+        Work::ChangeVm(change) => (grows_own_disk(change, vm), change.changes_hardware()),
+        _ => return Ok(()),
+    };
+    let reverting = vm.checkpoints.iter().find(|it| it.disks_only && it.state == "restoring");
+    if let Some(v1::Checkpoint { name: checkpoint, .. }) = reverting
+        && (grows || starts_or_reconfigures)
+    {
+        let why =
+            format!("cannot {title}: its disks are not fully reverted to checkpoint {checkpoint}");
+        return Err(Failure::new(Exit::Conflict, why).remedy(format!(
+            "wait for the revert, or finish it with `bell vm checkpoint restore {name} {checkpoint}`"
+        )));
+    }
+    if grows && vm::lacks_blocks(vm) {
+        let why = format!(
+            "cannot {title}: its disks cannot grow until their copy from a backup or an image is complete"
+        );
+        return Err(Failure::new(Exit::Conflict, why).remedy("let the VM run until it is complete"));
+    }
+    Ok(())
 }
 
 /// Whether the cluster refuses a part of the step while the VM has a task of this kind.
@@ -493,6 +526,33 @@ mod tests {
         check("stopped", "stopped").unwrap();
         let pending = changing(|it| it.hardware.vcpus = Some(2));
         check_vm_ready(&pending, &growable("saved", "saved"), None).unwrap();
+    }
+
+    #[test]
+    fn incomplete_disks_rule_out_only_the_steps_that_need_them() {
+        let steps = [
+            step("old", Work::StartVm, Ties::default()),
+            changing(|it| it.hardware.vcpus = Some(2)),
+            disk_growth(),
+            step("old", Work::ShutDownVm, Ties::default()),
+        ];
+        let refused =
+            |vm: &v1::Vm| steps.each_ref().map(|it| check_disks_complete(it, vm).is_err());
+
+        let mut reverting = growable("stopped", "stopped");
+        let state = "restoring".into();
+        reverting.checkpoints.push(v1::Checkpoint {
+            state,
+            disks_only: true,
+            ..Default::default()
+        });
+        assert_eq!(refused(&reverting), [true, true, true, false]);
+        // A start finishes the revert to a checkpoint with memory.
+        reverting.checkpoints[0].disks_only = false;
+        assert_eq!(refused(&reverting), [false; 4]);
+
+        let filling = v1::Vm { restoring_backup: "b".into(), ..growable("running", "running") };
+        assert_eq!(refused(&filling), [false, false, true, false]);
     }
 
     #[test]
