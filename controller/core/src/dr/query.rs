@@ -180,7 +180,8 @@ impl State {
     /// the VMs arrived with, whether they arrived completely, and whether it has offered them to the other site since.
     pub fn why_owner_outdated(&self, replication: &Replication, theirs: u64) -> Option<String> {
         let Replication { id, name, generation, .. } = replication;
-        let (ours, is_owner) = (*generation, replication.owns());
+        let has_surrendered = matches!(replication.role, Role::Surrendered { .. });
+        let (ours, is_owner) = (*generation, replication.owns() || has_surrendered);
         let is_outdated = match replication.role {
             Role::Replica | Role::Leaving { .. } => {
                 (1..ours).contains(&theirs) && !replication.is_own_generation(theirs)
@@ -197,12 +198,25 @@ impl State {
         // The witness cannot be removed without the replica. Once that is gone, nothing can fail over.
         let site_lost = if replication.automatic.is_some() { " --site-lost" } else { "" };
         // The commands name the ID, because the two sites may have different names for the replication.
-        Some(format!(
+        let disable = format!("`bell replication disable {id} --force{site_lost}`");
+        // Only a failover ends a surrender. It must not come first, or the owner would send to the old replica.
+        let failover = format!("`bell dr failover {id} --no-start`");
+        let at_owner = match replication.role {
+            Role::Surrendered { .. } => format!("{failover} and {disable}"),
+            _ => disable,
+        };
+        let mut text = format!(
             "{owner} was recovered with generation {old} of {name}, but the replica has generation {new}, so nothing \
              is replicated. Check that the VMs have their current data at {owner}. Then run `bell replication disable \
-             {id} --force` at {replica}, then `bell replication disable {id} --force{site_lost}` at {owner}, and \
-             enable the replication again"
-        ))
+             {id} --force` at {replica}, then {at_owner} at {owner}, and enable the replication again"
+        );
+        if !is_owner {
+            // The replica's site does not know the owner's role.
+            text += &format!(
+                ". If {owner} shows `surrendered`, run {failover} there between the two commands"
+            );
+        }
+        Some(text)
     }
 
     /// The command that records whether the owner site lists a replica's replication, if that has changed. The answer

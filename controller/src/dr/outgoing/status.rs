@@ -10,7 +10,7 @@ use bellwether_proto::v1;
 use bellwether_types::size;
 
 use super::figures::Demand;
-use super::{lock, wire_settings};
+use super::{check_owner_current, lock, wire_settings};
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
 use crate::dr::outgoing::Outgoing;
@@ -144,10 +144,14 @@ fn as_owner(
     common: v1::Replication,
 ) -> v1::Replication {
     let (capacity, now_ms) = (capacity(controller, replication), controller.clock.now_ms());
+    // This locks the figures, so it must come before they are locked below.
+    let is_outdated = check_owner_current(controller, replication).is_err();
     let flow = controller.part::<Outgoing>().flow(replication);
     let figures = flow.figures();
     let state = owner_state(replication, figures.has_point);
     let note = match replication.role {
+        // The other site has answered, and the problem names the remedy.
+        Role::Surrendered { .. } if is_outdated => None,
         Role::Surrendered { .. } => Some(stranded(&common.name, &common.site)),
         _ => capacity.and_then(|capacity| overload(figures.demand, &capacity)),
     };

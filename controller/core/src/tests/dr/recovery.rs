@@ -3,7 +3,7 @@
 use bellwether_types::Arbiter;
 
 use super::*;
-use crate::dr::{Automatic, Role};
+use crate::dr::{Automatic, PeerView, Role};
 use crate::recovery::{ClaimSeen, WitnessRecord, reconcile};
 use crate::tests::recovery::Case;
 use crate::{Desired, Runner};
@@ -270,6 +270,53 @@ fn both_sites_name_the_remedy_if_the_owner_was_recovered_from_before_two_switcho
     a.once(DrChange::Remove { id: id(), generation: 1 });
     assert_eq!(a.replication().role, Role::Removing { keeps_vms: true });
     assert_eq!((why(a, &b), why(&b, a)), (None, None));
+}
+
+#[test]
+fn a_site_recovered_in_mid_switchover_gets_a_remedy_if_the_vm_has_come_back_since() {
+    let (mut a, mut b, vm) = upgraded_sites();
+    let last = runner(&a, vm);
+    a.seal_for_switchover(vm);
+    a.once(a.surrender(vm));
+    // The VM has come back without running here, so the recovery finds no trace of that.
+    let view = PeerView { generation: 3, ..PeerView::default() };
+    b.once(DrChange::Learn { id: id(), view, is_fresh: true });
+    let mut case = Case::of(a, vm, last);
+    case.settle();
+    let a = &mut case.model;
+    a.learn(&b);
+    assert!(matches!(a.replication().role, Role::Surrendered { .. }));
+    for ordinary in [1, 2, 4] {
+        assert_eq!(a.state.why_owner_outdated(a.replication(), ordinary), None);
+    }
+
+    let failover = format!("`bell dr failover {ID} --no-start`");
+    let disable = format!("`bell replication disable {ID} --force`");
+    let at_a = a.state.why_owner_outdated(a.replication(), 3).unwrap();
+    let remedy = format!("{disable} at site b, then {failover} and {disable} at this site");
+    assert!(at_a.contains(&remedy), "{at_a}");
+    let at_b = b.state.why_owner_outdated(b.replication(), 1).unwrap();
+    assert!(at_b.contains(&failover), "{at_b}");
+
+    b.once(DrChange::Remove { id: id(), generation: 3 });
+    a.once(DrChange::Failover {
+        id: id(),
+        generation: 1,
+        number: 0,
+        start: false,
+        by: "admin".into(),
+        quarantines: BTreeMap::new(),
+        vms: <_>::default(),
+    });
+    a.once(DrChange::Remove { id: id(), generation: 3 });
+    a.once(DrChange::Removed { id: id() });
+    assert_eq!((a.state.barred(vm), a.state.vms[&vm].desired), (None, Desired::Stopped));
+    a.once(create(
+        "00000000-0000-0000-0000-0000000000bb".into(),
+        2,
+        true,
+        files(vm, DISK_AT_A, GIB),
+    ));
 }
 
 #[test]
