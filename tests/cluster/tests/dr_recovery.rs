@@ -329,18 +329,51 @@ async fn an_owner_restored_from_before_the_replication_yields_to_an_automatic_fa
     pair.finish()
 }
 
-#[tokio::test]
-async fn an_owner_restored_from_before_two_switchovers_is_told_how_to_replicate_again() -> Result<()>
-{
-    let mut pair = Pair::small().await?;
-    let web = pair.protected(VM).await?;
+/// Writes east's configuration backup `before`, and moves the VM to west and back.
+async fn back_up_and_switch_twice(pair: &Pair, web: &Subject) -> Result<()> {
     let east = &pair.sites[EAST];
     east.new_recovery_key().await?;
     east.bell(&format!("cluster backup --to {}/before", east.cluster.root().display())).await?;
     east.bell("dr switchover web").await?;
     pair.caught_up(EAST, VM).await?;
-    fail_back(&pair, &web).await?;
-    pair.caught_up(WEST, VM).await?;
+    fail_back(pair, web).await?;
+    pair.caught_up(WEST, VM).await
+}
+
+#[tokio::test]
+async fn a_disable_at_a_restored_owner_is_refused_as_soon_as_the_other_site_answers() -> Result<()>
+{
+    let mut pair = Pair::small().await?;
+    let web = pair.protected(VM).await?;
+    back_up_and_switch_twice(&pair, &web).await?;
+    pair.wan.cut(Cut::Reset);
+    restore_site(&mut pair.sites[EAST], "before", RECOVERY_KEY).await?;
+
+    let disable = pair.sites[EAST].refused("replication disable web --yes", "was recovered with");
+    let heal = async {
+        pair.state(EAST, VM, &["disabling"]).await?;
+        pair.wan.heal();
+        anyhow::Ok(())
+    };
+    let (answer, ()) = tokio::try_join!(disable, heal)?;
+    ensure!(!format!("{answer:?}").contains("still being disabled"), "it timed out: {answer:?}");
+
+    pair.sites[WEST].bell("replication disable web --force --yes").await?;
+    wait_for("east to forget the replication", SOON, async || {
+        let listed = pair.cluster(EAST).bell().json(&["replication", "status"]).await?;
+        Ok((listed == serde_json::json!([])).then_some(()))
+    })
+    .await?;
+    drop(web);
+    pair.finish()
+}
+
+#[tokio::test]
+async fn an_owner_restored_from_before_two_switchovers_is_told_how_to_replicate_again() -> Result<()>
+{
+    let mut pair = Pair::small().await?;
+    let web = pair.protected(VM).await?;
+    back_up_and_switch_twice(&pair, &web).await?;
     restore_site(&mut pair.sites[EAST], "before", RECOVERY_KEY).await?;
 
     const CAUSE: &str = "was recovered with generation";

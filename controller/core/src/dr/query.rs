@@ -203,6 +203,7 @@ impl State {
         let failover = format!("`bell dr failover {id} --no-start`");
         let at_owner = match replication.role {
             Role::Surrendered { .. } => format!("{failover} and {disable}"),
+            Role::Disabling => "wait until the replication is gone".to_owned(),
             _ => disable,
         };
         let mut text = format!(

@@ -20,7 +20,7 @@ use super::extend::add_vms;
 use super::figures::{Demand, per_s};
 use super::sender::{Sender, Subject, subjects};
 use super::status::problem;
-use super::{CALL_TIMEOUT, describe, remove, settings, wire_settings};
+use super::{CALL_TIMEOUT, check_owner_current, describe, remove, settings, wire_settings};
 use crate::base::agents::within;
 use crate::base::commit::{refusal, until};
 use crate::base::controller::Controller;
@@ -31,6 +31,7 @@ use crate::dr::{change, find, jobs, link};
 /// For how long the guests' write rate is measured.
 const MEASURING_TIME: Duration = Duration::from_secs(1);
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(20);
+const OUTDATED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Creates a replication, unless the other site refuses it. If that site does not answer, the replication is created
 /// anyway, and the site is notified later.
@@ -252,8 +253,13 @@ pub async fn await_removal(
 ) -> Result<(), Status> {
     let is_gone =
         |state: &State| (!state.dr.replications.contains_key(&replication.id)).then_some(());
-    let gone = timeout(REMOVAL_WAIT_MAX, until(controller, is_gone)).await;
-    gone.unwrap_or_else(|_| {
+    let outcome = async {
+        tokio::select! {
+            gone = until(controller, is_gone) => gone,
+            refusal = until_outdated(controller, &replication.id) => Err(refusal),
+        }
+    };
+    timeout(REMOVAL_WAIT_MAX, outcome).await.unwrap_or_else(|_| {
         let why = problem(controller, replication).unwrap_or_else(|| "its files are large".into());
         Err(Status::deadline_exceeded(format!(
             "the replication of {} is still being disabled: {why}. That continues by itself; with --force it does \
@@ -261,4 +267,17 @@ pub async fn await_removal(
             replication.name
         )))
     })
+}
+
+/// Returns once the other site reports a generation that this site has lost in a recovery. That site then refuses to
+/// drop its replica. The report is not in the replicated state, so it is polled.
+async fn until_outdated(controller: &Controller, id: &str) -> Status {
+    loop {
+        if let Ok(replication) = find(controller, id)
+            && let Err(outdated) = check_owner_current(controller, &replication)
+        {
+            return outdated;
+        }
+        sleep(OUTDATED_CHECK_INTERVAL).await;
+    }
 }
