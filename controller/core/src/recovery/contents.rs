@@ -216,7 +216,20 @@ fn unfinished_checkpoints(state: &State, survey: &Survey) -> BTreeSet<String> {
 fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) {
     let (mut others, mut sourceless) = (BTreeSet::new(), BTreeSet::new());
     let marked = BTreeSet::from_iter(state.restoring().flat_map(|(_, mark)| mark.files.keys()));
+    let mut listed_directories = BTreeSet::new();
+    for (name, storage) in state.storages() {
+        if contents.files.contains_key(&name) {
+            listed_directories.extend(DIRECTORIES.map(|(it, _)| storage.path.join(it)));
+        }
+    }
+    let found =
+        BTreeSet::from_iter(contents.files.values().flat_map(BTreeMap::keys).map(Path::new));
     for path in &contents.replica_files {
+        // A replica's record still names the files that an operator has deleted.
+        let is_covered = Path::new(path).parent().is_some_and(|it| listed_directories.contains(it));
+        if is_covered && !found.contains(Path::new(path)) {
+            continue;
+        }
         let is_recorded = state.replica_with(|file| file.path == *path).is_some()
             || state.users_of(path).any(|vm| state.replication_of(vm.id).is_some());
         if !is_recorded {

@@ -4,7 +4,8 @@ use bellwether_types::Arbiter;
 
 use super::*;
 use crate::dr::{Automatic, PeerView, Role};
-use crate::recovery::{ClaimSeen, WitnessRecord, reconcile};
+use crate::recovery::{ClaimSeen, FoundFile, WitnessRecord, reconcile};
+use crate::storage::catalog::Storage;
 use crate::tests::recovery::Case;
 use crate::{Desired, Runner};
 
@@ -317,6 +318,31 @@ fn a_site_recovered_in_mid_switchover_gets_a_remedy_if_the_vm_has_come_back_sinc
         true,
         files(vm, DISK_AT_A, GIB),
     ));
+}
+
+#[test]
+fn a_recovery_does_not_name_a_replicas_file_that_a_listed_storage_lacks() {
+    const KEPT: &str = "/listed/disks/kept-0000000a.raw";
+    for (path, is_named) in [
+        (KEPT, true),
+        ("/listed/disks/gone-0000000b.raw", false),
+        ("/listed/elsewhere/web.raw", true),
+        ("/unlisted/disks/web-0000000c.raw", true),
+    ] {
+        let mut case = Case::after(|model, _| {
+            model.state.version = crate::version::LATEST;
+            for name in ["listed", "unlisted"] {
+                let storage = Storage { path: format!("/{name}").into(), marker: name.into() };
+                model.state.catalog.storages.insert(name.into(), storage);
+            }
+        });
+        let contents = &mut case.survey.storage.contents;
+        contents.files.insert("listed".into(), [(KEPT.to_owned(), FoundFile::default())].into());
+        contents.unlisted.insert("unlisted".into(), "it does not answer".into());
+        contents.replica_files.insert(path.into());
+        case.settle();
+        assert_eq!(case.model.events(Level::Warn, path), usize::from(is_named), "{path}");
+    }
 }
 
 #[test]
