@@ -60,7 +60,7 @@ static PREREQUISITES: [Prerequisite; 11] = [
     Prerequisite { name: "root and cgroup v1", probe: Shell("test -w /sys/fs/cgroup/pids/tasks") },
     Prerequisite {
         name: "guestfish with libguestfs-xfs",
-        probe: Shell("command -v guestfish && test -x /sbin/mkfs.xfs"),
+        probe: Shell("command -v guestfish && test -x /sbin/mkfs.xfs && ls /boot/vmlinuz-*"),
     },
     Prerequisite {
         name: "the package fence-agents",

@@ -240,7 +240,10 @@ fn warnings(
     notes.extend(forgotten_note(&controller.state(), replication));
     if let Err(outdated) = outgoing::check_owner_current(controller, replication) {
         notes.push(format!("a failover may not be needed: {}", outdated.message()));
-    } else if !replication.is_forgotten && link::contact(controller, replication.peer).reachable {
+    } else if !replication.is_forgotten
+        && !matches!(replication.role, Role::Surrendered { .. })
+        && link::contact(controller, replication.peer).reachable
+    {
         notes.push(format!(
             "site {site} answers right now, so `bell dr switchover {name}` would lose nothing"
         ));

@@ -337,8 +337,13 @@ impl Vm {
     pub fn not_stopped_text(&self) -> String {
         let name = &self.spec.name;
         let remedy = match (&self.place, self.task) {
-            (_, Some(task)) if self.desired != Desired::Running => {
+            (place, Some(task))
+                if self.desired != Desired::Running || matches!(place, Place::Sealed { .. }) =>
+            {
                 format!("wait for its task with `bell task wait {task}`")
+            }
+            (Place::Sealed { .. }, _) if self.coming_back().is_some() => {
+                format!("finish its revert with `bell vm restore {name}`, and shut it down")
             }
             (Place::Sealed { .. }, _) => format!(
                 "resume it with `bell vm restore {name}` and shut it down, or discard its saved memory with `bell vm \
