@@ -251,6 +251,8 @@ pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status
     for node in nodes {
         match work(recovery_client(controller, &node)?).await {
             Ok(reply) => return Ok(reply.into_inner()),
+            // A full storage explains more than the error of a node that is tried later.
+            Err(_) if failure.code() == Code::ResourceExhausted => {}
             Err(status) if status.code() == tonic::Code::Unimplemented => {
                 let text = format!("the agent of {} is too old; upgrade it", node.name);
                 failure = Status::failed_precondition(text);

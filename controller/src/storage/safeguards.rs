@@ -21,9 +21,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The records are checked this often, because a request that has timed out may still overwrite a later one.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Held while the records are written, so that an older state does not overwrite a newer one.
+/// The last request, if it succeeded. It is locked while the records are written, so that an older state does not
+/// overwrite a newer one.
 #[derive(Default)]
-struct Turn(tokio::sync::Mutex<()>);
+struct LastWrite(tokio::sync::Mutex<Option<v1::RecordSafeguardsRequest>>);
 
 /// Whether an online node can write the records. Those of release 0.3 cannot.
 fn is_supported(state: &State) -> bool {
@@ -50,12 +51,10 @@ fn wanted(state: &State, beginning: Option<VmId>) -> v1::RecordSafeguardsRequest
     }
 }
 
-/// Writes the records of the current state, and returns the request that did so.
-async fn write(
-    controller: &Controller,
-    beginning: Option<VmId>,
-) -> Result<v1::RecordSafeguardsRequest, Status> {
-    let _turn = controller.part::<Turn>().0.lock().await;
+/// Writes the records of the current state.
+async fn write(controller: &Controller, beginning: Option<VmId>) -> Result<(), Status> {
+    let mut last = controller.part::<LastWrite>().0.lock().await;
+    *last = None;
     // A deposed leader must not replace the records with those of its outdated state.
     confirm(controller).await?;
     let request = wanted(&controller.state(), beginning);
@@ -64,7 +63,8 @@ async fn write(
         async move { agent.record_safeguards(request).await }
     });
     written.await?;
-    Ok(request)
+    *last = Some(request);
+    Ok(())
 }
 
 /// Must succeed before the other site can fail over by itself.
@@ -91,23 +91,20 @@ pub async fn record_revert(controller: &Controller, vm: VmId) -> Result<(), Stat
 /// Keeps the records up to date, while this controller leads.
 pub async fn keep_current(controller: Arc<Controller>) {
     let mut changes = Changes::of(&controller);
-    let (mut written, mut written_at, mut has_failed) = (None, Instant::now(), false);
+    let (mut refresh_at, mut has_failed) = (Instant::now(), false);
     loop {
-        let is_current = written == Some(wanted(&controller.state(), None))
-            && written_at.elapsed() < REFRESH_INTERVAL
-            && !has_failed;
-        if !is_current && is_supported(&controller.state()) {
-            match write(&controller, None).await {
-                Ok(request) => {
-                    (written, written_at, has_failed) = (Some(request), Instant::now(), false);
-                }
-                Err(status) if !has_failed => {
-                    let error = status.message();
-                    tracing::warn!(error, "cannot record the witnesses and reverts on the storage");
-                    has_failed = true;
-                }
-                Err(_) => {}
+        let last = controller.part::<LastWrite>().0.lock().await.clone();
+        let is_current = last == Some(wanted(&controller.state(), None));
+        if (!is_current || Instant::now() >= refresh_at) && is_supported(&controller.state()) {
+            let written = write(&controller, None).await;
+            if let Err(status) = &written
+                && !has_failed
+            {
+                let error = status.message();
+                tracing::warn!(error, "cannot record the witnesses and reverts on the storage");
             }
+            has_failed = written.is_err();
+            refresh_at = Instant::now() + REFRESH_INTERVAL;
         }
         changes.wait(if has_failed { PAUSE } else { REFRESH_INTERVAL }, PAUSE).await;
     }

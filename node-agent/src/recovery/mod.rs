@@ -57,8 +57,11 @@ impl RecoveryService {
             storage::require_owner(&root, cluster)?;
             work(root)
         });
-        let done = done.await.map_err(|error| Status::internal(error.to_string()))?;
-        done.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
+        match done.await.map_err(|error| Status::internal(error.to_string()))? {
+            Ok(reply) => Ok(Response::new(reply)),
+            Err(error) if error.is_full() => Err(Status::resource_exhausted(error.to_string())),
+            Err(error) => Err(Status::failed_precondition(error.to_string())),
+        }
     }
 }
 
@@ -194,11 +197,7 @@ impl HostRecovery for RecoveryService {
                 moves::begin(&root, vm, &disk)
             }
         };
-        let recorded = self.on_storage(storage, move |root| match record(root) {
-            Err(error) if error.is_full() => Ok(Err(Status::resource_exhausted(error.to_string()))),
-            recorded => recorded.map(Ok),
-        });
-        recorded.await?.into_inner().map(|()| Response::new(v1::Done {}))
+        self.on_storage(storage, move |root| record(root).map(|()| v1::Done {})).await
     }
 }
 

@@ -110,14 +110,19 @@ fn check_disks_complete(step: &Step, vm: &v1::Vm) -> Result<(), Failure> {
         _ => return Ok(()),
     };
     let reverting = vm.checkpoints.iter().find(|it| it.disks_only && it.state == "restoring");
-    if let Some(v1::Checkpoint { name: checkpoint, .. }) = reverting
+    if let Some(v1::Checkpoint { name: checkpoint, invalid, .. }) = reverting
         && (grows || starts_or_reconfigures)
     {
         let why =
             format!("cannot {title}: its disks are not fully reverted to checkpoint {checkpoint}");
-        return Err(Failure::new(Exit::Conflict, why).remedy(format!(
-            "wait for the revert, or finish it with `bell vm checkpoint restore {name} {checkpoint}`"
-        )));
+        let remedy = if invalid.is_empty() {
+            format!(
+                "wait for the revert, or finish it with `bell vm checkpoint restore {name} {checkpoint}`"
+            )
+        } else {
+            format!("restore another checkpoint or a backup; see `bell vm checkpoint list {name}`")
+        };
+        return Err(Failure::new(Exit::Conflict, why).remedy(remedy));
     }
     if grows && vm::lacks_blocks(vm) {
         let why = format!(

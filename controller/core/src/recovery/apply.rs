@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bellwether_types::vm::Spec;
 use bellwether_types::{MemberRole, NodeId, VmId, VmRules};
 
+use super::reverts::{mark_partly_reverted, unmark_partly_reverted};
 use super::{
     KEY_BYTES, MEMBER_MARGIN, NETWORK_MARGIN, ReconstructedVm, RecoveryChange, TASK_MARGIN,
 };
@@ -239,8 +240,15 @@ impl State {
                 vm.profile.reverting = None;
             }
         }
-        if verdict.is_partly_reverted {
-            super::reverts::mark_partly_reverted(&mut vm, at);
+        if !self.is_recovering() {
+            // A node that returns late has the VM's guest, so the record on the storage was out of date.
+            unmark_partly_reverted(&mut vm);
+        } else if verdict.is_partly_reverted && matches!(verdict.place, Place::Sealed { .. }) {
+            // A state file resumes only on the disks that it records. A revert that waits must not be undone, because
+            // another may have replaced it.
+            vm.untouched = None;
+        } else if verdict.is_partly_reverted {
+            mark_partly_reverted(&mut vm, at);
         }
         let ReconstructedVm { epoch, place, desired, paused, arbiter, note, .. } = verdict;
         (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);

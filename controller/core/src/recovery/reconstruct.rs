@@ -158,11 +158,10 @@ impl<'a> Evidence<'a> {
         let has_run = self.was_claimed_since(vm)
             || vmm.is_some_and(|(runner, _)| runner.epoch >= self.horizon(vm));
         let may_run_elsewhere = self.may_run_elsewhere(has_run);
-        // A guest runs only after its revert has ended, and a state file resumes only on the disks that it records.
-        let is_partly_reverted = vmm.is_none()
-            && !is_sealed
-            && self.survey.storage.contents.reverts.contains_key(&self.id);
-        let desired = if is_partly_reverted { Desired::Stopped } else { desired };
+        // A guest runs only after its revert has ended.
+        let is_partly_reverted =
+            vmm.is_none() && self.survey.storage.contents.reverts.contains_key(&self.id);
+        let desired = if is_partly_reverted && !is_sealed { Desired::Stopped } else { desired };
         let halts =
             may_run_elsewhere || (vmm.is_none() && desired == Desired::Running && !is_sealed);
         let desired = match place {
@@ -177,7 +176,7 @@ impl<'a> Evidence<'a> {
         notes.extend(hardware_note);
         // A state of an earlier cluster version cannot record either doubt, so only the event tells of them.
         let records_doubts = self.state.version >= crate::version::SITE_SAFEGUARDS;
-        if is_partly_reverted && !records_doubts {
+        if is_partly_reverted && !is_sealed && !records_doubts {
             notes.push("may have partly reverted disks, so restore a checkpoint first".into());
         }
         if may_run_elsewhere && !records_doubts {

@@ -47,3 +47,10 @@ pub(crate) fn mark_partly_reverted(vm: &mut Vm, at: u64) {
         });
     }
 }
+
+pub(super) fn unmark_partly_reverted(vm: &mut Vm) {
+    if vm.is_reverting_to_lost(UNFINISHED_REVERT) {
+        vm.profile.reverting = None;
+        vm.profile.checkpoints.retain(|it| it.name != UNFINISHED_REVERT);
+    }
+}

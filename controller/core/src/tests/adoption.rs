@@ -477,6 +477,20 @@ fn an_outdated_record_of_a_revert_does_not_affect_a_running_vm() {
 }
 
 #[test]
+fn a_node_that_returns_late_with_the_guest_ends_the_doubt_about_a_revert() {
+    let mut case = case_after(|_, _| {});
+    let (vm, runner) = (case.vm, case.recorded.clone());
+    case.claim(vm, &runner, true, None);
+    case.survey.storage.contents.reverts.insert(vm, Vec::new());
+    assert_eq!(case.settle(), (Place::Revoked(runner.clone()), Desired::Stopped));
+    assert_eq!(reverting(&case), Some("unfinished-revert"));
+    case.runs(vm, &runner, None);
+    assert_eq!(case.settle().1, Desired::Running);
+    assert_eq!(reverting(&case), None);
+    assert!(case.model.state.vms[&vm].profile.checkpoints.is_empty());
+}
+
+#[test]
 fn a_recorded_revert_ends_only_if_the_vm_has_run_since() {
     let mut idle = case_with_revert("full");
     idle.settle();

@@ -53,13 +53,6 @@ pub async fn revert_disks(
     (checkpoint, file): (TaskId, &StateFileRef),
     progress: &Progress,
 ) -> Result<StepEvent> {
-    if let Err(status) = safeguards::record_revert(&commands.controller, commands.task.vm).await {
-        let error = status.message().to_owned();
-        return Err(match status.code() {
-            Code::ResourceExhausted => Failure::Refused { error, retry: Retry::OtherNode },
-            _ => Failure::Unknown(error),
-        });
-    }
     loop {
         let disks = match commands.request_revert(attempt, checkpoint, file).await {
             Err(Failure::Refused { error, retry: retry @ Retry::Never }) => {
@@ -81,6 +74,20 @@ fn copied(disks: v1::CopyProgress) -> Measures {
 }
 
 impl Commands {
+    /// Records the VM's revert, if it has one. This is part of preparing the attempt, whose failure can still be undone.
+    pub(super) async fn record_revert(&self) -> Result<()> {
+        if self.vm.as_ref().is_none_or(|vm| vm.coming_back().is_none()) {
+            return Ok(());
+        }
+        let recorded = safeguards::record_revert(&self.controller, self.task.vm).await;
+        let Err(status) = recorded else { return Ok(()) };
+        let error = status.message().to_owned();
+        match status.code() {
+            Code::ResourceExhausted => Err(Failure::Refused { error, retry: Retry::Never }),
+            _ => Err(Failure::Unknown(error)),
+        }
+    }
+
     /// Whether this task takes a thin checkpoint.
     pub(super) fn is_thin(&self) -> bool {
         self.vm

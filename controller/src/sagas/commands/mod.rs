@@ -197,6 +197,7 @@ impl Agents for Commands {
     }
 
     async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool> {
+        self.record_revert().await?;
         let vm = self.vm()?;
         let (spec, processor) = match saga::proof_only_spec(vm) {
             Some(spec) => ((&spec).into(), None),
