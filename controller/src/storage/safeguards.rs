@@ -17,7 +17,9 @@ use crate::base::commit::confirm;
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
 
-const PAUSE: Duration = Duration::from_secs(1);
+/// Short, because a recovery takes a revert that is still recorded for unfinished.
+const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The records are checked this often, because a request that has timed out may still overwrite a later one.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -106,6 +108,10 @@ pub async fn keep_current(controller: Arc<Controller>) {
             has_failed = written.is_err();
             refresh_at = Instant::now() + REFRESH_INTERVAL;
         }
-        changes.wait(if has_failed { PAUSE } else { REFRESH_INTERVAL }, PAUSE).await;
+        if has_failed {
+            changes.wait(Duration::ZERO, RETRY_PAUSE).await;
+        } else {
+            changes.wait(REFRESH_INTERVAL, PAUSE).await;
+        }
     }
 }

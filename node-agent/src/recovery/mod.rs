@@ -57,11 +57,21 @@ impl RecoveryService {
             storage::require_owner(&root, cluster)?;
             work(root)
         });
-        match done.await.map_err(|error| Status::internal(error.to_string()))? {
-            Ok(reply) => Ok(Response::new(reply)),
-            Err(error) if error.is_full() => Err(Status::resource_exhausted(error.to_string())),
-            Err(error) => Err(Status::failed_precondition(error.to_string())),
-        }
+        let done = done.await.map_err(|error| Status::internal(error.to_string()))?;
+        done.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
+    }
+
+    /// Like [`Self::on_storage`], but tells a full storage from other errors.
+    async fn record_on_storage(
+        &self,
+        root: String,
+        record: impl FnOnce(PathBuf) -> Result<(), StorageError> + Send + 'static,
+    ) -> Answered<v1::Done> {
+        let recorded = self.on_storage(root, move |root| match record(root) {
+            Err(error) if error.is_full() => Ok(Err(Status::resource_exhausted(error.to_string()))),
+            recorded => recorded.map(Ok),
+        });
+        recorded.await?.into_inner().map(|()| Response::new(v1::Done {}))
     }
 }
 
@@ -153,9 +163,8 @@ impl HostRecovery for RecoveryService {
     ) -> Answered<v1::Done> {
         let v1::RecordSafeguardsRequest { storage, records, keeps_earlier_witnesses } =
             request.into_inner();
-        self.on_storage(storage, move |root| {
+        self.record_on_storage(storage, move |root| {
             safeguards::record(&root, records.unwrap_or_default(), keeps_earlier_witnesses)
-                .map(|()| v1::Done {})
         })
         .await
     }
@@ -197,7 +206,7 @@ impl HostRecovery for RecoveryService {
                 moves::begin(&root, vm, &disk)
             }
         };
-        self.on_storage(storage, move |root| record(root).map(|()| v1::Done {})).await
+        self.record_on_storage(storage, record).await
     }
 }
 
