@@ -317,8 +317,13 @@ impl<'a> Evidence<'a> {
         // Accept a missing file during a revert to a checkpoint: the checkpoint's state file appears at the recorded
         // path only once the disks are reverted.
         let is_there = exists(file) || vm.coming_back().is_some();
-        (is_there && self.claim.is_some() && !self.was_claimed_since(vm))
-            .then(|| (sealed(file), saved_unless_running(vm), ""))
+        let is_unused = match self.seen {
+            Some(ClaimSeen::Claimed(_)) => !self.was_claimed_since(vm),
+            // A VM that has arrived from another site with its memory has no claim until it runs here.
+            None | Some(ClaimSeen::Unclaimed) => vm.placed.is_none(),
+            Some(ClaimSeen::Damaged) => false,
+        };
+        (is_there && is_unused).then(|| (sealed(file), saved_unless_running(vm), ""))
     }
 
     /// The state file that the claim records from a handover. `None` if a VMM with a later epoch holds the claim and

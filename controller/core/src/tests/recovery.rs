@@ -346,6 +346,19 @@ fn saved_memory_counts_only_if_no_guest_has_run_since() {
 }
 
 #[test]
+fn a_saved_vm_that_has_never_run_at_this_site_needs_no_claim() {
+    let mut case = Case::after(|model, vm| {
+        model.begin(vm, TaskKind::Save);
+        model.settle(8);
+        model.state.vms.get_mut(&vm).unwrap().placed = None;
+    });
+    let saved = case.model.place(case.vm).clone();
+    let Place::Sealed { file, .. } = &saved else { panic!("{saved:?}") };
+    case.survey.storage.state_files.insert(file.path.clone());
+    assert_eq!(case.settle(), (saved, Desired::Saved));
+}
+
+#[test]
 fn a_newer_state_file_and_an_unknown_checkpoint_are_kept() {
     let mut case = Case::new();
     let (vm, later) = (case.vm, case.later());
