@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use crate::compare::{Listing, OTHER_LISTS, REPLICATION_LISTS, VM_LISTS};
 use crate::model::{Key, Model};
-use crate::operations::Operation;
-use crate::release::Release;
+use crate::operations::{Operation, backs_up_and_restores};
+use crate::release::{Release, V0_3};
 
 pub const SITE_NAMES: [&str; 2] = ["east", "west"];
 pub const INVALID_COMMAND_LINE: i32 = 2;
@@ -71,6 +71,8 @@ pub struct Soak {
     pub held_fault_one_in: u64,
     /// How many operations have succeeded.
     pub performed: u32,
+    /// The site that a shutdown or a recovery has hit during the current operation.
+    pub disrupted_site: Option<usize>,
     pub timeout: Duration,
     /// The commands and faults of this round.
     pub history: Vec<String>,
@@ -209,6 +211,12 @@ impl Soak {
             was != Some((vm.site, vm.power, vm.writes))
         })
         .await?;
+        if let Some(site) = self.disrupted_site.take()
+            && self.release >= V0_3
+        {
+            self.scope = Scope::Site;
+            backs_up_and_restores(self, site).await.context("after the disruption")?;
+        }
         self.performed += 1;
         self.check_daemons()
     }

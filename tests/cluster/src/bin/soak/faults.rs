@@ -135,7 +135,10 @@ impl Soak {
             // A held task cannot end, so do not wait for it.
             Kind::CancelWork if is_held => self.cancel_work(victim, "--no-wait").await?,
             Kind::CancelWork => self.cancel_work(victim, "").await?,
-            Kind::ShutDown => self.shut_down_and_start(victim).await?,
+            Kind::ShutDown => {
+                self.shut_down_and_start(victim).await?;
+                self.disrupted_site = Some(victim);
+            }
             Kind::KillAgents => self.kill_agents(victim)?,
             Kind::KillLeader => self.kill_controller(victim, leader)?,
         }

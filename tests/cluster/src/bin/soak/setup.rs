@@ -58,6 +58,7 @@ impl Soak {
             has_failpoints: false,
             held_fault_one_in: if cli.only.is_empty() { 2 } else { 1 },
             performed: 0,
+            disrupted_site: None,
             timeout: Duration::from_secs(cli.timeout),
             history: Vec::new(),
             is_verbose: cli.verbose,

@@ -62,6 +62,7 @@ async fn restore(soak: &mut Soak, configuration: &Path) -> Result<()> {
     );
     soak.command(WEST, &line).await?;
     soak.cluster(WEST).ensure_running()?;
+    soak.disrupted_site = Some(WEST);
     let has_ended = |it: Value| same("recovering", &json!(false), &it["recovery"]["recovering"]);
     soak.until(WEST, "cluster status", has_ended).await
 }

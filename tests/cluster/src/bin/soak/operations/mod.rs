@@ -39,6 +39,7 @@ use anyhow::{Context, Result};
 use bellwether_cluster_tests::tool;
 use futures::future::LocalBoxFuture;
 
+pub use self::readiness::backs_up_and_restores;
 use crate::driver::{Scope, Soak};
 use crate::release::Release;
 

@@ -76,6 +76,14 @@ pub async fn is_ready_and_restores(soak: &mut Soak, vm: &Vm) -> Result<()> {
     delete_probe(soak, vm.site).await
 }
 
+/// Backs up one of the site's VMs, if it has one, and checks that the backup is ready and restores.
+pub async fn backs_up_and_restores(soak: &mut Soak, site: usize) -> Result<()> {
+    let Ok(vm) = soak.vm(|it| it.site == site && !it.is_quarantined()) else { return Ok(()) };
+    let backup = back_up(soak, &vm).await?;
+    is_ready_and_restores(soak, &vm).await?;
+    delete_backups(soak, site, |it| it.id == backup.id).await
+}
+
 /// Starts an instant restore as the probe, and returns when its guest runs.
 pub async fn restore_probe_instantly(soak: &mut Soak, site: usize, source: &str) -> Result<()> {
     let line = format!("backup restore {source} --as {PROBE} --no-nics --start");
