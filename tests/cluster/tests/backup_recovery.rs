@@ -156,6 +156,10 @@ async fn an_interrupted_restore_test_blames_no_backup_and_its_vm_is_deleted() ->
     site.bell("cluster start").await?;
     left_no_trace(&site).await?;
 
+    shut_down_during_a_live_validation(&site).await?;
+    site.bell("cluster start").await?;
+    left_no_trace(&site).await?;
+
     let task = begin_test(&site).await?;
     site.cluster.node(1).kill_agent();
     site.refused(&format!("task wait {task}"), "the cluster keeps trying").await?;
@@ -181,6 +185,23 @@ async fn begin_test(site: &Site) -> Result<Value> {
     let shown = site.bell(&format!("protection {name}")).await?.to_string();
     ensure!(shown.contains("the temporary VM of a test"), "{shown}");
     Ok(task)
+}
+
+/// Shuts the cluster down while the validation's guest runs, and checks that the validation ends without a result.
+async fn shut_down_during_a_live_validation(site: &Site) -> Result<()> {
+    // Without the hold, the validation of one node could end before the shutdown begins.
+    let booted = site.cluster.failpoints()?.hold("task.start.activate.after")?;
+    let validation = reach(&booted, site.spawn("cluster validate --live")).await?;
+    let shutdown = site.spawn_json("cluster shutdown --yes");
+    wait_for("the shutdown to begin", SOON, async || {
+        Ok(site.bell("cluster status").await?["shutdown"].is_object().then_some(()))
+    })
+    .await?;
+    booted.release();
+    shutdown.json().await?;
+    let answer = validation.answer().await?;
+    ensure!(answer.code != 0 && answer.err.contains("the cluster is shut down"), "{answer:?}");
+    Ok(())
 }
 
 async fn left_no_trace(site: &Site) -> Result<()> {
