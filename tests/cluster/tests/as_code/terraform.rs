@@ -238,6 +238,7 @@ async fn replicates(desk: &Desk) -> Result<()> {
     desk.edit("more.tf", "2000", "3000")?;
     desk.edit(MAIN, r#"name       = "web""#, r#"name = "shop""#)?;
     desk.run(APPLY, 0, "0 added, 2 changed, 0 destroyed").await?;
+    leaves_an_ignored_pause_alone(desk).await?;
     for (line, owner) in [("dr switchover shop", EAST), ("dr failback shop", WEST)] {
         desk.pair.state(owner, "shop", &["replicating"]).await?;
         desk.east().bell(line).await?;
@@ -250,4 +251,15 @@ async fn replicates(desk: &Desk) -> Result<()> {
     }
     fs::remove_file(desk.home.join("more.tf"))?;
     desk.run(APPLY, 0, "1 destroyed").await.map(drop)
+}
+
+async fn leaves_an_ignored_pause_alone(desk: &Desk) -> Result<()> {
+    desk.pair.state(EAST, "shop", &["replicating"]).await?;
+    desk.east().bell("replication pause shop").await?;
+    let ignoring = "4000 }\npaused = false\nlifecycle { ignore_changes = [paused] }";
+    desk.edit("more.tf", "3000 }", ignoring)?;
+    desk.run(APPLY, 0, "0 added, 1 changed, 0 destroyed").await?;
+    let now = desk.pair.state(EAST, "shop", &["paused"]).await?;
+    ensure!(now.settings.as_ref().and_then(|it| it.rpo_ms) == Some(4000), "{now:?}");
+    desk.east().bell("replication resume shop").await.map(drop)
 }
