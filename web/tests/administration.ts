@@ -41,6 +41,19 @@ export function administer(page: Page, vm: string): void {
     assert.match(await secret(page), /^bell join bwh1:\S+$/);
   });
 
+  step('a new pairing allows only mapped networks, and a new network filters addresses', async () => {
+    for (const [path, label, box] of [
+      ['/sites', 'Invite a site', 'Its VMs get only mapped networks'],
+      ['/sites', 'Accept an invitation', 'Its VMs get only mapped networks'],
+      ['/networks', 'Create network', 'Filter addresses'],
+    ] as const) {
+      await open(page, path, label);
+      const isChecked = await dialog(page).getByRole('checkbox', { name: box }).isChecked();
+      await submit(page, 'Cancel');
+      assert(isChecked, `${label}: "${box}" is not checked`);
+    }
+  });
+
   step('an ISO is recognised, columns sort, and a disk is encrypted and downloaded', async () => {
     await writeFile(scratch('setup.iso'), Buffer.alloc(1 << 20, 5));
     await bell('image', 'import', scratch('setup.iso'), '--name', 'zeta');
