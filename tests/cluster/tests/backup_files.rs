@@ -2,30 +2,35 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::Options;
 use bellwether_cluster_tests::backup::{SOON, Site};
 use tokio::process::Command;
 
-/// A system on ext4 with `/srv` on XFS in LVM, a disk with NTFS, and two without partitions.
+/// A system on ext4 with `/srv` on XFS in LVM, a disk with NTFS, two without partitions, and the system's two data disks.
 const DISKS: &str = r#"
 sparse a.raw 512M
 sparse b.raw 32M
 sparse c.raw 8M
 sparse d.raw 8M
+sparse e.raw 8M
+sparse f.raw 8M
 launch
 part-init /dev/sda gpt
 part-add /dev/sda p 2048 65535
 part-add /dev/sda p 65536 -2048
+part-set-gpt-guid /dev/sda 1 6f1c2a34-5b7d-4e89-9a01-23456789abcd
 mkfs ext4 /dev/sda1
 pvcreate /dev/sda2
 vgcreate vg /dev/sda2
 lvcreate srv vg 400
 mkfs xfs /dev/vg/srv
 mount /dev/sda1 /
-mkdir /etc ; mkdir /bin ; mkdir /srv ; mkdir /odd ; mkdir /many
-write /etc/fstab "/dev/vda1 / ext4 defaults 0 1\n/dev/vg/srv /srv xfs defaults 0 2\n"
+mkdir /etc ; mkdir /bin ; mkdir /srv ; mkdir /odd ; mkdir /many ; mkdir /data
+write /etc/fstab "PARTUUID=6f1c2a34-5b7d-4e89-9a01-23456789abcd / ext4 defaults 0 1\n"
+write-append /etc/fstab "/dev/vg/srv /srv xfs defaults 0 2\n/dev/vdc1 /data ext4 defaults 0 2\n"
 write /etc/passwd guest
 write "/odd/a\"\n!b\xe9" odd
 touch /odd/empty
@@ -42,7 +47,24 @@ mount /dev/sdb1 / ; mkdir /Users ; write /Users/Report.txt windows
 mkdir-p /dev/sdk ; write /dev/sdk/x kit ; umount-all
 mkfs ext4 /dev/sdc ; mount /dev/sdc / ; write /bare bare ; umount-all
 mkfs ext4 /dev/sdd blocksize:1024
+part-disk /dev/sde mbr ; mkfs ext4 /dev/sde1 ; mount /dev/sde1 / ; write /which first ; umount-all
+part-disk /dev/sdf mbr ; mkfs ext4 /dev/sdf1 ; mount /dev/sdf1 / ; write /which second ; umount-all
 "#;
+
+/// Creates the VM `web`. Its seed is `/dev/vdb` in the guest, so the first data disk is `/dev/vdc`.
+async fn create_with_seed(site: &Site, system: &Path, data: &[PathBuf]) -> Result<()> {
+    let kernel = site.cluster.guest("any")?.kernel;
+    site.bell(&format!(
+        "vm create web --memory 64M --no-nic --hostname web --kernel {} --disk path={},format=raw",
+        kernel.display(),
+        system.display()
+    ))
+    .await?;
+    for disk in data {
+        site.bell(&format!("vm disk add web path={},format=raw", disk.display())).await?;
+    }
+    Ok(())
+}
 
 async fn get(site: &Site, arguments: &str) -> Result<String> {
     let to = site.cluster.root().join("recovered");
@@ -63,11 +85,11 @@ async fn files_are_read_from_every_layout_and_never_from_the_host() -> Result<()
     guestfish.env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg");
     let made = guestfish.args(["-f", "script"]).current_dir(&storage).output().await?;
     ensure!(made.status.success(), "{made:?}");
-    let disks = ["a", "b", "c", "d"].map(|it| storage.join(format!("{it}.raw")));
+    let disks = ["a", "b", "c", "d", "e", "f"].map(|it| storage.join(format!("{it}.raw")));
     // This destroys the group descriptors, and leaves the superblock.
     fs::File::options().write(true).open(&disks[3])?.write_all_at(&[0xff; 4096], 2048)?;
-    site.create_with("web", &disks[..1]).await?;
-    site.create_with("data", &disks[1..]).await?;
+    create_with_seed(&site, &disks[0], &disks[4..]).await?;
+    site.create_with("data", &disks[1..4]).await?;
     site.bell("backup create web data").await?;
     site.bell("vm set web --name shop").await?;
 
@@ -77,6 +99,7 @@ async fn files_are_read_from_every_layout_and_never_from_the_host() -> Result<()
         ("shop ../../odd/up", "guest"),
         ("shop /odd/a\"\u{fffd}0a!b\u{fffd}e9", "odd"),
         ("shop /odd/empty", ""),
+        ("shop /data/which", "first"),
         ("shop /srv/large", &large[..3_000_000]),
         ("shop /large --filesystem /dev/vg/srv", &large[..3_000_000]),
         ("data C:\\users\\report.TXT", "windows"),
