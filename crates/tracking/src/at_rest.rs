@@ -31,7 +31,8 @@ pub fn changes_at_rest(
     let claim = claim_path(storage, vm);
     let (_, bits) = load(&Files::new(&claim, slot), (path, file), last_epoch(&claim))?;
     let point = bits.points.iter().find(|point| point.token == token);
-    point.ok_or(Doubt::UnknownPoint)?.changes(disk_bytes(path, metadata.len()))
+    let bytes = fs::true_len(file, metadata.len()).map_err(|_| Doubt::Unreadable)?;
+    point.ok_or(Doubt::UnknownPoint)?.changes(disk_bytes(path, bytes))
 }
 
 /// Starts tracking a disk. Its current contents become a point, which `token` identifies. Any other points of the disk

@@ -17,7 +17,8 @@ use crate::error::{Context, Result, VolumeError};
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// An open file or block device. Data that is appended after it was opened is not read.
+/// An open file or block device. Data that is appended after it was opened is not read, nor are the zeros
+/// that Ceph has added after a host's loss.
 pub struct Source {
     pub file: File,
     pub path: PathBuf,
@@ -51,6 +52,7 @@ impl Source {
         let file = DiskLock::open(path, true, 0).context("open", path)?;
         let metadata = file.metadata().context("read the size of", path)?;
         let bytes = seek(&file, SeekFrom::End(0)).context("read the size of", path)?;
+        let bytes = fs::true_len(&file, bytes).context("read the size of", path)?;
         Ok(Self {
             file,
             path: path.into(),

@@ -2,7 +2,8 @@
 //!
 //! When the MDS recovers a dead client's file, it extends it with zeros up to the last object of its first stripe. A file
 //! that has had data keeps its layout, and a new file would not be the disk that checkpoints and state files refer to. So
-//! the true length is recorded in an extended attribute, and the next holder of the file's lock restores it.
+//! the true length is recorded in an extended attribute, and the next holder of the file's lock restores it. Until
+//! then, readers stop at the recorded length.
 
 use std::fs::File;
 use std::io;
@@ -56,6 +57,23 @@ fn write_record(file: BorrowedFd, bytes: u64) -> io::Result<()> {
     await_mds(file)
 }
 
+/// Whether a file of this length may end in zeros that Ceph has added.
+pub(super) fn may_be_extended(bytes: u64) -> bool {
+    bytes == EXTENDED_BYTES
+}
+
+/// The length that [`restore`] would leave. The file is not changed, and may be read-only.
+pub(super) fn true_bytes_of(file: BorrowedFd) -> io::Result<u64> {
+    if is_striped(file)? { bytes_without_extension(file) } else { bytes_of(file) }
+}
+
+fn bytes_without_extension(file: BorrowedFd) -> io::Result<u64> {
+    match recorded(file)? {
+        Some(true_bytes) if was_extended(file, true_bytes)? => Ok(true_bytes),
+        _ => bytes_of(file),
+    }
+}
+
 /// Cuts off the zeros that Ceph has added, or else records the present length. Returns whether the length changed.
 pub(super) fn restore(file: BorrowedFd) -> io::Result<bool> {
     if needs_record(file, bytes_of(file)?)? { cut_or_record(file) } else { Ok(false) }
@@ -77,7 +95,7 @@ fn cut_or_record(file: BorrowedFd) -> io::Result<bool> {
 /// Whether a file has the length that Ceph gives it, and only zeros after `true_bytes`. Another program may have grown
 /// it without updating the record, and its data must not be cut off.
 fn was_extended(file: BorrowedFd, true_bytes: u64) -> io::Result<bool> {
-    if bytes_of(file)? != EXTENDED_BYTES || true_bytes >= EXTENDED_BYTES {
+    if !may_be_extended(bytes_of(file)?) || true_bytes >= EXTENDED_BYTES {
         return Ok(false);
     }
     // The caller's descriptor may use direct I/O, which needs aligned reads.
@@ -140,6 +158,25 @@ mod tests {
         assert!(!cut_or_record(fd).unwrap());
         assert_eq!(bytes_of(fd).unwrap(), EXTENDED_BYTES);
         assert_eq!(recorded(fd).unwrap(), Some(EXTENDED_BYTES));
+    }
+
+    #[test]
+    fn a_reader_gets_the_recorded_length_without_changing_the_file() {
+        let named = tempfile::NamedTempFile::new().unwrap();
+        let (file, reader) = (named.as_file(), File::open(named.path()).unwrap());
+        if recorded(file.as_fd()).is_err_and(|it| it.raw_os_error() == Some(libc::EOPNOTSUPP)) {
+            return;
+        }
+        let measure = || bytes_without_extension(reader.as_fd()).unwrap();
+        let true_bytes = EXTENDED_BYTES - (1 << 20);
+        file.set_len(EXTENDED_BYTES).unwrap();
+        assert_eq!(measure(), EXTENDED_BYTES, "no length is recorded");
+        write_record(file.as_fd(), true_bytes).unwrap();
+        assert_eq!(measure(), true_bytes);
+        assert_eq!(bytes_of(file.as_fd()).unwrap(), EXTENDED_BYTES);
+        assert_eq!(true_bytes_of(reader.as_fd()).unwrap(), EXTENDED_BYTES, "it has no stripes");
+        file.write_all_at(&[1], true_bytes).unwrap();
+        assert_eq!(measure(), EXTENDED_BYTES, "it has data there");
     }
 
     #[test]

@@ -210,6 +210,16 @@ pub fn restore_len(file: impl AsFd) -> io::Result<bool> {
     }
 }
 
+/// The length that [`restore_len`] would give a file that now has `bytes`. This is for readers: it needs no lock or write
+/// access, and changes nothing.
+pub fn true_len(file: impl AsFd, bytes: u64) -> io::Result<u64> {
+    let file = file.as_fd();
+    if !length::may_be_extended(bytes) || !may_be_cephfs(file) || !jailer_serves(6) {
+        return Ok(bytes);
+    }
+    if is_jailed() { in_jailer(OnFile::TrueLen, &[file]) } else { length::true_bytes_of(file) }
+}
+
 /// Like [`set_len`], for a file that will grow again or be deleted, so that it does no harm if Ceph extends it.
 pub fn set_interim_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
     let file = file.as_fd();

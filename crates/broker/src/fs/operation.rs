@@ -65,6 +65,8 @@ pub enum OnFile {
     AwaitMds,
     /// See [`super::restore_len`]. Answers 1 if the length changed, and otherwise 0. Since protocol version 6.
     RestoreLen,
+    /// See [`super::true_len`]. Since protocol version 6.
+    TrueLen,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -141,6 +143,7 @@ impl OnFile {
             }
             (Self::AwaitMds, [file]) => await_mds(*file).map(|()| 0)?,
             (Self::RestoreLen, [file]) => u64::from(super::length::restore(*file)?),
+            (Self::TrueLen, [file]) => super::length::true_bytes_of(*file)?,
             (Self::Clone, [to, from]) => {
                 rustix::fs::ioctl_ficlone(to, from)?;
                 0
