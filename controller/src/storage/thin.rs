@@ -9,9 +9,10 @@ use std::time::Duration;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{DEFAULT_STORAGE, Storage};
 use bellwether_core::vm::profile::ProfileChange;
-use bellwether_core::{State, Vm};
+use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::thin_copy_request::Verb;
+use bellwether_types::NodeId;
 use futures::StreamExt;
 use tonic::Status;
 
@@ -104,15 +105,18 @@ pub async fn make_full(
 async fn inspector(controller: &Controller, storage: &Storage, vm: &Vm) -> Result<Worker, Status> {
     let runner = vm.place.runner().map(|it| it.node);
     let nodes = workers(&controller.state());
-    if let Some(node) =
-        nodes.iter().find(|it| Some(it.id) == runner && it.lacking_for_thin().is_none())
-    {
+    if let Some(node) = preferred_inspector(&nodes, runner) {
         let worker = Worker::on(controller, node)?;
         if worker.check(storage).await.is_ok() {
             return Ok(worker);
         }
     }
     Worker::find(controller, storage, Some(&vm.spec)).await
+}
+
+/// The runner's node, if it is one of the `workers` and supports thin checkpoints.
+fn preferred_inspector(workers: &[Node], runner: Option<NodeId>) -> Option<&Node> {
+    workers.iter().find(|it| Some(it.id) == runner && it.lacking_for_thin().is_none())
 }
 
 /// Inspects a VM's copies, and records those that are invalid.
@@ -175,5 +179,29 @@ pub fn describe(
             shown.thin |= !status.full;
         }
         shown.invalid = state.why_invalid(vm, &shown.name).unwrap_or_default().to_owned();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::capability::{THIN_CHECKPOINTS, THIN_FILES};
+
+    use super::*;
+
+    fn worker(id: u64) -> Node {
+        let mut node = Node::joining(NodeId(id), format!("n{id}"), "127.0.0.1".into(), 7410);
+        node.capabilities.extend([THIN_CHECKPOINTS, THIN_FILES].map(str::to_owned));
+        node
+    }
+
+    #[test]
+    fn the_runners_node_inspects_although_it_is_not_the_first_worker() {
+        let mut nodes = [worker(1), worker(2), worker(3)];
+        nodes[2].capabilities.clear();
+        let chosen = |runner: Option<NodeId>| preferred_inspector(&nodes, runner).map(|it| it.id);
+        assert_eq!(chosen(Some(NodeId(2))), Some(NodeId(2)));
+        assert_eq!(chosen(Some(NodeId(3))), None, "it has an earlier release");
+        assert_eq!(chosen(Some(NodeId(4))), None, "it is no worker");
+        assert_eq!(chosen(None), None, "the VM is stopped");
     }
 }
