@@ -65,9 +65,7 @@ impl Managed {
                     .args(options)
                     .arg(&map))
             };
-            // Our keys have the type `aes`, which older kernels need. Releases that know `aes256k` allow only that by
-            // default, and the others refuse this option.
-            create(&["--auth-allowed-ciphers=aes,aes256k"]).or_else(|_| create(&[]))?;
+            create_map_allowing_aes(create)?;
         } else {
             let words = ["--connect-timeout=30", "mon", "getmap", "--out-file"];
             run(command("ceph").arg("--conf").arg(self.dir.conf()).args(words).arg(&map))?;
@@ -117,5 +115,56 @@ impl Managed {
             .await?;
         let file = format!("{name}.keyring");
         self.blocking(move |this| this.dir.write(&file, keyring.as_bytes(), 0o640).map(drop)).await
+    }
+}
+
+/// Creates the first monitor map. `monmaptool` runs that program with additional options.
+///
+/// Our keys have the type `aes`, which older kernels need. Releases that know `aes256k` allow only that by default, and
+/// the others refuse the option.
+fn create_map_allowing_aes(mut monmaptool: impl FnMut(&[&str]) -> Result<String>) -> Result<()> {
+    if monmaptool(&["--auth-allowed-ciphers=aes,aes256k"]).is_err() {
+        monmaptool(&[])?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_ceph::Error;
+
+    use super::*;
+
+    const OPTION: &str = "--auth-allowed-ciphers=aes,aes256k";
+
+    #[test]
+    fn a_release_that_knows_aes256k_is_told_to_allow_aes() {
+        let mut runs = Vec::new();
+        let created = create_map_allowing_aes(|options| {
+            runs.push(options.join(" "));
+            Ok(String::new())
+        });
+        assert!(created.is_ok());
+        assert_eq!(runs, [OPTION]);
+    }
+
+    #[test]
+    fn an_older_release_creates_the_map_without_the_option() {
+        let mut runs = Vec::new();
+        let created = create_map_allowing_aes(|options| {
+            runs.push(options.join(" "));
+            if options.is_empty() { Ok(String::new()) } else { Err(Error("usage".into())) }
+        });
+        assert!(created.is_ok());
+        assert_eq!(runs, [OPTION, ""]);
+    }
+
+    #[test]
+    fn the_refused_option_does_not_hide_another_failure() {
+        let created = create_map_allowing_aes(|options| {
+            let message = if options.is_empty() { "no space" } else { "usage" };
+            Err(Error(message.to_owned()))
+        });
+        assert_eq!(created.unwrap_err().0, "no space");
     }
 }
