@@ -133,6 +133,16 @@ fn copies_are_added_one_at_a_time_and_no_outage_lowers_them() {
 }
 
 #[test]
+fn clock_skew_is_named_with_its_remedy() {
+    let mut it = Cluster::with(3);
+    it.seen.checks = ["MON_CLOCK_SKEW".into()].into();
+    it.rounds(6);
+    let problems = it.health().problems;
+    let names_clocks = |text: &String| text.contains("clocks differ") && text.contains("NTP");
+    assert!(problems.iter().any(names_clocks), "{problems:?}");
+}
+
+#[test]
 fn any_fault_ends_the_claim_that_a_host_can_fail() {
     let faults: [fn(&mut Snapshot); 7] = [
         |it| it.osds[2].is_up = false,

@@ -106,7 +106,8 @@ impl Managed {
         let (host, target) = (host_name(self.node.id), osd_target_mib() << 20);
         let (monitor, cache) = (target / 2, target / 4);
         let (ipv4, ipv6) = (address.is_ipv4(), address.is_ipv6());
-        let (own, timers) = (SocketAddr::new(address, 0), self.timers());
+        let own = SocketAddr::new(address, 0);
+        let timers = timer_lines(self.settings.ceph_fast_failover, self.settings.patience);
         let levels = LOG_LEVELS.map(|(name, it)| format!("debug_{name} = {it}/{it}")).join("\n");
         let daemon = format!("keyring = {dir}/$name.keyring\npublic_addr = {own}");
         format!(
@@ -159,16 +160,31 @@ log_file = {logs}/bellwether-$name.log
 "
         )
     }
+}
 
-    fn timers(&self) -> String {
-        // With five times these timers, little is left of the difference from Ceph's defaults.
-        let factor = f64::from(self.settings.patience.min(5));
-        let all = FAST_TIMERS
-            .into_iter()
-            .chain([("osd_pool_default_read_lease_ratio", READ_LEASE_RATIO)]);
-        let lines = all
-            .filter(|_| self.settings.ceph_fast_failover)
-            .map(|(name, it)| format!("{name} = {}", it * factor));
-        Vec::from_iter(lines).join("\n")
+/// The lines of `ceph.conf` that shorten Ceph's timers.
+fn timer_lines(is_fast: bool, patience: u32) -> String {
+    if !is_fast {
+        return String::new();
+    }
+    // With five times these timers, little is left of the difference from Ceph's defaults.
+    let factor = f64::from(patience.min(5));
+    let all =
+        FAST_TIMERS.into_iter().chain([("osd_pool_default_read_lease_ratio", READ_LEASE_RATIO)]);
+    let lines = all.map(|(name, it)| format!("{name} = {}", it * factor));
+    Vec::from_iter(lines).join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_monitor_lease_comes_with_frequent_clock_checks() {
+        let text = timer_lines(true, 1);
+        for expected in ["mon_lease = 1", "mon_timecheck_interval = 30"] {
+            assert!(text.lines().any(|line| line == expected), "{text}");
+        }
+        assert_eq!(timer_lines(false, 1), "");
     }
 }
