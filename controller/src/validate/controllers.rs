@@ -14,17 +14,30 @@ impl Validation {
     pub(super) async fn check_controllers(&self, controllers: &[v1::ControllerStatus]) {
         let raft = &self.controller.raft;
         let lease = Duration::from_millis(self.controller.timing.lease_ms);
-        let supported = raft.round_trip_max().min(lease / ROUND_TRIPS_PER_LEASE);
+        let supported = supported_round_trip(raft.round_trip_max(), lease);
         for controller in controllers {
             let Some(member) = &controller.member else { continue };
             let round_trip =
                 if controller.leader { None } else { raft.round_trip(member.id).await };
-            let verdict = match round_trip {
-                Some(measured) if measured > supported => too_distant(measured, supported),
-                _ => check_reachable(controller),
-            };
+            let verdict = check_controller(controller, round_trip, supported);
             self.report(&member.name, "controller", verdict).await;
         }
+    }
+}
+
+/// The longest round trip that both Raft's timers and the lease allow.
+fn supported_round_trip(raft_max: Duration, lease: Duration) -> Duration {
+    raft_max.min(lease / ROUND_TRIPS_PER_LEASE)
+}
+
+fn check_controller(
+    controller: &v1::ControllerStatus,
+    round_trip: Option<Duration>,
+    supported: Duration,
+) -> CheckResult {
+    match round_trip {
+        Some(measured) if measured > supported => too_distant(measured, supported),
+        _ => check_reachable(controller),
     }
 }
 
@@ -57,6 +70,23 @@ fn check_reachable(controller: &v1::ControllerStatus) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_round_trip_is_accepted_up_to_the_limit() {
+        let ms = Duration::from_millis;
+        let controller = v1::ControllerStatus::default();
+        // First Raft's timers set the limit, and then the lease.
+        for (lease_ms, limit_ms) in [(6_000, 200), (1_200, 100)] {
+            let supported = supported_round_trip(ms(200), ms(lease_ms));
+            assert!(check_controller(&controller, None, supported).is_ok());
+            assert!(check_controller(&controller, Some(ms(limit_ms)), supported).is_ok());
+            let above_ms = limit_ms + 1;
+            let verdict = check_controller(&controller, Some(ms(above_ms)), supported);
+            let Err(Fault::Warning(text)) = &verdict else { panic!("{verdict:?}") };
+            let expected = format!("is {above_ms} ms, and the timers allow {limit_ms} ms");
+            assert!(text.contains(&expected), "{text}");
+        }
+    }
 
     #[test]
     fn an_unreachable_controller_is_a_fault() {
