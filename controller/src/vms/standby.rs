@@ -47,6 +47,7 @@ pub fn why_blocked(controller: &Controller, state: &State, vm: &Vm) -> Option<St
     let unfiltered =
         || check_last_status(controller, state, vm.standby.as_ref()?.vmm.node, vm).err();
     readiness::obstacle(state, vm, runner, host, controller.clock.now_ms())
+        .or_else(|| readiness::disk_failure(vm))
         .or_else(on_ceph)
         .or_else(unfiltered)
 }

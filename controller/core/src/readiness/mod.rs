@@ -28,7 +28,7 @@ use crate::members::voters::{Quorum, voter_on};
 use crate::observe::Observed;
 use crate::state::{State, Vm};
 
-pub use survey::{NodeLossPlan, Probe, ProbeResult, Survey, obstacle};
+pub use survey::{NodeLossPlan, Probe, ProbeResult, Survey, disk_failure, obstacle};
 
 /// The most failed readiness tests that are stored. Beyond this limit a VM is still reported as not ready, but the
 /// planner does not learn of the failure.

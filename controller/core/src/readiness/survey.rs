@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bellwether_types::text::shorten;
 use bellwether_types::vm::Spec;
-use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
+use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId, VmmReason};
 
 use super::{BATCH_MAX, Finding, FullStorage, Host, ReadinessChange, Status};
 use crate::fencing::shut_out::limited_to_locks;
@@ -280,6 +280,11 @@ impl Survey {
                 && plan.fingerprint == fingerprint(&vm.spec)
                 && !plan.is_out_of_date(state, now)
         });
+        // A test that has found the storage full names it, and so gives the better cause.
+        let is_full = matches!(known, Some((_, Some(ProbeResult::StorageFull(_)))));
+        if !is_full && let Some(why) = disk_failure(vm) {
+            return Status::NotReady(why);
+        }
         let (to, boot_id, result) = match known {
             None => return untested(),
             Some((Plan { to: Err(why), .. }, _)) => return Status::NotReady(why.clone()),
@@ -304,6 +309,19 @@ impl Plan {
     fn is_out_of_date(&self, state: &State, now: u64) -> bool {
         now.saturating_sub(self.tested_at) > RETESTS_MISSED_MAX * Survey::retest_ms(state)
     }
+}
+
+/// The cause and the remedy, if a disk error has paused the guest. A test writes no data, so it can pass although the
+/// guest would pause on the next node too, as under a user's quota on NFS. Other pauses are cured by a failover.
+pub fn disk_failure(vm: &Vm) -> Option<String> {
+    let why = vm.held_for()?;
+    if VmmReason::of(why) != VmmReason::DiskError {
+        return None;
+    }
+    Some(format!(
+        "it is paused by {why}, which may recur on any node; free space on its storage, raise the quota, or repair \
+         the storage"
+    ))
 }
 
 /// The cause and the remedy, if the VM writes to one of the `full` storages. The default storage has every VM's claim.

@@ -105,6 +105,22 @@ fn a_vm_is_ready_only_while_its_test_is_current() {
 }
 
 #[test]
+fn a_vm_that_a_disk_error_has_paused_is_not_ready_although_its_test_passes() {
+    let mut it = Tested::new();
+    let (vm, node) = (it.vm, it.home);
+    it.test(&[]);
+    let why = Some("disk-error: Disk quota exceeded".to_owned());
+    it.model.apply(Change::GuestHeld { vm, node, why });
+    it.test(&[]);
+    it.assert_not_ready(vm, "Disk quota exceeded");
+    it.assert_not_ready(vm, "raise the quota");
+    it.model.apply(Change::GuestHeld { vm, node, why: None });
+    assert!(it.status(vm).is_ready());
+    it.model.apply(Change::GuestHeld { vm, node, why: Some("storage-silent".into()) });
+    assert!(it.status(vm).is_ready(), "another node may still reach the storage");
+}
+
+#[test]
 fn a_vm_whose_disk_no_other_node_has_is_not_ready_and_the_forecast_agrees() {
     let mut it = Tested::new();
     it.test(&it.others.clone());
