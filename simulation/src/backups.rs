@@ -85,6 +85,11 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
             ),
             None => verify(state, name)?,
         },
+        11 if state.version >= version::MISDATED_BACKUPS
+            && vm.is_some_and(|it| it.profile.last_backups.contains_key(&name)) =>
+        {
+            dates(state, name)?
+        }
         12 if state.version >= version::READ_DAMAGE && rng.below(2) == 0 => {
             damage(state, vm?, name)?
         }
@@ -138,6 +143,13 @@ fn damage(state: &State, vm: &Vm, repository: String) -> Option<(&'static str, B
         BackupChange::ClearDamage { repository, backups, vms: [vm.id].into() }
     };
     Some(("damage", change))
+}
+
+/// Generates the finding that a backup's date is wrong, or withdraws it.
+fn dates(state: &State, repository: String) -> Option<(&'static str, BackupChange)> {
+    let cleared = state.backups.repositories.get(&repository)?.misdated.clone();
+    let misdated = if cleared.is_empty() { [BACKUP.to_owned()].into() } else { <_>::default() };
+    Some(("dates", BackupChange::NoteDates { repository, misdated, cleared }))
 }
 
 /// Generates the result of a verification. Failures and successes alternate.

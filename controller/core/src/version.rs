@@ -84,6 +84,8 @@ pub const ENCRYPTION: u32 = 3;
 pub const THIN: u32 = 3;
 /// From this version on, the record of a VM's last good backup has that backup's order.
 pub const BACKUP_ORDER: u32 = 4;
+/// From this version on, a repository records which last good backups were dated in the future.
+pub const MISDATED_BACKUPS: u32 = 4;
 /// From this version on, damage that a read of a backup finds leads to a verification of its repository.
 pub const READ_DAMAGE: u32 = 4;
 /// From this version on, the return of a VM to a host that has rebooted is told apart from one that an operator asks for.
@@ -219,6 +221,7 @@ impl Change {
                 | BackupChange::RequestVerification { .. }
                 | BackupChange::ClearDamage { .. },
             ) => READ_DAMAGE,
+            Self::Backup(BackupChange::NoteDates { .. }) => MISDATED_BACKUPS,
             Self::Backup(change) if change.is_for_recovery() => BACKUP_RECOVERY,
             Self::Backup(change) if change.is_by_id() => BY_ID,
             Self::Notification(NotificationChange::Set { settings, .. })

@@ -123,7 +123,7 @@ message!(Backups => Backups { repositories, policies, deleted_vms });
 message!(DeletedVm => DeletedVm { id, name, quarantine, heir, pool, is_encrypted });
 message!(Repository => Repository {
     id, location, secrets, damaged, revision, checked_revision, deleting, newest_damaged, verification_error,
-    needs_verification,
+    needs_verification, misdated,
 });
 message!(Location => Location { path, s3_url, s3_region, s3_ca_pem, lock_s });
 message!(Secrets => Secrets { key, s3_access_key_id, s3_secret_access_key });
@@ -157,6 +157,7 @@ oneof!(BackupChange => BackupChange in backup_change {
     NoteDamage { repository, backups },
     ClearDamage { repository, backups, vms },
     RequestVerification { repository },
+    NoteDates { repository, misdated, cleared },
     SetPolicy { name, settings, now },
     DeletePolicy { name },
     AdvanceRun { policy, job, step, now },

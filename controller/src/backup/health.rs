@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::backup::{BackupChange, LastBackup, Policy, PolicyJob, Repository};
-use bellwether_core::version::BY_ID;
+use bellwether_core::version::{BY_ID, MISDATED_BACKUPS};
 use bellwether_core::{Node, State, Vm, readiness};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
@@ -35,6 +35,8 @@ const PROBES_AT_ONCE: usize = 8;
 /// The most backups that one health probe looks for in a repository. Their IDs are sent to a data mover, and must fit
 /// in one gRPC message.
 const EXPECTED_MAX: usize = 200_000;
+/// The most backups in each list of one [`BackupChange::NoteDates`] command.
+const DATES_BATCH_MAX: usize = 10_000;
 /// A marker in a repository's list of damaged backups, which means that a verification could not finish. Cluster
 /// version 2 has no other way to record that failure.
 const ANY_BACKUP: &str = "possibly all";
@@ -227,7 +229,42 @@ impl Probes {
 
     fn is_misdated(&self, repository: &Repository, vm: &Vm, last: &LastBackup) -> bool {
         let now = Now { wall_ms: wall_ms(), boot_ms: boot_ms() };
-        self.edit(repository, |it| it.future_dates.is_misdated(vm, last, now))
+        self.edit(repository, |it| it.future_dates.is_misdated(&repository.misdated, vm, last, now))
+    }
+
+    /// The commands that bring each repository's record of misdated backups up to date.
+    fn date_changes(&self, state: &State) -> Vec<BackupChange> {
+        let mut changes = Vec::new();
+        if state.version < MISDATED_BACKUPS {
+            return changes;
+        }
+        for (name, known) in &state.backups.repositories {
+            let mut found = BTreeSet::new();
+            for vm in state.vms.values() {
+                if let Some(last) = vm.profile.last_backups.get(name)
+                    && self.is_misdated(known, vm, last)
+                {
+                    found.insert(last.id.clone());
+                }
+            }
+            if found != known.misdated {
+                changes.push(BackupChange::NoteDates {
+                    repository: name.clone(),
+                    misdated: found
+                        .difference(&known.misdated)
+                        .take(DATES_BATCH_MAX)
+                        .cloned()
+                        .collect(),
+                    cleared: known
+                        .misdated
+                        .difference(&found)
+                        .take(DATES_BATCH_MAX)
+                        .cloned()
+                        .collect(),
+                });
+            }
+        }
+        changes
     }
 
     /// The age of the VM's newest good backup. One of unknown age counts as from 1970, and meets no objective.
@@ -365,10 +402,21 @@ fn predates(last: Option<&LastBackup>, run_at: u64) -> bool {
 
 pub async fn probe_regularly(controller: Arc<Controller>) {
     loop {
+        record_dates(&controller).await;
         probe_all(&controller).await;
         let is_unknown = |it: &Repository| of_repository(&controller, it) == Health::Unknown;
         let is_any_unknown = controller.state().backups.repositories.values().any(is_unknown);
         sleep(if is_any_unknown { RETRY_DELAY } else { PROBE_INTERVAL }).await;
+    }
+}
+
+/// Commits which last good backups are misdated. The next round repeats a commit that has failed.
+async fn record_dates(controller: &Controller) {
+    let changes = controller.part::<Activity>().probes.date_changes(&controller.state());
+    for change in changes {
+        if let Err(status) = super::change(controller, change).await {
+            tracing::warn!(error = status.message(), "cannot record the misdated backups");
+        }
     }
 }
 
@@ -523,7 +571,9 @@ pub async fn note_verification(controller: &Controller, access: &Access, failure
 
 #[cfg(test)]
 mod tests {
+    use bellwether_core::Command;
     use bellwether_core::backup::{PolicySettings, RestoreTest, Runs, SecondCopy};
+    use bellwether_core::command::Change;
 
     use super::super::choice::tests::{cluster, id};
     use super::*;
@@ -601,6 +651,45 @@ mod tests {
             state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert("nas".into(), last);
             assert_eq!(probes.backup_age_ms(&state, &state.vms[&id(1)], later), Some(expected));
         }
+    }
+
+    #[test]
+    fn a_leader_that_takes_over_after_a_future_date_does_not_trust_it() {
+        let (mut state, first, second) =
+            (cluster(&[(1, "db")]), Probes::default(), Probes::default());
+        state.backups.repositories.insert("nas".into(), Repository::default());
+        let set_last = |state: &mut State, backup: &str, at: u64| {
+            let last = LastBackup {
+                id: backup.into(),
+                at,
+                consistency: String::new(),
+                raised_order: None,
+            };
+            state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert("nas".into(), last);
+        };
+        let record = |state: &mut State, probes: &Probes| {
+            for change in probes.date_changes(state) {
+                state.apply(Command { at: 0, change: Change::Backup(change) });
+            }
+        };
+        set_last(&mut state, "b", wall_ms() + 86_400_000);
+        state.version = MISDATED_BACKUPS - 1;
+        assert!(first.date_changes(&state).is_empty());
+        state.version = MISDATED_BACKUPS;
+        record(&mut state, &first);
+        assert!(first.date_changes(&state).is_empty(), "it is recorded once");
+
+        // The date has passed.
+        set_last(&mut state, "b", wall_ms());
+        second.note_reachable(&Repository::default());
+        record(&mut state, &second);
+        let in_future = Err(Unrestorable::InFuture { repository: "nas".into() });
+        assert_eq!(second.restorable(&state, &state.vms[&id(1)]), in_future);
+
+        set_last(&mut state, "c", wall_ms());
+        assert_eq!(second.restorable(&state, &state.vms[&id(1)]), Ok(()));
+        record(&mut state, &second);
+        assert!(state.backups.repositories["nas"].misdated.is_empty());
     }
 
     #[test]

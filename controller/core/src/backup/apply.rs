@@ -55,6 +55,12 @@ impl State {
             To::ClearDamage { repository, backups, vms } => {
                 self.clear_damage(&repository, &backups, &vms)
             }
+            To::NoteDates { repository, misdated, cleared } => {
+                let known = &mut self.repository_mut(&repository)?.misdated;
+                known.retain(|id| !cleared.contains(id));
+                known.extend(misdated);
+                Ok(Outcome::Done)
+            }
             To::SetPolicy { name, settings, now } => self.set_policy(at, name, settings, now),
             To::DeletePolicy { name } => match self.backups.policies.remove(&name) {
                 Some(_) => self.done(at, format!("backup policy {name} was deleted")),

@@ -85,6 +85,9 @@ pub struct Repository {
     pub verification_error: Option<String>,
     /// Whether a read has found damage, which other backups may share. A complete verification clears this.
     pub needs_verification: bool,
+    /// The IDs of the VMs' last good backups whose date a leader has found to be wrong. A later leader could not tell
+    /// that once the date has passed.
+    pub misdated: BTreeSet<String>,
 }
 
 /// Exactly one of `path` and `s3_url` is set.
@@ -247,6 +250,12 @@ pub enum BackupChange {
         repository: String,
         backups: BTreeSet<String>,
         vms: BTreeSet<VmId>,
+    },
+    /// Adds the backups in `misdated` to [`Repository::misdated`], and removes those in `cleared`.
+    NoteDates {
+        repository: String,
+        misdated: BTreeSet<String>,
+        cleared: BTreeSet<String>,
     },
     /// Creates or changes a policy. In this variant and the following ones, `now` is the leader's wall-clock time, on
     /// which schedules are based. That time can jump, unlike a command's timestamp.
