@@ -99,6 +99,7 @@ pub fn grow(
     let (file, _lock) = open_locked(path)?;
     require_complete(path)?;
     let present = file.metadata().context("read the size of", path)?.len();
+    let present = fs::true_len(&file, present).context("read the size of", path)?;
     let present = present.saturating_sub(target.start());
     require_not_smaller(path, present, bytes)?;
     if bytes == present {
