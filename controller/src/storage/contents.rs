@@ -169,6 +169,7 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
     }
     contents.replica_files.extend(read.replica_files.iter().cloned());
     contents.unreadable_replicas.extend(read.unreadable_replicas.iter().cloned());
+    contents.owned_generations.extend(read.owned_generations.clone());
     let safeguards = read.safeguards.clone().unwrap_or_default();
     for record in safeguards.reverts {
         contents.reverts.insert(parse(&record.vm_id)?, record.disks);

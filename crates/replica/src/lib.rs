@@ -74,4 +74,4 @@ pub use points::Points;
 pub use promote::promote;
 pub use receive::Receiver;
 pub use remove::{drop_stale_journal, remove};
-pub use store::{READERS, directory, replica_files};
+pub use store::{READERS, directory, owned_generation, replica_files};

@@ -56,7 +56,7 @@ impl Points {
         if self.is_taken_over {
             return Err(Error::Refused(format!(
                 "this site has already taken the VMs over, so their disks are no replica. If the cluster was \
-                 recovered since, run `bell replication disable --force` here, which keeps the disks, and create \
+                 recovered since, run `bell replication disable NAME --force` here, which keeps the disks, and create \
                  the VMs again from them: {}",
                 Vec::from_iter(self.record.own.keys().map(String::as_str)).join(", ")
             )));

@@ -38,6 +38,12 @@ pub fn directory(storage: &Path, id: &str) -> Result<PathBuf> {
     Directory::new(storage, id).map(|it| it.path)
 }
 
+/// The generation in which this site has taken the VMs over, if the replica's files are still their disks.
+pub fn owned_generation(storage: &Path, id: &str) -> Result<Option<u64>> {
+    let record = Directory::new(storage, id)?.read()?;
+    Ok((record.is_owner && !record.is_reverting).then_some(record.generation))
+}
+
 /// The files that a replication writes at this site, and that may therefore be between two recovery points. It is empty
 /// while this site is the owner. `storage` is the default storage.
 pub fn replica_files(storage: &Path, id: &str) -> Result<Vec<String>> {

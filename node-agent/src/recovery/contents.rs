@@ -46,6 +46,8 @@ pub struct Replicas {
     pub files: Vec<String>,
     /// The IDs of those whose record cannot be read.
     pub unreadable: Vec<String>,
+    /// By ID: the generation in which this site has taken the VMs over.
+    pub owned_generations: BTreeMap<String, u64>,
 }
 
 /// The files of all replicas. A replica that cannot be read must not block the recovery.
@@ -61,6 +63,9 @@ pub fn replicas(storage: &Path) -> Result<Replicas, StorageError> {
             Ok(mut files) => {
                 files.retain(|path| !is_deleted(storage, Path::new(path)));
                 replicas.files.extend(files);
+                if let Ok(Some(generation)) = bellwether_replica::owned_generation(storage, &id) {
+                    replicas.owned_generations.insert(id, generation);
+                }
             }
             Err(error) => {
                 tracing::warn!(replication = id, %error, "cannot read the record of a replica");

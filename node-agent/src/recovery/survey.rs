@@ -74,6 +74,7 @@ pub fn of_storage(
         copies,
         replica_files: replicas.files,
         unreadable_replicas: replicas.unreadable,
+        owned_generations: replicas.owned_generations.into_iter().collect(),
         safeguards: Some(safeguards::read(storage)?),
     })
 }

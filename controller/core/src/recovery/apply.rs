@@ -336,7 +336,7 @@ impl State {
         }
     }
 
-    /// Ends the replication of a VM that ran at this site in the lost part of the log. Otherwise the replication would
+    /// Ends the replication of a VM that moved to this site in the lost part of the log. Otherwise the replication would
     /// still treat the other site as the owner. It would then stop the VM, and revert, overwrite or delete the VM's
     /// disks.
     fn end_outdated_replication(&mut self, at: u64, id: VmId) {
@@ -351,7 +351,7 @@ impl State {
         self.dr.replications.remove(&it.id);
         self.index.remove_replication(&it);
         let text = format!(
-            "recovery: {} has run at this site since the recorded state, and is no longer replicated; check that it \
+            "recovery: {} has moved to this site since the recorded state, and is no longer replicated; check that it \
              does not run at site {}, then enable its replication again",
             it.name,
             self.site_name(it.peer)

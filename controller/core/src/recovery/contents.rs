@@ -44,6 +44,8 @@ pub struct Contents {
     pub replica_files: BTreeSet<String>,
     /// The IDs of the replications whose record on the storage is unreadable, so that their files are unknown.
     pub unreadable_replicas: BTreeSet<String>,
+    /// By the ID of a replication: the generation in which this site has taken its VMs over, if it still has them.
+    pub owned_generations: BTreeMap<String, u64>,
     pub witnesses: Vec<WitnessRecord>,
     /// The writable disks of each VM whose revert has not ended.
     pub reverts: BTreeMap<VmId, Vec<String>>,

@@ -67,7 +67,13 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
         arrived: arrived(state, survey),
     };
     let adopts = state.version >= crate::version::ADOPTION;
-    let found = adoption(state, survey, &verdicts.iter().map(|it| it.vm).collect());
+    let mut found = adoption(state, survey, &verdicts.iter().map(|it| it.vm).collect());
+    if state.is_recovering() {
+        found.note(
+            "these files have saved memory that the recovered configuration cannot resume, so their VMs boot anew",
+            &unused_state_files(survey, &verdicts),
+        );
+    }
     let disks = ended_fills(state, &survey.storage.contents);
     let mut changes = Vec::new();
     if adopts && state.is_recovering() && !disks.is_empty() {
@@ -81,7 +87,8 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
     changes.into_iter().map(Change::Recovery).collect()
 }
 
-/// The replicated VMs that may have run at this site. A site has a claim for a replicated VM only if the site has owned
+/// The replicated VMs that may have moved to this site. The replica's record shows that, but it is written after the
+/// VMs can run, so the claims count too. A site has a claim for a replicated VM only if the site has owned
 /// that VM at some time, so a VM counts if it has a claim but is missing from the state. A damaged claim does not show
 /// when the VM last ran here, so at the replica site it counts even if the VM is in the state.
 fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
@@ -94,8 +101,40 @@ fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
             ClaimSeen::Damaged => !is_kept || replication.role == Role::Replica,
         }
     };
-    let claims = survey.storage.claims.iter().filter(|_| state.is_recovering());
-    claims.filter(may_have_run).map(|(id, _)| *id).collect()
+    let mut arrived = BTreeSet::new();
+    if !state.is_recovering() {
+        return arrived;
+    }
+    arrived.extend(survey.storage.claims.iter().filter(may_have_run).map(|(id, _)| *id));
+    for (id, generation) in &survey.storage.contents.owned_generations {
+        if let Some(replication) = state.dr.replications.get(id)
+            && *generation > replication.generation
+        {
+            arrived.extend(replication.vms.keys());
+        }
+    }
+    arrived
+}
+
+/// The state files from which no VM can resume. Those of a VM that runs are left over from a migration.
+fn unused_state_files(survey: &Survey, verdicts: &[ReconstructedVm]) -> BTreeSet<String> {
+    let places = BTreeMap::from_iter(verdicts.iter().map(|it| (it.vm.to_string(), &it.place)));
+    let mut unused = BTreeSet::new();
+    for path in &survey.storage.state_files {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let Some((vm, _)) = name.strip_suffix(".state").and_then(|it| it.split_once('.')) else {
+            continue;
+        };
+        let is_used = match places.get(vm) {
+            Some(Place::Sealed { file, .. }) => file.path == *path,
+            Some(Place::Runner(_)) => true,
+            Some(Place::Stopped | Place::Revoked(_)) | None => false,
+        };
+        if !is_used {
+            unused.insert(path.display().to_string());
+        }
+    }
+    unused
 }
 
 /// The VMMs and epochs of one VM that the nodes have reported.

@@ -230,6 +230,15 @@ fn preview(
     Ok(())
 }
 
+/// Whether the other site answers, and still has the VMs. After a recovery of this site, it may have handed them over.
+fn can_switch_over(controller: &Arc<Controller>, replication: &Replication) -> bool {
+    let theirs = controller.part::<outgoing::Outgoing>().peer_generation(replication);
+    !replication.is_forgotten
+        && !matches!(replication.role, Role::Surrendered { .. })
+        && theirs.is_none_or(|generation| generation <= replication.generation)
+        && link::contact(controller, replication.peer).reachable
+}
+
 fn warnings(
     controller: &Arc<Controller>,
     replication: &Replication,
@@ -240,10 +249,7 @@ fn warnings(
     notes.extend(forgotten_note(&controller.state(), replication));
     if let Err(outdated) = outgoing::check_owner_current(controller, replication) {
         notes.push(format!("a failover may not be needed: {}", outdated.message()));
-    } else if !replication.is_forgotten
-        && !matches!(replication.role, Role::Surrendered { .. })
-        && link::contact(controller, replication.peer).reachable
-    {
+    } else if can_switch_over(controller, replication) {
         notes.push(format!(
             "site {site} answers right now, so `bell dr switchover {name}` would lose nothing"
         ));

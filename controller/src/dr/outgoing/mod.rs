@@ -103,6 +103,11 @@ impl Outgoing {
         state.why_owner_outdated(replication, theirs)
     }
 
+    /// The generation that the other site has last reported.
+    pub fn peer_generation(&self, replication: &Replication) -> Option<u64> {
+        self.flow(replication).figures().peer_generation
+    }
+
     pub(super) fn last_switch(&self, replication: &Replication) -> Arc<LastSwitch<Pieces>> {
         Arc::clone(&self.flow(replication).switch)
     }

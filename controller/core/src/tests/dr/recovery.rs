@@ -76,6 +76,25 @@ fn recovery_drops_a_replica_whose_vm_has_already_run_at_this_site() {
 }
 
 #[test]
+fn recovery_drops_a_replica_whose_vm_arrived_saved_and_names_its_memory() {
+    for has_arrived in [false, true] {
+        let (a, b, vm) = upgraded_sites();
+        let replication = b.state.replication_of(vm).unwrap().clone();
+        let mut case = Case::of(b, vm, runner(&a, vm));
+        let generation = replication.generation + u64::from(has_arrived);
+        case.survey.storage.contents.owned_generations.insert(replication.id, generation);
+        let memory = format!("/s/state/{vm}.5.14.state");
+        case.survey.storage.state_files.insert(memory.clone().into());
+        for change in reconcile(&case.model.state, &case.survey) {
+            case.model.apply(change);
+        }
+        assert_eq!(case.model.state.dr.replications.is_empty(), has_arrived);
+        assert_eq!(case.model.events(Level::Error, DISK_AT_B), usize::from(has_arrived));
+        assert_eq!(case.model.events(Level::Warn, &memory), 1);
+    }
+}
+
+#[test]
 fn a_vm_that_came_back_to_its_former_owner_and_was_stopped_keeps_its_disks() {
     for is_damaged in [false, true] {
         let (mut a, mut b, vm) = two_sites();
