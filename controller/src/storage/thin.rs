@@ -171,7 +171,7 @@ pub fn describe(
     checkpoints: &mut [v1::Checkpoint],
 ) {
     let (copies, seen) = (state.thin_copies(vm), controller.part::<Seen>());
-    for shown in checkpoints.iter_mut().filter(|it| it.at_ms > 0) {
+    for shown in checkpoints.iter_mut().filter(|it| it.state != "taking") {
         shown.thin = false;
         for copy in copies.iter().filter(|it| it.checkpoint == shown.name) {
             let status = lock(&seen.0).get(&copy.path).cloned().unwrap_or_default();

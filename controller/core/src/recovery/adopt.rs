@@ -66,7 +66,7 @@ pub struct FoundCopy {
     /// The slot of its disk, if nothing else tells which disk it is.
     pub slot: Option<u32>,
     pub bytes: u64,
-    /// When the checkpoint was taken, by the storage's clock.
+    /// When the checkpoint was taken, by the storage's clock. 0 for an invalid thin copy, whose file is gone.
     pub at: u64,
     /// See [`DiskCheckpoint::may_be_unfinished`].
     pub may_be_unfinished: bool,
@@ -343,7 +343,7 @@ impl State {
         let (vm_name, ext) = (vm.spec.name.clone(), &vm.spec.ext);
         let adopted = DiskCheckpoint {
             name: name.clone(),
-            at: copies.iter().map(|it| it.at).min().unwrap_or(at),
+            at: copies.iter().map(|it| it.at).filter(|taken| *taken > 0).min().unwrap_or(at),
             by: "recovery".into(),
             copies: copies.iter().map(|it| (disk_of(vm, it), it.path.clone())).collect(),
             secure_firmware: ext.keeps_firmware.then_some(ext.secure_boot),

@@ -252,6 +252,18 @@ fn case_with_copy(path: impl FnOnce(VmId) -> String, may_be_unfinished: bool) ->
 }
 
 #[test]
+fn a_thin_checkpoint_that_is_invalid_when_it_is_adopted_is_dated_by_the_recovery() {
+    let mut case = case_after(|model, _| model.now += 1_000);
+    let vm = case.vm;
+    finds(&mut case, DISK, &[DISK]);
+    let copy = found_copy(vm, "77", format!("/s/state/{vm}.thin/disk-77-0.raw"));
+    case.survey.storage.contents.copies.push(FoundCopy { at: 0, bytes: 0, ..copy });
+    case.settle();
+    let adopted = &case.model.state.vms[&vm].profile.checkpoints[0];
+    assert_eq!(adopted.at, case.model.now, "clients take 0 for a checkpoint that is being taken");
+}
+
+#[test]
 fn an_adopted_checkpoint_does_not_revert_only_some_disks() {
     let case = case_with_copy(|vm| format!("/s/state/{vm}.thin/disk-77-0.raw"), false);
     let state = &case.model.state;
