@@ -105,7 +105,12 @@ async fn delete(
     let known = get_to(cluster, verb, &vm).await?;
     if known.checkpoints.iter().any(|it| it.name == name && it.disks_only) {
         let call = async |mut c: Machines| c.delete_disk_checkpoint(about(&known.id, name)).await;
-        cluster.change(&format!("{verb} VM {vm}"), &Subject::Vm(vm.clone()), call).await?;
+        let reply =
+            cluster.change(&format!("{verb} VM {vm}"), &Subject::Vm(vm.clone()), call).await?;
+        // A task removes the memory of a checkpoint that a recovery has adopted.
+        if reply.task != 0 {
+            wait_for(session, cluster, &reply).await?;
+        }
         return report(
             session,
             cluster,

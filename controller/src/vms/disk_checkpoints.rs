@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bellwether_core::Vm;
 use bellwether_core::access::pools::Amounts;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::vm::profile::{DiskCheckpoint, ProfileChange};
+use bellwether_core::{Outcome, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_proto::v1::thin_copy_request::Verb;
@@ -24,7 +24,7 @@ use prost::Message;
 use tonic::Status;
 
 use crate::base::agents::within;
-use crate::base::commit::{confirm, refusal};
+use crate::base::commit::{commit, confirm, refusal};
 use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
@@ -196,8 +196,13 @@ impl AdminApi {
         let _reserved =
             Running::reserve(&self.controller, Operation::DeleteCheckpoint, Target::Vm(vm.id))
                 .await?;
-        self.change_profile(&vm, ProfileChange::DeleteCheckpoint { name }).await?;
-        self.vm_reply(&vm, 0)
+        let change =
+            Change::Profile { vm: vm.id, change: ProfileChange::DeleteCheckpoint { name } };
+        let task = match commit(&self.controller, change).await? {
+            Outcome::Task(task) => task.0,
+            _ => 0,
+        };
+        self.vm_reply(&vm, task)
     }
 }
 

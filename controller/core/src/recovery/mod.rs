@@ -181,7 +181,7 @@ impl RecoveryChange {
 
 impl Vm {
     /// The checkpoints with memory that a recovery has adopted as checkpoints of the disks, by the task that took each.
-    fn adopted_checkpoints(&self) -> impl Iterator<Item = TaskId> {
+    pub(crate) fn adopted_checkpoints(&self) -> impl Iterator<Item = TaskId> {
         let copies = self.profile.checkpoints.iter().flat_map(|it| it.copies.values());
         copies.filter_map(|path| contents::task_of_copy(path)).map(TaskId)
     }

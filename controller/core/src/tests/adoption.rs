@@ -228,7 +228,7 @@ fn an_unknown_thin_checkpoint_is_listed_follows_its_disk_and_can_be_deleted() {
     assert_eq!((copies[0].disk.as_str(), &copies[0].path), (ENCRYPTED, &path));
     assert!(state.unknown_checkpoints(vm).eq([TaskId(77)]), "an agent would remove its files");
     let change = ProfileChange::DeleteCheckpoint { name: "recovered-77".into() };
-    assert_eq!(case.model.apply(Change::Profile { vm, change }), Outcome::Done);
+    assert!(matches!(case.model.apply(Change::Profile { vm, change }), Outcome::Task(_)));
     assert_eq!(case.model.state.catalog.volumes[&path].state, VolumeState::Deleting);
     assert_eq!(case.model.state.unknown_checkpoints(vm).count(), 0);
 }
@@ -261,6 +261,18 @@ fn a_thin_checkpoint_that_is_invalid_when_it_is_adopted_is_dated_by_the_recovery
     case.settle();
     let adopted = &case.model.state.vms[&vm].profile.checkpoints[0];
     assert_eq!(adopted.at, case.model.now, "clients take 0 for a checkpoint that is being taken");
+}
+
+#[test]
+fn deleting_an_adopted_checkpoint_begins_the_task_that_removes_its_memory() {
+    let mut case = case_with_copy(|vm| format!("/s/state/{vm}.thin/disk-77-0.raw"), false);
+    let delete = ProfileChange::DeleteCheckpoint { name: "recovered-77".into() };
+    let Outcome::Task(task) = change_profile(&mut case, delete) else { panic!("no task began") };
+    let state = &case.model.state;
+    assert_eq!(state.tasks[&task].kind, TaskKind::DeleteCheckpoint);
+    assert!(task.0 > 77, "an agent removes only the checkpoints of older tasks");
+    assert_eq!(state.unknown_checkpoints(case.vm).count(), 0);
+    assert_eq!(state.vms[&case.vm].checkpoint_names().count(), 0);
 }
 
 #[test]
@@ -336,7 +348,7 @@ fn an_unfinished_checkpoint_can_only_be_deleted() {
     let refusal = model.state.check_revertible(&model.state.vms[&vm], "recovered-77").unwrap_err();
     assert!(refusal.text.contains("is invalid"), "{refusal:?}");
     let change = ProfileChange::DeleteCheckpoint { name: "recovered-77".into() };
-    assert_eq!(model.apply(Change::Profile { vm, change }), Outcome::Done);
+    assert!(matches!(model.apply(Change::Profile { vm, change }), Outcome::Task(_)));
     assert_eq!(model.state.catalog.volumes[&path(vm)].state, VolumeState::Deleting);
     assert_eq!(model.state.unknown_checkpoints(vm).count(), 0);
 }

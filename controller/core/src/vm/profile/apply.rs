@@ -13,6 +13,8 @@ use crate::network::apply::{all_nics, check_rule_count};
 use crate::recovery::reverts::UNFINISHED_REVERT;
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::storage::catalog::{CopiedAt, Finished, VolumeKind};
+use crate::tasks::actor::Actor;
+use crate::tasks::task::{TaskKind, TaskRequest};
 use crate::version;
 use crate::vm::checkpoint::{CHECKPOINTS_MAX, refuse_name};
 use crate::vm::hardware::drives::is_hard_disk;
@@ -82,6 +84,7 @@ impl State {
         let (mut profile, mut epoch, name) = (vm.profile.clone(), vm.epoch, vm.spec.name.clone());
         let mut finished = Finished::new();
         let mut level = Level::Info;
+        let mut outcome = Outcome::Done;
         let text = match change {
             ProfileChange::Edit(edit) => {
                 let tries_again = edit.fault_tolerance.is_some();
@@ -177,10 +180,19 @@ impl State {
                     vm.check_not_reverting()?;
                 }
                 profile.checkpoints.retain(|it| it.name != checkpoint);
+                // An adopted checkpoint may have a directory with the guest's memory, which only a task can remove.
+                let remaining = Vm { profile: profile.clone(), ..vm.clone() };
+                if remaining.adopted_checkpoints().count() < vm.adopted_checkpoints().count() {
+                    let kind = TaskKind::DeleteCheckpoint;
+                    let request =
+                        TaskRequest { vm: id, kind, node: None, by: Actor::Cluster.into() };
+                    let because = format!("the files of {checkpoint} are removed");
+                    outcome = self.begin_task(at, request, Some(because))?;
+                }
                 format!("checkpoint {checkpoint} of VM {name} was deleted")
             }
         };
-        let is_same = profile == vm.profile;
+        let is_same = self.vms.get(&id).is_some_and(|vm| vm.profile == profile);
         self.vms.entry(id).and_modify(|vm| vm.unprotected = unprotected);
         if is_same {
             return Ok(Outcome::Unchanged);
@@ -190,7 +202,7 @@ impl State {
             .entry(id)
             .and_modify(|vm| (vm.profile, vm.epoch, vm.spec.ext) = (profile, epoch, ext));
         self.event(at, level, EventSubject::vm(id), text);
-        Ok(Outcome::Done)
+        Ok(outcome)
     }
 
     fn note_machine(
