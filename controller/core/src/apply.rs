@@ -52,6 +52,7 @@ impl State {
             self.make_waiting_changes(at, id);
             self.forget_cpu_features(id);
             self.forget_incomplete(id);
+            self.forget_replaced_revert(id);
             self.settle_placement(id);
             self.settle_containment(at, id, containment);
             self.attach(id);

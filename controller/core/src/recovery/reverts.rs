@@ -27,6 +27,15 @@ impl State {
         }
         records
     }
+
+    /// Forgets [`UNFINISHED_REVERT`] once another revert or a backup has replaced the revert that it stands for.
+    pub(crate) fn forget_replaced_revert(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        if vm.profile.reverting.as_deref() != Some(UNFINISHED_REVERT) {
+            // An operator may have given this name to a real checkpoint.
+            vm.profile.checkpoints.retain(|it| it.name != UNFINISHED_REVERT || !it.is_lost());
+        }
+    }
 }
 
 /// Leaves the VM unable to start until an operator decides. See [`DiskCheckpoint::is_lost`].

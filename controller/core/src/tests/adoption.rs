@@ -11,7 +11,7 @@ use super::recovery::Case;
 use crate::access::auth::{
     AdminCertificate, ApiToken, AuthChange, CertificateId, LoginMethod, PasswordHash, PasswordProof,
 };
-use crate::backup::{BackupChange, Repository, Restoring};
+use crate::backup::{BackupChange, Replacement, Repository, Restoring};
 use crate::command::Change;
 use crate::recovery::{
     AccessList, Contents, Fill, FoundCopy, FoundFile, FoundTestVm, Moved, RecoveryChange,
@@ -489,7 +489,33 @@ fn a_revert_that_only_the_storage_records_blocks_the_vm_until_it_is_repeated_or_
             assert_eq!(change_profile(&mut case, change), Outcome::Done);
         }
         assert!(case.model.state.revert_records(None).is_empty());
+        assert!(case.model.state.vms[&case.vm].checkpoint_names().eq(["full"]));
     }
+}
+
+#[test]
+fn a_backup_that_replaces_an_unfinished_revert_removes_its_placeholder() {
+    let mut case = case_with_revert("full");
+    let vm = case.vm;
+    case.model.state.vms.get_mut(&vm).unwrap().profile.reverting = None;
+    case.survey.storage.contents.reverts.insert(vm, vec![DISK.into()]);
+    case.settle();
+    assert_eq!(reverting(&case), Some("unfinished-revert"));
+    let replacement = Replacement {
+        disks: vec![DiskSpec::raw("/s/restored.raw")],
+        kernel: Some("/s/kernel".into()),
+        initrd: None,
+        cmdline: String::new(),
+        hardware: Default::default(),
+        ext: Default::default(),
+        volumes: Default::default(),
+        restoring: None,
+        source: Default::default(),
+        predecessors: Default::default(),
+    };
+    let replace = BackupChange::ReplaceDisks { vm, replacement };
+    assert_eq!(case.model.apply(Change::Backup(replace)), Outcome::Done);
+    assert!(case.model.state.vms[&vm].checkpoint_names().eq(["full"]));
 }
 
 #[test]

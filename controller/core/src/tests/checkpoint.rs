@@ -191,6 +191,7 @@ fn a_checkpoint_with_memory_replaces_a_revert_that_a_recovery_found_unfinished()
     model.settle(12);
     assert_eq!(model.memory(vm), Some(memory));
     assert!(model.state.revert_records(None).is_empty());
+    assert!(model.state.vms[&vm].checkpoint_names().eq(["a"]));
 }
 
 /// Once its disks are reverted to the checkpoint, the VM is an ordinary saved VM. If its memory fails to load, the
