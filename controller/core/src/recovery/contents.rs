@@ -265,6 +265,13 @@ fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) 
         }
     }
     doubt_disks(state, contents, adoption);
+    let is_staged = |path: &String| path.trim_end_matches(".part").ends_with(".revert");
+    let (staged, others): (BTreeSet<_>, BTreeSet<_>) = others.into_iter().partition(is_staged);
+    adoption.note(
+        "these files are left from interrupted reverts, and a new revert does not need them; check their VMs' disks, \
+         and then delete the files from the storage while no revert is under way",
+        &staged,
+    );
     adoption.note("these files are unfinished or not the cluster's, and are left alone", &others);
     adoption.note(
         "these disks are incomplete and their source is unknown, so restore or create their VMs again",

@@ -197,6 +197,18 @@ fn a_disk_that_was_encrypted_since_is_managed_and_other_files_are_listed() {
 }
 
 #[test]
+fn the_file_of_an_interrupted_revert_is_listed_with_its_own_remedy() {
+    let mut case = case_after(|_, _| {});
+    let (staged, own) = (format!("{DISK}.revert"), "/s/disks/mine.raw");
+    finds(&mut case, DISK, &[DISK, staged.as_str(), own]);
+    case.settle();
+    let has_ending =
+        |text: String| case.model.state.events.iter().any(|it| it.text.ends_with(&text));
+    assert!(has_ending(format!("from the storage while no revert is under way: {staged}")));
+    assert!(has_ending(format!("are left alone: {own}")));
+}
+
+#[test]
 fn only_an_unused_kernel_is_adopted_as_a_disk_and_a_used_one_cannot_be_deleted() {
     let (used, unused) = ("/s/kernels/web-0000001a.raw", "/s/kernels/old-0000001b.raw");
     let mut case = case_after(|model, vm| {
