@@ -40,6 +40,9 @@ const SKIPPED: [(&str, &str); 2] = [
     ("browser", "emulated hosts are too slow for Chromium"),
 ];
 
+/// The most tests that are timed, reported and retried together.
+const BATCH_TESTS_MAX: usize = 8;
+
 /// Writes the list of a host's tests, and returns its path. The list has the tests in `names`, or all if `names`
 /// is empty.
 pub fn list(place: &Path, kind: Kind, names: &[&str]) -> Result<PathBuf> {
@@ -64,7 +67,7 @@ pub fn list(place: &Path, kind: Kind, names: &[&str]) -> Result<PathBuf> {
         // The second is where cargo lets tests write: CARGO_TARGET_TMPDIR.
         "scratch": [PathBuf::from("/tmp"), sim::target()?.join("tmp")],
         "environment": environment,
-        "programs": named(modules, names)?,
+        "programs": in_batches(named(modules, names)?),
     });
     let list = place.join("tests.json");
     fs::write(&list, serde_json::to_vec(&suite)?)?;
@@ -80,6 +83,25 @@ fn one_by_one(modules: &[Value]) -> Vec<Value> {
         for test in tests.filter(|test| !test.contains(WITH_SERVERS)) {
             let mut entry = module.clone();
             (entry["name"], entry["tests"]) = (json!(test), json!([test]));
+            entries.push(entry);
+        }
+    }
+    entries
+}
+
+/// Splits the large modules, so that they show progress and a retry repeats little.
+fn in_batches(modules: Vec<Value>) -> Vec<Value> {
+    let mut entries = Vec::new();
+    for module in modules {
+        let tests = module["tests"].as_array().cloned().unwrap_or_default();
+        let count = tests.len().div_ceil(BATCH_TESTS_MAX);
+        for (index, batch) in tests.chunks(BATCH_TESTS_MAX).enumerate() {
+            let mut entry = module.clone();
+            entry["tests"] = json!(batch);
+            if count > 1 {
+                let name = module["name"].as_str().unwrap_or_default();
+                entry["name"] = json!(format!("{name} {}/{count}", index + 1));
+            }
             entries.push(entry);
         }
     }
