@@ -68,7 +68,9 @@ async fn damage_packs(soak: &mut Soak) -> Result<()> {
 /// A replica whose key files are damaged is not ready, and a failover is refused. Once they are back, it works.
 async fn damage_key_files(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|vm| vm.is_running() && vm.can_run() && !vm.is_replicated())?;
-    require(soak.model.vms.iter().all(|vm| !vm.is_replicated()))?;
+    // The damage must not reach another VM's replica.
+    let has_keys = |vm: &Vm| vm.is_replicated() && vm.disks.iter().any(|disk| disk.is_encrypted);
+    require(!soak.model.vms.iter().any(has_keys))?;
     readiness::require_no_policy(soak, &vm)?;
     if !vm.disks[0].is_encrypted {
         disks::encrypt_disk(soak, &vm, &vm.disks[0]).await?;
