@@ -34,7 +34,7 @@ pub struct QuorumLoss {
     pub others_return_at_ms: u64,
 }
 
-/// What the storage records of every VM, although the survivor's log lacks it.
+/// A record that the storage has for every VM, although the survivor's log lacks it.
 #[derive(Clone, Copy)]
 pub enum Safeguard {
     /// An automatic failover.

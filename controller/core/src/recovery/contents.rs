@@ -266,7 +266,7 @@ fn compare_volumes(state: &State, contents: &Contents, adoption: &mut Adoption) 
     }
     doubt_disks(state, contents, adoption);
     let is_staged = |path: &String| path.trim_end_matches(".part").ends_with(".revert");
-    let (staged, others): (BTreeSet<_>, BTreeSet<_>) = others.into_iter().partition(is_staged);
+    let staged = BTreeSet::from_iter(others.extract_if(.., is_staged));
     adoption.note(
         "these files are left from interrupted reverts, and a new revert does not need them; check their VMs' disks, \
          and then delete the files from the storage while no revert is under way",
