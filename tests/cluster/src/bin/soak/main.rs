@@ -44,6 +44,10 @@ const UNTRIED_FACTOR: u64 = 3;
 /// `OVERDUE_FACTOR` instead of `UNTRIED_FACTOR`.
 const OVERDUE_AFTER: u32 = 200;
 const OVERDUE_FACTOR: u64 = 30;
+/// The factor and the length of a round while a run continues only for its missing operations. Short rounds help,
+/// because the rarest operations need a site with few VMs.
+const OVERTIME_FACTOR: u64 = 1_000;
+const OVERTIME_ROUND_OPERATIONS: u32 = 25;
 
 /// Drive two paired clusters with random operations, and compare them with a model.
 #[derive(Parser)]
@@ -161,6 +165,9 @@ impl Run<'_> {
                 // The operations for which the run continues may need to kill.
                 soak.may_kill |= Instant::now() >= self.end;
                 count += u32::from(self.operate(soak).await?);
+                if Instant::now() >= self.end && count >= OVERTIME_ROUND_OPERATIONS {
+                    break;
+                }
             }
             leaks::delete_everything(soak).await.context("deleting everything")?;
             baseline.check(soak).await?;
@@ -177,7 +184,13 @@ impl Run<'_> {
     async fn operate(&mut self, soak: &mut Soak) -> Result<bool> {
         // Give each operation its own RNG, so that the number of values it draws does not affect later operations.
         soak.rng = Rng::new(self.rng.draw());
-        let factor = if soak.performed < OVERDUE_AFTER { UNTRIED_FACTOR } else { OVERDUE_FACTOR };
+        let factor = if Instant::now() >= self.end {
+            OVERTIME_FACTOR
+        } else if soak.performed >= OVERDUE_AFTER {
+            OVERDUE_FACTOR
+        } else {
+            UNTRIED_FACTOR
+        };
         let weight =
             |it: &&&Operation| it.weight * if self.done.contains_key(it.name) { 1 } else { factor };
         let operation = match self.next {
