@@ -2,11 +2,14 @@
 
 use crate::common::{Config, Vmm, assert_refused};
 use bellwether_proto::v1::{AskAgentRequest, ShutdownRequest};
+use bellwether_test_support::wait::wait_for;
 use tempfile::tempdir;
 use tonic::Code;
 
 async fn assert_answers(vmm: &mut Vmm) {
-    assert!(vmm.status().await.guest_agent);
+    // The guest can print that its port is open before the VMM has handled that.
+    wait_for("the VMM never sees the agent", async || vmm.status().await.guest_agent.then_some(()))
+        .await;
     let info = vmm.client.ask_agent(AskAgentRequest {}).await.unwrap().into_inner();
     assert_eq!(info.commands, ["guest-shutdown"]);
 }

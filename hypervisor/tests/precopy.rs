@@ -112,6 +112,14 @@ impl Busy {
 
 /// Reads progress messages until one has this phase, and returns that one.
 async fn wait_phase(stream: &mut Streaming<PreCopyProgress>, phase: &str) -> PreCopyProgress {
+    wait_phase_within(stream, phase, LONG).await
+}
+
+async fn wait_phase_within(
+    stream: &mut Streaming<PreCopyProgress>,
+    phase: &str,
+    limit: Duration,
+) -> PreCopyProgress {
     let reached = async {
         while let Some(progress) = stream.message().await.unwrap() {
             if progress.phase == phase {
@@ -121,7 +129,7 @@ async fn wait_phase(stream: &mut Streaming<PreCopyProgress>, phase: &str) -> Pre
         }
         panic!("the stream ended before {phase}");
     };
-    timeout(LONG, reached).await.expect("the pre-copy never reaches the phase")
+    timeout(limit, reached).await.expect("the pre-copy never reaches the phase")
 }
 
 #[tokio::test]

@@ -150,7 +150,9 @@ async fn a_guest_that_outruns_its_link_converges_by_being_slowed() {
         slow_down: true,
         ..busy.request(1)
     };
-    let ready = wait_phase(&mut busy.pre_copy(request).await.unwrap(), "ready").await;
+    // A slow host has a slow guest, and therefore a slow link.
+    let limit = LONG + Duration::from_secs(4 * 128 * MIB / bytes_per_s);
+    let ready = wait_phase_within(&mut busy.pre_copy(request).await.unwrap(), "ready", limit).await;
     assert!(ready.converged && ready.slowed_percent >= 25, "{bytes_per_s} bytes/s: {ready:?}");
     destination.load(&busy.save(1).await.unwrap().file.unwrap()).await.unwrap();
     busy.vmm.stop().await;
