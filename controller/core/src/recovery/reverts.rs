@@ -57,9 +57,9 @@ pub(crate) fn mark_partly_reverted(vm: &mut Vm, at: u64) {
     }
 }
 
+/// [`State::forget_replaced_revert`] then drops the checkpoint.
 pub(super) fn unmark_partly_reverted(vm: &mut Vm) {
     if vm.is_reverting_to_lost(UNFINISHED_REVERT) {
         vm.profile.reverting = None;
-        vm.profile.checkpoints.retain(|it| it.name != UNFINISHED_REVERT);
     }
 }
