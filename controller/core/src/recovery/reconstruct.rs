@@ -70,7 +70,7 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
     let mut found = adoption(state, survey, &verdicts.iter().map(|it| it.vm).collect());
     if state.is_recovering() {
         found.note(
-            "these files have saved memory that the recovered configuration cannot resume, so their VMs boot again",
+            "these files have saved memory that the recovered configuration does not know, so their VMs may boot again",
             &unused_state_files(survey, &verdicts),
         );
     }
