@@ -122,8 +122,13 @@ fn of_storage(
         let moved = Moved { epoch: Epoch(epoch), disk: Relocation { from, to } };
         moves.entry(parse(&vm_id)?).or_default().push(moved);
     }
+    let mut arrived_states = BTreeMap::new();
+    for (vm_id, file) in read.arrived_states {
+        arrived_states.insert(parse(&vm_id)?, file.try_into()?);
+    }
     Ok(StorageSurvey {
         moves,
+        arrived_states,
         contents,
         claims: read.claims.into_iter().map(claim).collect::<Result<_, _>>()?,
         state_files: read.state_names.iter().map(|name| storage.join("state").join(name)).collect(),

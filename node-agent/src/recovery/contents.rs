@@ -7,7 +7,9 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use bellwether_broker::fs::refresh_name;
+use bellwether_claim::identity::accepted_path;
 use bellwether_proto::v1;
+use bellwether_statefile::{Inspection, StateFile};
 use bellwether_tracking::thin;
 use bellwether_types::VmId;
 use bellwether_types::encryption::{disk_bytes, is_encrypted};
@@ -74,6 +76,37 @@ pub fn replicas(storage: &Path) -> Result<Replicas, StorageError> {
         }
     }
     Ok(replicas)
+}
+
+/// By VM ID: the newest state file that may have come from another site. No claim names such a file. It has a list of
+/// accepted disks instead, and a VMM resumes it only while the disks match that list.
+pub fn arrived_states(storage: &Path) -> Result<BTreeMap<String, v1::StateFile>, StorageError> {
+    let mut found = Vec::new();
+    for name in names_in(&state_dir(storage))? {
+        let path = state_dir(storage).join(&name);
+        if !name.ends_with(".state") || !accepted_path(&path).is_file() {
+            continue;
+        }
+        match StateFile::inspect(&path) {
+            Ok(file) if file.header.sealed && file.header.identity.file_name() == name => {
+                found.push((path, file));
+            }
+            Ok(_) => {}
+            Err(error) => tracing::warn!(name, %error, "cannot read the header of a state file"),
+        }
+    }
+    found.sort_by_key(|(_, file)| (file.header.identity.epoch, file.header.identity.generation));
+    let mut newest = BTreeMap::new();
+    for (path, Inspection { header, hash }) in found {
+        let file = v1::StateFile {
+            path: path.display().to_string(),
+            hash: hash.to_vec(),
+            epoch: header.identity.epoch.0,
+            bytes: header.file_length,
+        };
+        newest.insert(header.identity.vm_id.to_string(), file);
+    }
+    Ok(newest)
 }
 
 /// Whether a file is certainly gone. One outside `storage` may only be on a storage that this node has not mounted.

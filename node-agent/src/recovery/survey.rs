@@ -75,6 +75,7 @@ pub fn of_storage(
         replica_files: replicas.files,
         unreadable_replicas: replicas.unreadable,
         owned_generations: replicas.owned_generations.into_iter().collect(),
+        arrived_states: contents::arrived_states(storage)?.into_iter().collect(),
         safeguards: Some(safeguards::read(storage)?),
     })
 }

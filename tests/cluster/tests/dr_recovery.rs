@@ -398,6 +398,28 @@ async fn an_owner_restored_from_before_two_switchovers_is_told_how_to_replicate_
     pair.finish()
 }
 
+#[tokio::test]
+async fn a_vm_that_arrived_saved_after_the_configuration_backup_resumes() -> Result<()> {
+    let mut pair = Pair::small().await?;
+    let web = pair.protected(VM).await?;
+    let (east, west) = (&pair.sites[EAST], &pair.sites[WEST]);
+    east.new_recovery_key().await?;
+    east.bell("dr switchover web").await?;
+    pair.caught_up(EAST, VM).await?;
+    east.bell(&format!("cluster backup --to {}/before", east.cluster.root().display())).await?;
+    west.bell("vm save web").await?;
+    east.bell("dr failback web").await?;
+    pair.caught_up(WEST, VM).await?;
+    let boots = web.watch.record().boots();
+
+    restore_site(&mut pair.sites[EAST], "before", RECOVERY_KEY).await?;
+    pair.sites[EAST].bell("vm restore web").await?;
+    web.watch.verifies_again(SOON).await?;
+    ensure!(web.watch.record().boots() == boots, "broken promise: the guest's memory is lost");
+    drop(web);
+    pair.finish()
+}
+
 /// Writes the files that a fencer would write after arming a hardware watchdog.
 fn imitate_fencer(cluster: &Cluster) -> Result<LeasePage> {
     let directory = cluster.nodes()[0].runtime_dir().join("fencer");

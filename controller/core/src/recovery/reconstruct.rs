@@ -6,6 +6,7 @@
 //!   a VMM with the claim's epoch: its guest runs or is paused ---> Runner
 //!                                 it has sealed its guest -------> Sealed
 //!                                 it is between two states ------> Revoked: the failover asks it again
+//!   it has arrived with its memory, and has not run since -------> Sealed
 //!   the claim names a state file, which exists ------------------> Sealed
 //!   saved, the file exists, and nobody has claimed the VM since -> Sealed
 //!   the last runner's node has released it ----------------------> Stopped, and it stays so
@@ -186,6 +187,7 @@ impl<'a> Evidence<'a> {
         let vmm = self.last_vmm();
         let (place, desired, note) = vmm
             .map(|(runner, it)| self.by_vmm(vm, runner, it))
+            .or_else(|| self.by_arrival())
             .or_else(|| self.by_state_file(vm))
             .unwrap_or_else(|| self.by_last_runner(vm));
         let holder = match &place {
@@ -224,7 +226,12 @@ impl<'a> Evidence<'a> {
         if halts {
             notes.push("is restarted only by `bell vm start`".into());
         }
-        let seen = [Some(vm.epoch), self.traces.highest, self.claim.map(|it| it.by.epoch)];
+        let sealed_at = match &place {
+            Place::Sealed { file, .. } => Some(file.epoch),
+            Place::Runner(_) | Place::Revoked(_) | Place::Stopped => None,
+        };
+        let claimed_at = self.claim.map(|it| it.by.epoch);
+        let seen = [Some(vm.epoch), self.traces.highest, claimed_at, sealed_at];
         let highest = seen.into_iter().flatten().max().unwrap_or(vm.epoch);
         let of_vm = (self.id, TaskId(0))..=(self.id, TaskId(u64::MAX));
         ReconstructedVm {
@@ -327,6 +334,28 @@ impl<'a> Evidence<'a> {
             }
             _ => (Place::Revoked(runner.clone()), desired, "was in the middle of a task on NODE"),
         }
+    }
+
+    /// Finds a VM that a switchover in the lost part of the log has brought here with its memory.
+    fn by_arrival(&self) -> Option<Finding> {
+        let storage = &self.survey.storage;
+        let replication = self.state.replication_of(self.id)?;
+        if *storage.contents.owned_generations.get(&replication.id)? <= replication.generation {
+            return None;
+        }
+        let file = storage.arrived_states.get(&self.id)?;
+        let may_have_run = match self.seen {
+            None | Some(ClaimSeen::Unclaimed) => false,
+            Some(ClaimSeen::Claimed(claim)) => claim.is_locked || claim.by.epoch > file.epoch,
+            Some(ClaimSeen::Damaged) => true,
+        };
+        // An agent has reported the path, and every node may open it.
+        let directory = self.state.cluster.as_ref()?.storage.join("state");
+        if may_have_run || file.path.parent() != Some(&directory) {
+            return None;
+        }
+        let note = "has arrived saved from the other site; `bell vm restore` resumes it";
+        Some((Place::Sealed { file: file.clone(), sealer: None }, Desired::Saved, note))
     }
 
     fn by_state_file(&self, vm: &Vm) -> Option<Finding> {

@@ -61,6 +61,8 @@ pub struct Incarnation {
 pub struct StorageSurvey {
     pub claims: BTreeMap<VmId, ClaimSeen>,
     pub state_files: BTreeSet<PathBuf>,
+    /// The newest state file of each VM that may have come from another site. No claim names such a file.
+    pub arrived_states: BTreeMap<VmId, StateFileRef>,
     pub checkpoints: BTreeSet<(VmId, TaskId)>,
     pub moves: BTreeMap<VmId, Vec<Moved>>,
     pub contents: Contents,

@@ -1,10 +1,10 @@
 //! Replications at a site that recovers from a lost quorum.
 
-use bellwether_types::Arbiter;
+use bellwether_types::{Arbiter, Epoch, StateFileRef};
 
 use super::*;
 use crate::dr::{Automatic, PeerView, Role};
-use crate::recovery::{ClaimSeen, FoundFile, WitnessRecord, reconcile};
+use crate::recovery::{ClaimSeen, EPOCH_MARGIN, FoundFile, WitnessRecord, reconcile};
 use crate::storage::catalog::Storage;
 use crate::tests::recovery::Case;
 use crate::{Desired, Runner};
@@ -91,6 +91,30 @@ fn recovery_drops_a_replica_whose_vm_arrived_saved_and_names_its_memory() {
         assert_eq!(case.model.state.dr.replications.is_empty(), has_arrived);
         assert_eq!(case.model.events(Level::Error, DISK_AT_B), usize::from(has_arrived));
         assert_eq!(case.model.events(Level::Warn, &memory), 1);
+    }
+}
+
+#[test]
+fn a_vm_that_came_back_saved_keeps_its_memory_unless_it_has_run_since() {
+    for has_run in [false, true] {
+        let (mut a, mut b, vm) = two_sites();
+        let mut last = runner(&a, vm);
+        switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+        let epoch = Epoch(runner(&b, vm).epoch.0 + 2 * EPOCH_MARGIN);
+        let directory = a.state.cluster.as_ref().unwrap().storage.join("state");
+        let path = directory.join(format!("{vm}.{epoch}.1.state"));
+        let file = StateFileRef { path, hash: [7; 32], epoch, bytes: 1 };
+        let generation = a.replication().generation + 1;
+        if has_run {
+            last.epoch = epoch.next();
+        }
+        let mut case = Case::of(a, vm, last.clone());
+        case.claim(vm, &last, false, None);
+        case.survey.storage.contents.owned_generations.insert(id(), generation);
+        case.survey.storage.arrived_states.insert(vm, file.clone());
+        let saved = (Place::Sealed { file, sealer: None }, Desired::Saved);
+        assert_eq!(case.settle() == saved, !has_run);
+        assert!(case.model.state.vms[&vm].epoch > epoch);
     }
 }
 
