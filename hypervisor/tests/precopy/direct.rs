@@ -2,6 +2,8 @@
 
 use std::io::Write;
 use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bellwether_proto::v1::{HandOverRequest, MigrationTarget, ReceiveRequest};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy};
@@ -17,6 +19,7 @@ const STREAMS: u32 = 4;
 /// passes.
 pub(super) struct Relay {
     pub target: MigrationTarget,
+    bytes_per_s: Arc<AtomicU64>,
     stall: oneshot::Sender<()>,
     task: tokio::task::JoinHandle<Vec<[tokio::net::TcpStream; 2]>>,
 }
@@ -30,7 +33,10 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (stall, stalled) = oneshot::channel();
+        let bytes_per_s = Arc::new(AtomicU64::new(bytes_per_s));
+        let bandwidth = Arc::clone(&bytes_per_s);
         let task = tokio::spawn(async move {
+            let bandwidth = &*bandwidth;
             let (mut pairs, due) = (Vec::new(), &std::sync::Mutex::new(Instant::now()));
             for _ in 0..STREAMS {
                 let from = listener.accept().await.unwrap().0;
@@ -45,7 +51,7 @@ impl Relay {
                     (from.split(), to.split());
                 relays.push(async move {
                     tokio::join!(
-                        copy_at((bytes_per_s, due), sent, to_destination),
+                        copy_at(bandwidth, due, sent, to_destination),
                         copy(&mut answered, &mut to_source)
                     )
                 });
@@ -56,7 +62,12 @@ impl Relay {
             }
             pairs
         });
-        Self { target: MigrationTarget { address, ticket: destination.ticket }, stall, task }
+        let target = MigrationTarget { address, ticket: destination.ticket };
+        Self { target, bytes_per_s, stall, task }
+    }
+
+    pub fn set_bandwidth(&self, bytes_per_s: u64) {
+        self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// Stops forwarding data. Returns the connections, which stay open until they are dropped.
@@ -67,7 +78,8 @@ impl Relay {
 }
 
 async fn copy_at(
-    (bytes_per_s, due): (u64, &std::sync::Mutex<Instant>),
+    bytes_per_s: &AtomicU64,
+    due: &std::sync::Mutex<Instant>,
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> std::io::Result<()> {
@@ -83,7 +95,9 @@ async fn copy_at(
         let until = {
             let mut due = due.lock().unwrap();
             *due = (*due).max(Instant::now() - BURST)
-                + Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
+                + Duration::from_secs_f64(
+                    bytes as f64 / bytes_per_s.load(Ordering::Relaxed) as f64,
+                );
             *due
         };
         sleep_until(until).await;

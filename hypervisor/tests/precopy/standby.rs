@@ -215,8 +215,19 @@ async fn a_guest_that_outruns_its_link_is_slowed_and_stays_protected() {
     busy.protect(1, relay.target.clone(), NEVER_MS).await;
     let mut seen = busy.vmm.console().await;
     seen.send("rate dirty_mib_s=1000").await;
-    let first = busy.wait_standby(|it| it.sent_bytes > 16 * MIB).await;
-    let then = busy.wait_standby(|it| it.sent_bytes > first.sent_bytes + 48 * MIB).await;
+    // The guest of a slow host outruns only a slower link.
+    let begun = busy.wait_standby(|it| it.sent_bytes > 4 * MIB).await;
+    let since = std::time::Instant::now();
+    let measured = busy.wait_standby(|it| it.sent_bytes > begun.sent_bytes + 16 * MIB).await;
+    let bytes_per_s =
+        (measured.sent_bytes - begun.sent_bytes) * 1000 / since.elapsed().as_millis() as u64;
+    relay.set_bandwidth(bytes_per_s / 3);
+    let first = busy.wait_standby(|it| it.syncs > measured.syncs + 2).await;
+    let mut then = first.clone();
+    while then.syncs < first.syncs + 6 {
+        let syncs = then.syncs;
+        then = busy.wait_standby(|it| it.syncs > syncs).await;
+    }
     assert_eq!(then.state, "ready");
     assert!((then.paused_us - first.paused_us) * 4 > then.sync_us - first.sync_us, "{then:?}");
     seen.number("journal").await;
