@@ -32,7 +32,10 @@ pub struct Args {}
 
 /// The pure crates, and all that they may depend upon.
 const PURE: [(&str, &[&str]); 8] = [
-    ("bellwether-controller-steps", &["bellwether-core", "bellwether-types", "futures", "tracing"]),
+    (
+        "bellwether-controller-steps",
+        &["bellwether-core", "bellwether-types", "futures", "parking_lot", "tracing"],
+    ),
     ("bellwether-agent-steps", &["bellwether-agent-core", "bellwether-types", "tracing"]),
     ("bellwether-types", &["serde", "sha2", "thiserror", "uuid"]),
     ("bellwether-core", &["bellwether-types", "bellwether-converge", "serde", "thiserror"]),

@@ -1,4 +1,4 @@
-//! A member's certificate and trusted CAs, modelled on `crates/member/src/live.rs` and `crates/pki/src/trust.rs`.
+//! A member's certificate and trusted CAs, modelled on `crates/cluster/member/src/live.rs` and `crates/pki/src/trust.rs`.
 
 use std::rc::Rc;
 

@@ -77,7 +77,7 @@ mod upgrade;
 mod validate;
 
 #[allow(dead_code, clippy::unwrap_used)]
-#[path = "../../../crates/screen/tests/rfb/viewer.rs"]
+#[path = "../../../crates/guests/screen/tests/rfb/viewer.rs"]
 mod viewer;
 
 use bellwether_cluster_tests::{Cluster, Options};

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::Target;
 
-const GOLDEN: &str = "../../crates/backup/tests/golden/format-1/.";
+const GOLDEN: &str = "../../crates/protection/backup/tests/golden/format-1/.";
 const KEY: &[u8] = b"correct horse battery staple";
 const INDEX: &str = "index/00000000000000000000000000000001";
 const FILES_MAX: usize = 3;

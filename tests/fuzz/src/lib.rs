@@ -39,10 +39,10 @@ mod rig;
 #[path = "../../../crates/guest-agent/tests/services/scripted.rs"]
 mod scripted;
 #[allow(dead_code)]
-#[path = "../../../crates/screen/tests/rfb/session.rs"]
+#[path = "../../../crates/guests/screen/tests/rfb/session.rs"]
 mod session;
 #[allow(dead_code)]
-#[path = "../../../crates/screen/tests/rfb/viewer.rs"]
+#[path = "../../../crates/guests/screen/tests/rfb/viewer.rs"]
 mod viewer;
 
 use queues::{Queues, block, net, simple, vsock};

@@ -31,7 +31,7 @@ pub fn unshared() -> Result<Vec<String>> {
     let mut problems = Vec::new();
     for program in PROGRAMS {
         for it in resolved(&["--package", program], "normal,build")?.difference(&together) {
-            problems.push(format!("other programs need more features than {program} of {it}; add them to crates/features"));
+            problems.push(format!("other programs need more features than {program} of {it}; add them to crates/support/features"));
         }
     }
     Ok(problems)
