@@ -1,5 +1,23 @@
 //! The virtual machine monitor: one process, one VM.
 //!
+//! Each module uses only those below it in this table. `cargo xtask check-deps` enforces that.
+//!
+//! | module | subject |
+//! |---|---|
+//! | [`cli`] | the command line, entering the jail, and the self-test |
+//! | [`api`] | the gRPC services on the unix socket |
+//! | [`driver`] | the one thread that owns the VM's lifecycle, and the status that it publishes |
+//! | [`fencing`] | the claim, the disk locks and the lease, which keep this VMM the only runner |
+//! | [`protection`] | checkpoints, recovery points for backups and replicas, and the syncs to a standby |
+//! | [`migration`] | save and load, pre-copy, and the connection to another VMM |
+//! | [`machine`] | one VM put together: vCPU threads, device slots, hotplug and `pc-1` |
+//! | [`boot`] | loading a kernel or SeaBIOS, and the ACPI and SMBIOS tables |
+//! | [`devices`] | the bus, one module for each device, and the guest agent's client |
+//! | [`kvm`] | KVM's VM, vCPUs and interrupts; the only module with `unsafe` |
+//! | [`base`] | the gate, the output barrier, the throttle, the clock, the address space and the exit record |
+//!
+//! At run time, the threads meet at the gate:
+//!
 //! ```text
 //!   api (tonic, unix socket)          lease thread (timer)
 //!            | commands                   | hold / release
@@ -15,39 +33,17 @@
 #![deny(unsafe_code)]
 
 pub mod api;
-pub mod barrier;
+pub mod base;
 pub mod boot;
-pub mod checkpoint;
-pub mod claim_watch;
 pub mod cli;
-pub mod clock;
-pub mod console_log;
 pub mod devices;
-pub mod direct;
 pub mod driver;
-pub mod exit;
-pub mod gate;
-pub mod guest_agent;
+pub mod fencing;
 #[allow(unsafe_code)]
 pub mod kvm;
-pub mod layout;
-pub mod lease;
-pub mod locks;
 pub mod machine;
-pub mod nonce;
-pub mod nvram;
-pub mod pc;
-pub mod periodic;
-pub mod point;
-pub mod precopy;
-pub mod selftest;
-pub mod silence;
-pub mod snapshot;
-pub mod standby;
-pub mod status_cache;
-pub mod throttle;
-pub mod units;
-pub mod vcpus;
+pub mod migration;
+pub mod protection;
 
 pub use bellwether_lifecycle as lifecycle;
 pub use bellwether_memory::GuestMemory;

@@ -8,9 +8,9 @@ use crate::common::{Config, Vmm};
 use bellwether_memory::GuestRam;
 use bellwether_proto::v1::{AbortPreCopyRequest, PreCopyRequest};
 use bellwether_test_support::wait::eventually;
+use bellwether_vmm::base::gate::{Gate, Hold};
 use bellwether_vmm::devices::balloon::{Balloon, QUEUES, Stats};
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioDevice};
-use bellwether_vmm::gate::{Gate, Hold};
 use bellwether_vmm::kvm::Vm;
 use vm_memory::{Bytes, GuestAddress};
 

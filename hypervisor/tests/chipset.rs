@@ -7,6 +7,7 @@ use bellwether_memory::GuestRam;
 use bellwether_proto::v1;
 use bellwether_statefile::Section;
 use bellwether_types::vm::{Display, Firmware, Hardware, MachineType};
+use bellwether_vmm::base::gate::Gate;
 use bellwether_vmm::devices::MovablePortDevice;
 use bellwether_vmm::devices::line::{Interrupts, Line};
 use bellwether_vmm::devices::pci::PciDevice;
@@ -16,9 +17,8 @@ use bellwether_vmm::devices::rng::Rng;
 use bellwether_vmm::devices::rtc::{DateV1, Rtc};
 use bellwether_vmm::devices::saved::{SavedDevice, SavedForm, decode};
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioPci};
-use bellwether_vmm::gate::Gate;
 use bellwether_vmm::kvm::Vm;
-use bellwether_vmm::snapshot::HardwareV1;
+use bellwether_vmm::migration::snapshot::HardwareV1;
 use tonic::Code;
 use vm_memory::{Bytes, GuestAddress};
 

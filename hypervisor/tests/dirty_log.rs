@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bellwether_memory::{DirtyLog, GuestRam, StopSignal, take_dirty};
 use bellwether_types::vm::{Display, Hardware, MachineType};
+use bellwether_vmm::base::layout;
+use bellwether_vmm::base::layout::{FLASH, VIDEO_RAM};
 use bellwether_vmm::kvm::dirty::{KvmDirtyLog, Protection};
 use bellwether_vmm::kvm::{GuestBus, GuestEnd, RunOutcome, Vm};
-use bellwether_vmm::layout::{self, FLASH, VIDEO_RAM};
 use vm_memory::{Bytes, GuestAddress};
 
 const CODE: u32 = 0x1000;

@@ -9,12 +9,12 @@ use bellwether_test_support::own_network::in_a_network_of_its_own;
 use bellwether_test_support::wait::eventually;
 use bellwether_types::vm::NicSpec;
 use bellwether_types::{LinkState, Mac};
+use bellwether_vmm::base::gate::{Gate, Hold};
 use bellwether_vmm::devices::e1000::E1000;
 use bellwether_vmm::devices::line::Interrupts;
 use bellwether_vmm::devices::net::Tap;
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::saved::SavedDevice;
-use bellwether_vmm::gate::{Gate, Hold};
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::net::{next_mark, packet};

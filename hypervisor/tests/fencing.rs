@@ -12,7 +12,7 @@ use bellwether_proto::v1::{
 };
 use bellwether_test_support::own_network::in_a_network_of_its_own;
 use bellwether_test_support::wait::wait_for;
-use bellwether_vmm::clock::boottime_ns;
+use bellwether_vmm::base::clock::boottime_ns;
 use tempfile::tempdir;
 use tokio::time::interval;
 use tonic::Code;

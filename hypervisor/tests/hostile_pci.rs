@@ -9,12 +9,12 @@ use std::sync::Arc;
 use crate::attack::{AVAILABLE, DATA, RAM, TABLE, USED, WRITE, at, used, write_queue};
 use bellwether_memory::GuestRam;
 use bellwether_test_support::wait::eventually;
+use bellwether_vmm::base::gate::{Gate, Hold};
+use bellwether_vmm::base::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
 use bellwether_vmm::devices::pci::{PciBus, PciDevice};
 use bellwether_vmm::devices::rng::Rng;
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioPci};
-use bellwether_vmm::gate::{Gate, Hold};
 use bellwether_vmm::kvm::Vm;
-use bellwether_vmm::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
 use proptest::prelude::*;
 use vmm_sys_util::eventfd::EventFd;
 

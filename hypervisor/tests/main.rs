@@ -26,6 +26,7 @@ mod guest_services;
 mod hostile;
 mod hostile_engine;
 mod hostile_pci;
+mod integration_services;
 mod large_sectors;
 mod loop_device;
 mod measure;

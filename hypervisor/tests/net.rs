@@ -12,11 +12,11 @@ use bellwether_test_support::own_network::{in_a_network_of_its_own, run};
 use bellwether_test_support::wait::{eventually, retry_every};
 use bellwether_types::vm::{NicOptions, NicSpec};
 use bellwether_types::{LinkState, Mac};
+use bellwether_vmm::base::gate::{Gate, Hold};
 use bellwether_vmm::devices::net::{Net, Tap, TapError, queues_of};
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::saved::SavedDevice;
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioDevice, VirtioPci};
-use bellwether_vmm::gate::{Gate, Hold};
 use bellwether_vmm::kvm::Vm;
 use vm_memory::{Bytes, GuestAddress};
 

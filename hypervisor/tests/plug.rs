@@ -7,11 +7,11 @@ use crate::common::{Config, Vmm, assert_refused, disk};
 use bellwether_proto::v1::{Devices, Disk, LoadRequest, LockRequest, Nic, PlugReply, PlugRequest};
 use bellwether_test_support::own_network::in_a_network_of_its_own;
 use bellwether_test_support::wait::{wait_for, wait_until};
+use bellwether_vmm::base::layout::PLUG_EVENT;
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::line::Line;
 use bellwether_vmm::devices::pci::PlugPorts;
 use bellwether_vmm::devices::power::AcpiPm;
-use bellwether_vmm::layout::PLUG_EVENT;
 use tempfile::tempdir;
 use tonic::Code;
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bellwether_memory::GuestRam;
 use bellwether_test_support::wait::eventually;
-use bellwether_vmm::gate::{Gate, Hold};
+use bellwether_vmm::base::gate::{Gate, Hold};
 use bellwether_vmm::kvm::msr::{MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE};
 use bellwether_vmm::kvm::vcpu_state::{VcpuStateV1, align_counters};
 use bellwether_vmm::kvm::{GuestBus, GuestEnd, Vcpu, Vm, kick};
-use bellwether_vmm::vcpus::Vcpus;
+use bellwether_vmm::machine::vcpus::Vcpus;
 use kvm_bindings::{KVM_MP_STATE_HALTED, kvm_msr_entry};
 use vm_memory::{Bytes, GuestAddress};
 

@@ -20,7 +20,7 @@ use crate::source;
 /// - Controllers and agents meet only in proto; the VMM, the data mover and replicas know nothing of clusters.
 /// - Only tests and benchmarks depend on crates below tests/.
 /// - Nothing below crates/ depends on a crate outside it, except proto.
-/// - The top-level modules of the controller use only those of lower layers.
+/// - The top-level modules of the controller and of the VMM use only those of lower layers.
 /// - Every crate forbids unsafe code but those that must have it.
 /// - There is one version each of the crates whose types cross crate boundaries.
 /// - Tests enable no dependency feature that programs lack, so both share one build.
@@ -136,7 +136,8 @@ pub fn run() -> Result<()> {
     let mut problems = workspace.forbidden_edges();
     problems.extend(workspace.shipped_test_code(&root()));
     problems.extend(workspace.upward_edges(&root()));
-    problems.extend(layers::check(&root().join("controller/src"))?);
+    problems.extend(layers::check(&root(), &layers::CONTROLLER)?);
+    problems.extend(layers::check(&root(), &layers::VMM)?);
     problems.extend(workspace.double_versions());
     problems.extend(workspace.missing_forbids()?);
     problems.extend(workspace.impure_sources()?);

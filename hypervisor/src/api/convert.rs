@@ -11,14 +11,15 @@ use bellwether_types::{BootId, Mac, NodeId, Processor};
 use tonic::Status;
 
 use super::pre_copy;
-use crate::checkpoint::Copied;
 use crate::devices::balloon::{Balloon, Stats};
+use crate::driver::status_cache::View;
 use crate::driver::{Activated, CheckpointOptions, CreateConfig, Kind, Plugged, Taken, VmmError};
-use crate::lease::Arbiter;
-use crate::locks::host_boot_id;
+use crate::fencing::lease::Arbiter;
+use crate::fencing::locks::host_boot_id;
 use crate::machine::SerialOutput;
-use crate::status_cache::{Sealed, View};
-use crate::units::Devices;
+use crate::machine::slots::Devices;
+use crate::migration::snapshot::Sealed;
+use crate::protection::checkpoint::Copied;
 
 impl From<VmmError> for Status {
     fn from(error: VmmError) -> Self {

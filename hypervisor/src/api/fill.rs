@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::service::Service;
-use crate::units::DiskUnit;
+use crate::machine::slots::DiskUnit;
 
 /// The delay between two attempts to write a batch of restored blocks to a disk while the guest is paused.
 const PAUSED_INTERVAL: Duration = Duration::from_millis(20);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bellwether_guest_agent::{Facts, Monitor, Report, Settings};
+use crate::devices::guest_agent::{Facts, Monitor, Report, Settings};
 use bellwether_proto::v1::guest_server::Guest;
 use bellwether_proto::v1::{ApplicationMonitor, GuestInfo, GuestSettings, MachineInfo};
 use tonic::{Request, Response, Status};

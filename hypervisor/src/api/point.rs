@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_guest_agent::Frozen;
+use crate::devices::guest_agent::Frozen;
 use bellwether_proto::v1::point_reply::Kind as Reply;
 use bellwether_proto::v1::point_request::Kind as Step;
 use bellwether_proto::v1::{
@@ -18,8 +18,9 @@ use tonic::Status;
 
 use super::Listener;
 use super::service::Service;
+use crate::devices::block::PointError;
 use crate::machine::Machine;
-use crate::point::{Point, PointError, PointOptions, serve_nbd};
+use crate::protection::recovery_point::{Point, PointOptions, serve_nbd};
 
 /// The maximum time that a frozen guest waits for the request to cut (create) the point. The caller may be waiting for
 /// the other VMs of a consistency group.

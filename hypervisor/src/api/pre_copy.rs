@@ -14,8 +14,8 @@ use bellwether_statefile::{ChunkEntry, SegmentRef};
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
-use crate::direct::{Target, Ticket};
-use crate::precopy::{Limits, Options, Phase, Progress, Watched};
+use crate::migration::network::{Target, Ticket};
+use crate::migration::precopy::{Limits, Options, Phase, Progress, Watched};
 
 /// Number of messages queued for a slow reader.
 pub const QUEUE: usize = 4;

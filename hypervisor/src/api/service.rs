@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bellwether_guest_agent::AgentError;
+use crate::devices::guest_agent::AgentError;
 use bellwether_memory::AheadStats;
 use bellwether_proto::v1::mirror_disk_request::Verb as MirrorVerb;
 use bellwether_proto::v1::vmm_server::Vmm;
@@ -26,10 +26,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{console, convert, pre_copy};
-use crate::clock;
+use crate::base::clock;
 use crate::driver::{CallError, Driver, Handle, MoveProgress, StartOptions, VmmError};
 use crate::machine::{Machine, with_names};
-use crate::snapshot::LoadOptions;
+use crate::migration::snapshot::LoadOptions;
 
 /// The longest wait for the claim and disk locks that a caller may request. A larger value is assumed to be a mistake,
 /// such as a wrong time unit.

@@ -8,8 +8,8 @@ use bellwether_types::SyncState;
 use tonic::{Request, Response, Status};
 
 use super::service::Service;
-use crate::standby::{Options, Report};
-use crate::status_cache::View;
+use crate::driver::status_cache::View;
+use crate::protection::standby::{Options, Report};
 
 const TIMEOUT_MS_DEFAULT: u32 = 300;
 

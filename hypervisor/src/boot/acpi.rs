@@ -6,11 +6,11 @@ use acpi_tables::sdt::Sdt;
 use bellwether_types::vm::Firmware;
 use vm_memory::{Bytes, GuestAddress};
 
-use super::BootError;
 use super::dsdt::{self, Code};
 use super::platform::Platform;
-use super::tpm;
-use crate::{GuestMemory, layout};
+use super::{BootError, tpm};
+use crate::GuestMemory;
+use crate::base::layout;
 
 const LOCAL_APIC: u32 = 0xfee0_0000;
 const IOAPIC: u32 = 0xfec0_0000;
@@ -275,7 +275,7 @@ mod tests {
         let block = build(&Platform::example(64, &pc()), 0);
         assert!(block.len() as u64 <= layout::ACPI_END - layout::ACPI_START);
         assert_eq!((sum(&block[..20]), sum(&block[..36])), (0, 0));
-        let u32_at = |at: usize| crate::boot::bytes::u32_at(&block, at) as usize;
+        let u32_at = |at: usize| crate::base::bytes::u32_at(&block, at) as usize;
         let listed = |list: usize, step: usize| -> Vec<&[u8]> {
             let entries = (list + HEADER_BYTES..list + u32_at(list + 4)).step_by(step);
             entries.map(|entry| &block[u32_at(entry)..][..4]).collect()

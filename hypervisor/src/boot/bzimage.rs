@@ -10,7 +10,8 @@ use vm_memory::ByteValued;
 
 use super::BootError;
 use super::source::Source;
-use crate::{GuestMemory, layout};
+use crate::GuestMemory;
+use crate::base::layout;
 
 const SECTOR: u64 = 512;
 

@@ -11,9 +11,9 @@ use bellwether_types::vm::MachineType;
 
 use super::platform::Platform;
 use super::plug;
+use crate::base::layout;
 use crate::devices::panic_port::PanicPort;
 use crate::devices::vmclock;
-use crate::layout;
 
 /// The ACPI `Notify` value which tells the guest that the generation ID and the VMCLOCK page have changed.
 const CHANGED: u8 = 0x80;

@@ -2,7 +2,8 @@
 
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 
-use crate::{GuestMemory, layout};
+use crate::GuestMemory;
+use crate::base::layout;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {

@@ -3,9 +3,10 @@
 //! The file is untrusted: every field is validated and every read is bounded.
 
 use super::BootError;
-use super::bytes::{u16_at, u32_at, u64_at};
 use super::source::Source;
-use crate::{GuestMemory, layout};
+use crate::GuestMemory;
+use crate::base::bytes::{u16_at, u32_at, u64_at};
+use crate::base::layout;
 
 const HEADER_BYTES: usize = 64;
 const PROGRAM_HEADER_BYTES: usize = 56;

@@ -12,9 +12,11 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::platform::Platform;
 use super::source::Source;
-use super::{BootError, acpi, bytes, e820, smbios, tpm};
+use super::{BootError, acpi, e820, smbios, tpm};
+use crate::GuestMemory;
+use crate::base::bytes;
+use crate::base::layout;
 use crate::devices::fw_cfg::Items;
-use crate::{GuestMemory, layout};
 
 /// The number of bytes at the end of the BIOS image that are also copied to just below 1 MiB.
 const ALIAS_BYTES: usize = 0x2_0000;

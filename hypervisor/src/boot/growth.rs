@@ -1,5 +1,5 @@
 //! The ACPI description of the vCPUs and memory that can be added (ACPI 6.5, 8.4 and 9.11). It uses the registers in
-//! `devices/growth.rs`.
+//! `machine/growth.rs`.
 //!
 //! ```text
 //! \_SB         GROW {CPUS, MIBS}   Processor (Cnnn), Device (Mnnn): present once the register exceeds their start
@@ -16,7 +16,7 @@ use bellwether_memory::RAM_ABOVE_4G_START;
 use super::acpi::local_apic;
 use super::dsdt::{Code, device, name, processor, resources};
 use super::platform::Platform;
-use crate::layout::{GROWTH_EVENT, GROWTH_PORT};
+use crate::base::layout::{GROWTH_EVENT, GROWTH_PORT};
 
 /// A vCPU or a memory slot: its name, and the value of its register just before it is added.
 type Slot = (String, u32);
@@ -130,8 +130,8 @@ pub(super) fn affinities(platform: &Platform) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::layout::{ACPI_END, ACPI_START, Room};
     use crate::boot::{acpi, platform};
-    use crate::layout::{ACPI_END, ACPI_START, Room};
 
     #[test]
     fn the_tables_of_the_most_slots_fit_the_bios_area() {

@@ -7,7 +7,8 @@ use vm_memory::{ByteValued, Bytes, GuestAddress};
 use super::bzimage::Image;
 use super::initrd::Initrd;
 use super::{BootError, e820};
-use crate::{GuestMemory, layout};
+use crate::GuestMemory;
+use crate::base::layout;
 
 /// The `type_of_loader` value for a boot loader without an assigned ID.
 const LOADER_UNKNOWN: u8 = 0xff;
@@ -85,9 +86,9 @@ fn identity_map() -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::bytes::{u32_at, u64_at};
     use super::super::bzimage::tests::{file_bytes, image_of};
     use super::*;
+    use crate::base::bytes::{u32_at, u64_at};
 
     /// Walks the page tables as a CPU would.
     fn translate(words: &[u64], address: u64) -> u64 {

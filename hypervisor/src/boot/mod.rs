@@ -2,7 +2,6 @@
 //! loads firmware, which starts a boot loader from a disk.
 
 pub mod acpi;
-mod bytes;
 mod bzimage;
 mod dsdt;
 mod e820;
@@ -20,7 +19,6 @@ pub mod roms;
 mod smbios;
 mod source;
 mod tpm;
-pub mod uefi;
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +26,9 @@ use bellwether_types::vm::Hardware;
 use bellwether_types::{BIOS_PATHS, VmId};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryRegion};
 
-use crate::{GuestMemory, layout};
+use crate::GuestMemory;
+use crate::base::layout;
+use crate::devices::flash::ovmf::OvmfError;
 use initrd::Initrd;
 use kernel::Kernel;
 use platform::Platform;
@@ -83,11 +83,8 @@ pub enum BootError {
     NotInstalled { what: &'static str, path: &'static str, package: &'static str },
     #[error("firmware {path} has the wrong size or content; reinstall the package `{package}`")]
     BadPackage { path: PathBuf, package: &'static str },
-    #[error(
-        "cannot use Secure Boot: {0}; install ovmf, and copy OVMF_CODE_4M.fd from Debian 12's package ovmf to \
-         /usr/local/share/bellwether/OVMF"
-    )]
-    NoSecureBoot(String),
+    #[error(transparent)]
+    Ovmf(#[from] OvmfError),
     #[error(transparent)]
     Variables(std::io::Error),
     #[error("write {what} to guest memory: {source}")]

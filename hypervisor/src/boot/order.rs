@@ -3,12 +3,10 @@
 //! SeaBIOS ignores the name of a PCI node (src/boot.c). OVMF derives the kind of device from that name
 //! (OvmfPkg/Library/QemuBootOrderLib), so `pc-1` uses the names that OVMF knows.
 
-use bellwether_types::vm::{BootDevice, DiskBus, Firmware, Hardware, NicModel};
+use bellwether_types::vm::{BootDevice, DiskBus, Firmware, Hardware, NicModel, NicSpec};
 
-use super::bytes;
+use crate::base::{bytes, layout};
 use crate::devices::block::{Disk, DiskError, SECTOR_BYTES};
-use crate::layout;
-use crate::units::Plugs;
 
 const ROOT: &str = "/pci@i0cf8";
 const SYSTEM_PARTITION: [u8; 16] =
@@ -25,16 +23,15 @@ pub struct Candidates {
 
 impl Candidates {
     /// Lists the machine's disks and NICs. SeaBIOS tries only the first disk, so bootable disks are sorted first.
-    pub fn of(plugs: &Plugs, firmware: Firmware) -> Result<Self, DiskError> {
+    pub fn of(disks: &[&Disk], nics: &[NicSpec], firmware: Firmware) -> Result<Self, DiskError> {
         let (mut bootable, mut others) = (Vec::new(), Vec::new());
-        for unit in plugs.disks() {
-            let disk = unit.device.disk();
+        for disk in disks {
             if matches!(disk.bus(), DiskBus::Virtio | DiskBus::Sata) {
                 let list = if is_bootable(disk, firmware)? { &mut bootable } else { &mut others };
                 list.push((disk.bus(), disk.index()));
             }
         }
-        let nics = plugs.devices().nics.into_iter().map(|nic| (nic.options.model, nic.slot_at(0)));
+        let nics = nics.iter().map(|nic| (nic.options.model, nic.slot_at(0)));
         Ok(Self { disks: [bootable, others].concat(), nics: nics.collect() })
     }
 }

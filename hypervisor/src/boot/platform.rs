@@ -8,7 +8,7 @@ use bellwether_types::vm::Hardware;
 pub(super) struct Platform<'a> {
     pub vm_id: VmId,
     pub vcpus: u8,
-    pub room: crate::layout::Room,
+    pub room: crate::base::layout::Room,
     pub oem_strings: &'a [String],
     pub hardware: &'a Hardware,
     /// The start and the length of each region of RAM, from address 0 up.

@@ -13,8 +13,8 @@ use acpi_tables::aml::{
 use bellwether_types::vm::MachineType;
 
 use super::dsdt::{Code, device, name};
+use crate::base::layout::{PLUG_PORT, is_pluggable};
 use crate::devices::pci::SLOTS;
-use crate::layout::{PLUG_PORT, is_pluggable};
 
 const DEVICE_CHECK: u8 = 1;
 const EJECT_REQUEST: u8 = 3;

@@ -5,7 +5,8 @@ use vm_memory::{ByteValued, Bytes, GuestAddress};
 
 use super::initrd::Initrd;
 use super::{BootError, e820};
-use crate::{GuestMemory, layout};
+use crate::GuestMemory;
+use crate::base::layout;
 
 const MAGIC: u32 = 0x336e_c578;
 const VERSION: u32 = 1;

@@ -14,7 +14,8 @@ use vm_memory::{Bytes, GuestAddress};
 use super::BootError;
 use super::acpi::checksum;
 use super::platform::Platform;
-use crate::{GuestMemory, layout};
+use crate::GuestMemory;
+use crate::base::layout;
 
 const ENTRY_BYTES: usize = 31;
 const VERSION: [u8; 2] = [2, 8];
@@ -110,8 +111,8 @@ fn structure(kind: u8, handle: u16, body: &[u8], texts: &[&str]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::bytes;
     use super::*;
+    use crate::base::bytes;
 
     #[test]
     fn entry_point_is_valid_and_the_tables_contain_the_vm_id() {

@@ -2,8 +2,8 @@
 
 use acpi_tables::aml::{Memory32Fixed, ResourceTemplate};
 
-use super::bytes;
 use super::dsdt::{Code, device, name};
+use crate::base::bytes;
 use crate::devices::tpm::crb;
 
 pub(super) const SIGNATURE: &[u8; 4] = b"TPM2";

@@ -23,13 +23,13 @@ use super::args::{MachineArgs, RunArgs, ServeArgs};
 use super::disk::absolute;
 use super::{confine, key};
 use crate::api::{self, Listener};
+use crate::base::exit;
 use crate::devices::vsock::Listener as VsockListener;
-use crate::driver::{Command, CreateConfig, Driver, Handle, Reply, StartOptions};
+use crate::driver::{Command, CreateConfig, Driver, Handle, Reply, StartOptions, guest_services};
+use crate::fencing::lease::Arbiter;
+use crate::fencing::locks::host_boot_id;
 use crate::kvm::kick;
-use crate::lease::Arbiter;
-use crate::locks::host_boot_id;
 use crate::machine::{STANDALONE_NAME, SerialOutput};
-use crate::{exit, guest_agent};
 
 pub fn run(args: RunArgs) -> Result<ExitCode> {
     let vm_id = match &args.vm_id {
@@ -207,7 +207,7 @@ where
         })
         .context("start the driver's thread")?;
     let signals = tokio::spawn(forward_signals(handle.clone())?);
-    let guest_services = tokio::spawn(guest_agent::serve(handle.clone()));
+    let guest_services = tokio::spawn(guest_services::serve(handle.clone()));
     let server = tokio::spawn(serve_api(listener, handle.clone(), exit_receiver));
     let outcome = script(handle.clone()).await;
     if outcome.is_err() {

@@ -10,6 +10,7 @@ mod key;
 mod rescue;
 mod restore;
 mod screen;
+mod selftest;
 
 pub use args::Args;
 
@@ -42,7 +43,7 @@ pub fn main() -> ExitCode {
     outcome.unwrap_or_else(|error| {
         // Ignore a failed write, because the terminal may be gone.
         let _written = writeln!(std::io::stderr(), "error: {}", Escaped(format_args!("{error:#}")));
-        ExitCode::from(crate::exit::CODE_ERROR)
+        ExitCode::from(crate::base::exit::CODE_ERROR)
     })
 }
 
@@ -57,7 +58,7 @@ fn print_capabilities() -> anyhow::Result<ExitCode> {
 }
 
 fn check_secure_boot() -> anyhow::Result<ExitCode> {
-    crate::boot::uefi::Ovmf::installed(true)?;
+    crate::devices::flash::ovmf::Ovmf::installed(true)?;
     writeln!(std::io::stdout(), "the firmware enforces Secure Boot")?;
     Ok(ExitCode::SUCCESS)
 }
@@ -69,13 +70,17 @@ fn print_host_cpu() -> anyhow::Result<ExitCode> {
 }
 
 fn selftest(args: &SelftestArgs) -> anyhow::Result<ExitCode> {
-    let report = crate::selftest::run(args.dir.as_deref());
+    let report = selftest::run(args.dir.as_deref());
     if args.json {
         writeln!(std::io::stdout(), "{}", serde_json::to_string(&report)?)?
     } else {
         write!(std::io::stdout(), "{report}")?
     }
-    Ok(ExitCode::from(if report.ok { crate::exit::CODE_OK } else { crate::exit::CODE_ERROR }))
+    Ok(ExitCode::from(if report.ok {
+        crate::base::exit::CODE_OK
+    } else {
+        crate::base::exit::CODE_ERROR
+    }))
 }
 
 fn install_log(filter: &str) {

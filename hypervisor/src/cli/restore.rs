@@ -18,9 +18,9 @@ use tonic::transport::Channel;
 use super::args::RestoreArgs;
 use super::{client, host};
 use crate::api;
+use crate::base::layout;
 use crate::driver::{CreateConfig, Handle, StartOptions};
-use crate::layout;
-use crate::snapshot::LoadOptions;
+use crate::migration::snapshot::LoadOptions;
 
 pub fn restore(args: RestoreArgs) -> Result<ExitCode> {
     match (&args.state_file, args.tail.clone()) {

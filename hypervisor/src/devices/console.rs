@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use crate::barrier::Outlet;
+use crate::base::barrier::Outlet;
 
 /// The size of the ring buffer, which is the history that a late reader sees.
 const RING_BYTES: usize = 64 * 1024;

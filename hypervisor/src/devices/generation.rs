@@ -5,7 +5,7 @@
 
 use uuid::Uuid;
 
-use crate::layout;
+use crate::base::layout;
 
 pub struct GenerationId {
     id: [u8; 16],

@@ -1,12 +1,11 @@
 //! A timer thread that lets a device raise its interrupt at a deadline, but only while the vCPU gate is open.
 
-use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
-use crate::gate::Gate;
+use crate::base::gate::Gate;
 
 /// A device with a timer.
 pub trait Timed: Send + Sync + 'static {
@@ -54,7 +53,7 @@ fn wait(changes: &Receiver<()>, longest: Option<Duration>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gate::Hold;
+    use crate::base::gate::Hold;
 
     struct Clock(Ticker, SyncSender<()>);
 

@@ -13,7 +13,7 @@ use bellwether_statefile::MemoryRegion;
 use uuid::Uuid;
 use vm_memory::{Bytes, GuestAddress};
 
-use crate::layout;
+use crate::base::layout;
 
 pub const REGION: MemoryRegion = MemoryRegion { start: layout::VMCLOCK, length: 4096 };
 

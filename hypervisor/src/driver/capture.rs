@@ -6,11 +6,12 @@ use std::sync::Arc;
 use bellwether_tracking::{Doubt, Owner, SAVE_PERIOD};
 
 use super::{Driver, VmmError};
+use crate::base::periodic::Periodic;
+use crate::devices::block::PointError;
+use crate::fencing::locks::Locks;
 use crate::lifecycle::Phase;
-use crate::locks::Locks;
 use crate::machine::Machine;
-use crate::periodic::Periodic;
-use crate::point::{Pause, Point, PointError, PointOptions};
+use crate::protection::recovery_point::{Pause, Point, PointOptions};
 
 impl Driver {
     pub(crate) fn cut(&mut self, options: PointOptions) -> Result<(Point, Pause), PointError> {

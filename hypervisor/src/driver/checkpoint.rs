@@ -1,5 +1,5 @@
 //! Checkpoints. To take a checkpoint, the driver pauses and resumes the guest. To revert to one, it holds the VM's
-//! locks while the disks are rewritten. The long copies run in the background ([`crate::checkpoint`]).
+//! locks while the disks are rewritten. The long copies run in the background ([`crate::protection::checkpoint`]).
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -8,15 +8,14 @@ use bellwether_statefile::{Form, StateFileError};
 use bellwether_types::VmId;
 
 use super::{Driver, VmmError};
-use crate::checkpoint::{
-    Copied, Copies, RunningCheckpoint, RunningRevert, ThinPlace, check_free_space,
-};
-use crate::clock;
-use crate::gate::Hold;
+use crate::base::clock;
+use crate::base::gate::Hold;
 use crate::lifecycle::Verb;
 use crate::machine::Machine;
-use crate::snapshot::{LoadError, SaveError};
-use crate::status_cache::Sealed;
+use crate::migration::snapshot::{LoadError, SaveError, Sealed};
+use crate::protection::checkpoint::{
+    Copied, Copies, RunningCheckpoint, RunningRevert, ThinPlace, check_free_space,
+};
 
 /// The parameters of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]

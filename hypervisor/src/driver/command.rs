@@ -11,8 +11,8 @@ use bellwether_types::{BootId, NodeId, Processor, VmId};
 use tokio::sync::oneshot;
 
 use super::{Driver, Handle, VmmError};
+use crate::fencing::lease::Arbiter;
 use crate::kvm::GuestEnd;
-use crate::lease::Arbiter;
 use crate::machine::SerialOutput;
 
 /// Everything that a machine is built from.

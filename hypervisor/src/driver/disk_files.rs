@@ -15,14 +15,14 @@ use bellwether_claim::identity::{Naming, refresh_name};
 use bellwether_types::text::shell_word;
 
 use super::{Driver, VmmError};
+use crate::base::gate::Hold;
+use crate::base::periodic::Periodic;
 use crate::devices::block::{Backend, Disk};
-use crate::gate::Hold;
+use crate::driver::status_cache::StatusCache;
 use crate::lifecycle::Verb;
+use crate::machine::slots::DiskUnit;
 use crate::machine::{Machine, MachineError, STANDALONE_NAME};
-use crate::periodic::Periodic;
-use crate::snapshot::{DiskChange, DiskFilesV1, ExamineError, LoadError};
-use crate::status_cache::StatusCache;
-use crate::units::DiskUnit;
+use crate::migration::snapshot::{DiskChange, DiskFilesV1, ExamineError, LoadError};
 
 const WATCH_PERIOD: Duration = Duration::from_secs(2);
 

@@ -18,12 +18,12 @@ use bellwether_types::vm::DiskSpec;
 use super::disk_files::replace_unit;
 use super::move_target::{self, Target};
 use super::{Driver, VmmError};
+use crate::base::gate::Hold;
 use crate::devices::block::{Backend, Block, Caching, Copier, Mirror, Stage};
-use crate::gate::Hold;
+use crate::fencing::locks::LockError;
 use crate::lifecycle::Verb;
-use crate::locks::LockError;
 use crate::machine::MachineError;
-use crate::units::DiskUnit;
+use crate::machine::slots::DiskUnit;
 
 /// Number of ended disk moves to remember, so that a delayed request does not restart one.
 const ENDED_MAX: usize = 256;

@@ -13,14 +13,15 @@ use super::disk_files::DiskFileError;
 use super::disk_move::MoveError;
 use crate::boot::BootError;
 use crate::devices::block::DiskError;
-use crate::direct::DirectError;
+use crate::devices::flash::ovmf::OvmfError;
+use crate::fencing::locks::LockError;
 use crate::kvm::KvmError;
 use crate::lifecycle::Refused;
-use crate::locks::LockError;
 use crate::machine::MachineError;
-use crate::precopy::JobError;
-use crate::snapshot::{DiskChange, LoadError, SaveError};
-use crate::standby::StandbyError;
+use crate::migration::network::DirectError;
+use crate::migration::precopy::JobError;
+use crate::migration::snapshot::{DiskChange, LoadError, SaveError};
+use crate::protection::standby::StandbyError;
 
 /// The stable categories of errors. The API maps each to one gRPC status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,7 +194,9 @@ fn io_kind(error: &io::Error) -> Kind {
 fn machine_kind(error: &MachineError) -> Kind {
     match error {
         MachineError::Disk(DiskError::Open { source, .. })
-        | MachineError::Boot(BootError::Open { source, .. }) => io_kind(source),
+        | MachineError::Boot(
+            BootError::Open { source, .. } | BootError::Ovmf(OvmfError::Open { source, .. }),
+        ) => io_kind(source),
         MachineError::Disk(
             DiskError::Absent { .. } | DiskError::Shrink { .. } | DiskError::Short { .. },
         ) => Kind::Precondition,

@@ -23,10 +23,11 @@
 //! [`Disk::open`]: crate::devices::block::Disk::open
 
 use super::{Driver, VmmError};
-use crate::claim_watch::claim_lost;
-use crate::gate::Hold;
+use crate::base::gate::Hold;
+use crate::fencing::claim_watch::claim_lost;
+use crate::fencing::locks::{Host, LockError, Locks};
 use crate::lifecycle::Phase;
-use crate::locks::{Host, LockError, Locks};
+use std::sync::Arc;
 
 impl Driver {
     /// Releases or reacquires the locks, if the current state of the lease and the locks requires it.
@@ -79,7 +80,8 @@ impl Driver {
             return Ok(());
         };
         let claimant = self.claimant.as_ref().ok_or(VmmError::NoMachine)?;
-        let host = Host { cancel: &self.cancel, status_cache: &self.status_cache };
+        let status = Arc::clone(&self.status_cache) as _;
+        let host = Host { cancel: &self.cancel, status: &status };
         match Locks::retake(claimant, epoch, &machine, host) {
             Ok(locks) => self.locks = Some(locks),
             Err(error) => {

@@ -21,13 +21,13 @@ use bellwether_types::Mac;
 use bellwether_types::vm::{DiskBus, DiskSpec, NicSpec};
 
 use super::{Driver, VmmError};
+use crate::base::gate::Hold;
 use crate::devices::block::{Disk, SyncError};
 use crate::devices::virtio::VirtioDevice;
-use crate::gate::Hold;
+use crate::fencing::locks::Locks;
 use crate::lifecycle::Verb;
-use crate::locks::Locks;
+use crate::machine::slots::{Devices, DiskUnit, NicUnit, Unit};
 use crate::machine::{Machine, MachineError};
-use crate::units::{Devices, DiskUnit, NicUnit, Unit};
 
 /// The result of a hotplug request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

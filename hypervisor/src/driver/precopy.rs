@@ -12,10 +12,10 @@ use bellwether_types::Epoch;
 use super::disk_files::check_named;
 use super::save::CANCEL_POLL_INTERVAL;
 use super::{Driver, VmmError};
-use crate::checkpoint::check_free_space;
+use crate::fencing::locks::Locks;
 use crate::lifecycle::Verb;
-use crate::locks::Locks;
-use crate::precopy::{Job, Options, UnsealedPreCopy, Watched};
+use crate::migration::precopy::{Job, Options, UnsealedPreCopy, Watched};
+use crate::protection::checkpoint::check_free_space;
 
 /// How long an abort waits for writes that are under way.
 const ABORT_WAIT: Duration = Duration::from_secs(10);

@@ -13,16 +13,16 @@ use bellwether_types::{Epoch, StateFileRef};
 
 use super::disk_files::check_unchanged;
 use super::{Activated, Command, CreateConfig, Driver, VmmError};
-use crate::clock;
+use crate::base::clock;
+use crate::base::gate::{Gate, Hold};
+use crate::base::nonce::fresh_nonce;
 use crate::devices::block::Caching;
-use crate::gate::{Gate, Hold};
-use crate::lease::{Arbiter, LeaseGuard};
+use crate::fencing::lease::{Arbiter, LeaseGuard};
+use crate::fencing::locks::{Claimant, Host, Locks};
+use crate::kvm::EndSink;
 use crate::lifecycle::{Phase, Verb};
-use crate::locks::{Claimant, Host, Locks};
 use crate::machine::{Machine, Parts, with_names};
-use crate::nonce::fresh_nonce;
-use crate::snapshot::LoadOptions;
-use crate::vcpus::EndSink;
+use crate::migration::snapshot::LoadOptions;
 
 /// The timeout for the first KVM_RUN, which normally follows within microseconds after the gate opens.
 const FIRST_RUN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -118,7 +118,8 @@ impl Driver {
             Some(locks) => locks.raise(epoch)?,
             None => {
                 let claimant = self.claimant.as_ref().ok_or(VmmError::NoMachine)?;
-                let host = Host { cancel: &self.cancel, status_cache: &self.status_cache };
+                let status = Arc::clone(&self.status_cache) as _;
+                let host = Host { cancel: &self.cancel, status: &status };
                 self.locks =
                     Some(Locks::acquire(claimant, (epoch, purpose), self.machine()?, wait, host)?);
             }

@@ -9,14 +9,13 @@ use bellwether_statefile::Form;
 use bellwether_types::Handover;
 
 use super::capture::settle_tracking;
-use super::direct::seal_for_network;
 use super::disk_files::check_named;
+use super::network::seal_for_network;
 use super::{Driver, VmmError};
-use crate::gate::Hold;
+use crate::base::gate::Hold;
 use crate::lifecycle::{Phase, Verb};
 use crate::machine::Machine;
-use crate::snapshot::Saved;
-use crate::status_cache::Sealed;
+use crate::migration::snapshot::{Saved, Sealed};
 
 /// How often a long wait checks whether a stop has been requested.
 pub(super) const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);

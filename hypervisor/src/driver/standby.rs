@@ -10,13 +10,13 @@ use bellwether_claim::DiskLock;
 
 use super::disk_files::check_writable_named;
 use super::{Command, Driver, VmmError};
+use crate::base::nonce::fresh_nonce;
 use crate::devices::block::Backend;
-use crate::direct::Token;
 use crate::lifecycle::Verb;
 use crate::machine::MachineError;
-use crate::nonce::fresh_nonce;
-use crate::snapshot::LoadOptions;
-use crate::standby::{Options, Protection, Report, StandbyError};
+use crate::migration::network::Token;
+use crate::migration::snapshot::LoadOptions;
+use crate::protection::standby::{Options, Protection, Report, StandbyError};
 
 impl Driver {
     /// Makes the destination of a pre-copy the VM's standby, and returns when it is ready. Idempotent.
@@ -62,8 +62,8 @@ impl Driver {
             })));
             let _closed = wait.recv();
         };
-        let host = (machine, Arc::clone(&self.status_cache));
-        let started = Protection::start(host, (seeded, token), options, give_up);
+        let status = Arc::clone(&self.status_cache);
+        let started = Protection::start(machine, status, seeded, token, options, give_up);
         let failed = |source| VmmError::Host { what: "start the syncs", source };
         self.protection = Some(started.map_err(failed)?);
         Ok(())

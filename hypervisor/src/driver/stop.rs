@@ -4,9 +4,9 @@ use bellwether_schedule::be_ordinary;
 
 use super::Driver;
 use super::capture::settle_tracking;
-use crate::clock;
-use crate::gate::Hold;
-use crate::lease::Arbiter;
+use crate::base::clock;
+use crate::base::gate::Hold;
+use crate::fencing::lease::Arbiter;
 use crate::lifecycle::Phase;
 
 impl Driver {
@@ -46,7 +46,7 @@ impl Driver {
         }
         self.status_cache.update(|view| view.reason = reason.to_owned());
         tracing::info!(reason, state = %self.phase, took_us = clock::us_since(begun), "VMM exiting");
-        crate::exit::record(reason);
+        crate::base::exit::record(reason);
         self.enter(Phase::Exited);
         // Only freeing memory remains, which needs no raised priority.
         be_ordinary();

@@ -28,7 +28,7 @@ pub mod vm;
 pub use caps::Capabilities;
 pub use entry::LongMode;
 pub use irq::{IrqRouter, MsiMessage};
-pub use vcpu::{GuestBus, GuestEnd, RunOutcome, Vcpu};
+pub use vcpu::{EndSink, GuestBus, GuestEnd, RunOutcome, Vcpu};
 pub use vm::Vm;
 
 use std::io;

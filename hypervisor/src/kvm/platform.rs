@@ -7,7 +7,7 @@ use kvm_bindings::{
 use serde::{Deserialize, Serialize};
 
 use super::{KvmError, Vm, call};
-use crate::clock::wall_ns;
+use crate::base::clock::wall_ns;
 
 /// The KVM state that belongs to the VM rather than to a vCPU. Saved as kind `platform`, version 1.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use vm_memory::bitmap::Bitmap;
 
 use super::ioctl::{clear_dirty_log, get_dirty_log};
 use super::{KvmError, call};
-use crate::layout;
+use crate::base::layout;
 
 /// The memory that one word of a dirty log covers.
 const WORD_BYTES: u64 = 64 * PAGE_SIZE;

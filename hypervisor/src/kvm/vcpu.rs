@@ -17,6 +17,9 @@ pub trait GuestBus: Send + Sync {
     fn memory_write(&self, address: u64, data: &[u8]);
 }
 
+/// A callback that reports how the guest ended.
+pub type EndSink = Arc<dyn Fn(GuestEnd) + Send + Sync>;
+
 /// Why a guest has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GuestEnd {

@@ -10,7 +10,7 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::slots::Slots;
 use super::{Capabilities, KvmError, Vcpu, call, ioctl, irq::IrqRouter};
-use crate::layout;
+use crate::base::layout;
 
 /// One virtual machine with its interrupt chips and memory.
 pub struct Vm {

@@ -6,10 +6,11 @@ use bellwether_types::VmId;
 use bellwether_types::vm::DiskBus;
 
 use super::{Machine, MachineError};
+use crate::base::layout;
 use crate::boot::{self, Boot, BootError, Entry};
+use crate::devices::flash::ovmf;
 use crate::kvm::{KvmError, LongMode, Vcpu};
-use crate::layout;
-use crate::units::DiskUnit;
+use crate::machine::slots::DiskUnit;
 
 impl Machine {
     /// Loads the kernel and points the boot CPU at its entry, or loads the firmware, which runs from the reset vector.
@@ -54,7 +55,10 @@ impl Machine {
         let (vcpus, room) = (self.spec.vcpus as u8, layout::Room::of(&self.spec));
         let hardware = self.spec.options.hardware.clone();
         let needs_order = self.load_firmware(given)?;
-        let candidates = boot::order::Candidates::of(&self.plugs, hardware.firmware)?;
+        let units = self.plugs.disks();
+        let disks = Vec::from_iter(units.iter().map(|unit| unit.device.disk()));
+        let nics = self.plugs.devices().nics;
+        let candidates = boot::order::Candidates::of(&disks, &nics, hardware.firmware)?;
         let boot_order = needs_order.then(|| boot::order::encode(&hardware, &candidates));
         let roms = boot::roms::needed(&hardware, &candidates.nics)?.into_iter();
         let oem_strings = self.spec.options.oem_strings.clone();
@@ -73,14 +77,13 @@ impl Machine {
             return boot::firmware::load(self.ram.memory(), given).map(|()| true);
         };
         if !flash.loads_firmware() {
-            boot::uefi::Ovmf::installed(self.spec.ext.secure_boot)?.load(self.ram.memory())?;
+            ovmf::Ovmf::installed(self.spec.ext.secure_boot)?.load(self.ram.memory())?;
         }
         let variables = flash.load().map_err(BootError::Variables)?;
         // When OVMF is given a boot order, it sorts its boot entries accordingly. It also deletes the entries that
         // match no listed device, which could include entries that the guest created. So pass the order only if OVMF
         // made all the entries itself, or if the specification sets an order.
-        let has_only_defaults =
-            variables.is_some_and(|it| !boot::uefi::variables::has_guest_entry(&it));
+        let has_only_defaults = variables.is_some_and(|it| !ovmf::variables::has_guest_entry(&it));
         Ok(has_only_defaults || !self.spec.options.hardware.boot_order.is_empty())
     }
 

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use bellwether_statefile::Section;
 use bellwether_test_support::wait::eventually;
 use bellwether_tracking::Owner;
+use bellwether_vmm::base::gate::Hold;
 use bellwether_vmm::devices::ahci::{AhciV1, DeviceV1};
 use bellwether_vmm::devices::block::{DiskController, Mirror, OldContent};
 use bellwether_vmm::devices::counters::DISK_WRITES;
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::saved::{SavedDevice, decode, encode};
-use bellwether_vmm::gate::Hold;
 use tempfile::{NamedTempFile, tempdir};
 
 use super::disk::{MIB, PORT, image, read, started};

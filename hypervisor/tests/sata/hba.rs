@@ -7,11 +7,11 @@ use std::time::Duration;
 use bellwether_memory::GuestRam;
 use bellwether_test_support::wait::eventually;
 use bellwether_types::vm::DiskSpec;
+use bellwether_vmm::base::gate::{Gate, Hold};
 use bellwether_vmm::devices::ahci::Ahci;
 use bellwether_vmm::devices::block::{Backend, Block, Caching, Disk, DiskController, DiskFaults};
 use bellwether_vmm::devices::line::Line;
 use bellwether_vmm::devices::pci::PciDevice;
-use bellwether_vmm::gate::{Gate, Hold};
 use vm_memory::{Bytes, GuestAddress};
 
 const LONG: Duration = Duration::from_secs(60);

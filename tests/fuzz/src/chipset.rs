@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bellwether_statefile::Section;
+use bellwether_vmm::base::layout::{RTC_IRQ, SCI_IRQ};
 use bellwether_vmm::devices::line::Interrupts;
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::piix::{IsaBridge, PowerManagement};
@@ -15,7 +16,6 @@ use bellwether_vmm::devices::rtc::Rtc;
 use bellwether_vmm::devices::saved::{SavedDevice, decode, encode};
 use bellwether_vmm::devices::ticker::Timed;
 use bellwether_vmm::devices::{MovablePortDevice, PortDevice};
-use bellwether_vmm::layout::{RTC_IRQ, SCI_IRQ};
 
 use crate::Target;
 use crate::input::{Input, Seed};

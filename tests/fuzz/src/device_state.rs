@@ -19,12 +19,12 @@ use bellwether_vmm::devices::pci::{ConfigPorts, PciDevice, PlugPorts};
 use bellwether_vmm::devices::power::AcpiPm;
 use bellwether_vmm::devices::saved::{SavedForm, decode, encode};
 use bellwether_vmm::devices::serial::Serial;
+use bellwether_vmm::kvm::EndSink;
 use bellwether_vmm::kvm::platform::PlatformStateV1;
 use bellwether_vmm::kvm::vcpu_state::{VcpuStateV1, align_counters};
+use bellwether_vmm::machine::slots::Devices;
 use bellwether_vmm::machine::{Machine, Parts, SerialOutput};
-use bellwether_vmm::snapshot::{DevicesV1, DiskFilesV1, MachineV1};
-use bellwether_vmm::units::Devices;
-use bellwether_vmm::vcpus::EndSink;
+use bellwether_vmm::migration::snapshot::{DevicesV1, DiskFilesV1, MachineV1};
 
 use crate::Target;
 use crate::input::{Input, Seed};

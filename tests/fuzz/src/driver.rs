@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bellwether_memory::GuestRam;
+use bellwether_vmm::base::gate::{Gate, Hold};
 use bellwether_vmm::devices::block::{Caching, DiskFaults};
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::virtio::{
     FEATURE_EVENT_INDEX, FEATURE_VERSION_1, VirtioDevice, VirtioPci,
 };
-use bellwether_vmm::gate::{Gate, Hold};
 use bellwether_vmm::kvm::Vm;
 use bellwether_vmm::kvm::kick::borrow_event;
-use bellwether_vmm::units::{Host, Unit};
+use bellwether_vmm::machine::slots::{Host, Unit};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use vm_memory::{Bytes, GuestAddress};
 

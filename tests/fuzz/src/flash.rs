@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use bellwether_memory::GuestRam;
 use bellwether_types::vm::{DiskSpec, Hardware, MachineType, NVRAM_BYTES};
-use bellwether_vmm::boot::uefi::variables::has_guest_entry;
+use bellwether_vmm::base::gate::Hold;
+use bellwether_vmm::base::layout;
+use bellwether_vmm::base::layout::{FLASH, VARIABLES_BYTES};
 use bellwether_vmm::devices::MemoryDevice;
 use bellwether_vmm::devices::block::{Backend, Block, Caching, Disk, DiskFaults};
+use bellwether_vmm::devices::flash::ovmf::variables::has_guest_entry;
 use bellwether_vmm::devices::flash::{Flash, FlashV1, Stored};
+use bellwether_vmm::devices::nvram::Nvram;
 use bellwether_vmm::devices::saved::{SavedDevice, decode, encode};
-use bellwether_vmm::gate::Hold;
 use bellwether_vmm::kvm::Vm;
-use bellwether_vmm::layout::{self, FLASH, VARIABLES_BYTES};
-use bellwether_vmm::nvram::Nvram;
 use tempfile::TempDir;
 use vm_memory::{Bytes, GuestAddress};
 

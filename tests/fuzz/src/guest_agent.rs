@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bellwether_guest_agent::{AgentError, Facts};
 use bellwether_types::text::needs_escape;
+use bellwether_vmm::devices::guest_agent::{AgentError, Facts};
 use serde_json::json;
 use tokio::time::timeout;
 

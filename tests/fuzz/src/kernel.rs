@@ -5,8 +5,8 @@ use std::fs;
 
 use bellwether_memory::GuestRam;
 use bellwether_types::VmId;
+use bellwether_vmm::base::layout::{CMDLINE, GDT, HIGH_START, MODULES};
 use bellwether_vmm::boot::{self, Boot, BootError, Entry};
-use bellwether_vmm::layout::{CMDLINE, GDT, HIGH_START, MODULES};
 use tempfile::TempDir;
 use vm_memory::{Bytes, GuestAddress};
 

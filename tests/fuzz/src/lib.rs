@@ -33,10 +33,10 @@ mod attack;
 #[path = "../../../hypervisor/tests/sata/hba.rs"]
 mod hba;
 #[allow(dead_code)]
-#[path = "../../../crates/guest-agent/tests/services/rig.rs"]
+#[path = "../../../hypervisor/tests/integration_services/rig.rs"]
 mod rig;
 #[allow(dead_code)]
-#[path = "../../../crates/guest-agent/tests/services/scripted.rs"]
+#[path = "../../../hypervisor/tests/integration_services/scripted.rs"]
 mod scripted;
 #[allow(dead_code)]
 #[path = "../../../crates/guests/screen/tests/rfb/session.rs"]

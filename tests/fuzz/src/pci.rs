@@ -6,6 +6,10 @@
 use std::sync::Arc;
 
 use bellwether_types::vm::MachineType;
+use bellwether_vmm::base::gate::Gate;
+use bellwether_vmm::base::layout::{
+    PCI_CONFIG_START, PCI_SLOT_BYTES, PCI_WINDOW_START, SLOT_WATCHDOG,
+};
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::balloon::Balloon;
 use bellwether_vmm::devices::block::Block;
@@ -13,9 +17,7 @@ use bellwether_vmm::devices::pci::{ConfigPorts, HostBridgeV1, PciBus, PciDevice,
 use bellwether_vmm::devices::rng::Rng;
 use bellwether_vmm::devices::virtio::{VirtioPci, VirtioPciV1};
 use bellwether_vmm::devices::watchdog::{Watchdog, WatchdogV1};
-use bellwether_vmm::gate::Gate;
-use bellwether_vmm::layout::{PCI_CONFIG_START, PCI_SLOT_BYTES, PCI_WINDOW_START, SLOT_WATCHDOG};
-use bellwether_vmm::units::{Host, Unit};
+use bellwether_vmm::machine::slots::{Host, Unit};
 use tempfile::TempDir;
 
 use crate::Target;

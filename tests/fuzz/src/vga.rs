@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use bellwether_memory::GuestRam;
 use bellwether_statefile::MemoryRegion;
+use bellwether_vmm::base::layout::{VIDEO_RAM, VIDEO_RAM_BYTES};
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::saved::{SavedDevice, decode, encode};
 use bellwether_vmm::devices::vga::{DispiPorts, Vga};
 use bellwether_vmm::devices::{MemoryDevice, PortDevice};
-use bellwether_vmm::layout::{VIDEO_RAM, VIDEO_RAM_BYTES};
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::Target;

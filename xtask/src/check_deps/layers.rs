@@ -1,4 +1,4 @@
-//! Keeps the top-level modules of `controller/src` free of import cycles.
+//! Keeps the top-level modules of the controller and of the VMM free of import cycles.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,38 +8,74 @@ use anyhow::Result;
 use super::{read, rust_files};
 use crate::source;
 
-/// Each module may use only those before it.
-const LAYERS: [&str; 27] = [
-    "base",
-    "config",
-    "scope",
-    "tasks",
-    "storage",
-    "network",
-    "vms",
-    "consoles",
-    "backup",
-    "transfer",
-    "dr",
-    "sagas",
-    "fencing",
-    "certificates",
-    "recovery",
-    "maintenance",
-    "members",
-    "notify",
-    "directory",
-    "audit",
-    "identity",
-    "monitor",
-    "validate",
-    "forward",
-    "guard",
-    "web",
-    "api",
-];
-/// The modules that wire the others together. No other module uses them.
-const TOP: [&str; 5] = ["lead", "serve", "program", "lib", "main"];
+/// A program whose top-level modules are layers.
+pub struct Program {
+    name: &'static str,
+    /// The directory of its modules, relative to the repository.
+    directory: &'static str,
+    /// Each module may use only those before it.
+    layers: &'static [&'static str],
+}
+
+pub const CONTROLLER: Program = Program {
+    name: "controller",
+    directory: "controller/src",
+    layers: &[
+        "base",
+        "config",
+        "scope",
+        "tasks",
+        "storage",
+        "network",
+        "vms",
+        "consoles",
+        "backup",
+        "transfer",
+        "dr",
+        "sagas",
+        "fencing",
+        "certificates",
+        "recovery",
+        "maintenance",
+        "members",
+        "notify",
+        "directory",
+        "audit",
+        "identity",
+        "monitor",
+        "validate",
+        "forward",
+        "guard",
+        "web",
+        "api",
+        // These wire the others together.
+        "lead",
+        "serve",
+        "program",
+        "lib",
+        "main",
+    ],
+};
+
+pub const VMM: Program = Program {
+    name: "VMM",
+    directory: "hypervisor/src",
+    layers: &[
+        "base",
+        "kvm",
+        "devices",
+        "boot",
+        "machine",
+        "migration",
+        "protection",
+        "fencing",
+        "driver",
+        "api",
+        "cli",
+        "lib",
+        "main",
+    ],
+};
 
 /// The code of one file, without comments, strings and its tests.
 struct File {
@@ -48,12 +84,14 @@ struct File {
     code: String,
 }
 
-pub fn check(directory: &Path) -> Result<Vec<String>> {
+pub fn check(root: &Path, program: &Program) -> Result<Vec<String>> {
+    let directory = &root.join(program.directory);
     let mut files = Vec::new();
     for path in rust_files(directory)? {
         files.push(File::new(&path.strip_prefix(directory)?.to_string_lossy(), &read(&path)?));
     }
-    Ok(problems(&files))
+    let problems = problems(program, &files);
+    Ok(problems.iter().map(|problem| format!("{}/{problem}", program.directory)).collect())
 }
 
 impl File {
@@ -80,8 +118,8 @@ impl File {
     }
 }
 
-fn problems(files: &[File]) -> Vec<String> {
-    let rank = |module: &str| LAYERS.iter().chain(&TOP).position(|it| *it == module);
+fn problems(program: &Program, files: &[File]) -> Vec<String> {
+    let rank = |module: &str| program.layers.iter().position(|it| *it == module);
     let methods =
         files.iter().flat_map(|it| it.api_methods().map(|name| (name, it.module.as_str())));
     let methods = BTreeMap::from_iter(methods);
@@ -89,7 +127,7 @@ fn problems(files: &[File]) -> Vec<String> {
     for file in files {
         let name = &file.name;
         let Some(own) = rank(&file.module) else {
-            problems.push(format!("{name}: its module is not among the controller's layers"));
+            problems.push(format!("{name}: its module is not among the {}'s layers", program.name));
             continue;
         };
         let is_above = |module: &str| rank(module).is_some_and(|it| it > own);
@@ -126,12 +164,31 @@ mod tests {
             ("extras.rs", ""),
         ];
         assert_eq!(
-            problems(&files.map(|(name, source)| File::new(name, source))),
+            problems(&CONTROLLER, &files.map(|(name, source)| File::new(name, source))),
             [
                 "vms/clone.rs uses crate::backup::Access of a higher layer",
                 "tasks/mod.rs uses super::dr of a higher layer",
                 "tasks/mod.rs calls clone_vm of the higher layer vms",
                 "extras.rs: its module is not among the controller's layers",
+            ]
+        );
+    }
+
+    #[test]
+    fn devices_import_nothing_above_them() {
+        let files = [
+            File::new(
+                "devices/nvram.rs",
+                "use crate::{GuestMemory, base::gate, machine::Machine};",
+            ),
+            File::new("machine/mod.rs", "use crate::devices::Bus;"),
+            File::new("units.rs", ""),
+        ];
+        assert_eq!(
+            problems(&VMM, &files),
+            [
+                "devices/nvram.rs uses crate::machine::Machine of a higher layer",
+                "units.rs: its module is not among the VMM's layers",
             ]
         );
     }

@@ -7,8 +7,8 @@ use bellwether_proto::v1::{KeyEvent, PointerEvent};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::gate::{Gate, Hold};
-use crate::pc::Input;
+use crate::base::gate::{Gate, Hold};
+use crate::machine::pc::Input;
 
 /// How long a key press waits until the guest runs and its keyboard queue has room, and the polling interval of that
 /// wait.

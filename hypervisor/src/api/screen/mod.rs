@@ -20,9 +20,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::devices::vga::Vga;
+use crate::driver::status_cache::StatusCache;
 use crate::lifecycle::Phase;
 use crate::machine::Machine;
-use crate::status_cache::StatusCache;
 use controls::Controls;
 use frames::{Renderer, Requests, send_frames, size};
 

@@ -15,12 +15,12 @@ use acpi_tables::aml::{
 use bellwether_types::vm::MachineType;
 
 use super::{CHANGED, Code, device, irq, name, ports, resources};
+use crate::base::layout;
 use crate::boot::platform::Platform;
 use crate::boot::plug;
 use crate::devices::line::{PIRQS, pirq_of};
 use crate::devices::pci::SLOTS;
 use crate::devices::piix::{PIRQ_DISABLED, PIRQ_ROUTES};
-use crate::layout;
 
 /// Values of `_STA`.
 const PRESENT_BUT_DISABLED: u8 = 0x09;

@@ -121,7 +121,8 @@ fn mapped_range(index: u16, (start, bytes): (u64, u64)) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::boot::{bytes, platform};
+    use crate::base::bytes;
+    use crate::boot::platform;
 
     #[test]
     fn each_structure_has_the_length_of_version_2_8_and_memory_adds_up() {

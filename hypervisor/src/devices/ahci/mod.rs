@@ -30,7 +30,7 @@ use super::line::Line;
 use super::pci::{ConfigSpace, PciDevice};
 use super::saved::SavedDevice;
 use crate::GuestMemory;
-use crate::gate::Gate;
+use crate::base::gate::Gate;
 use port::{Abandoned, Port};
 
 /// Intel's ICH9 in AHCI mode. Drivers bind to the class; OVMF's boot order also needs these IDs.

@@ -31,8 +31,8 @@ use super::saved::SavedDevice;
 use super::to_number;
 use super::virtio::engine::{Backend, Broken, Engine, Queues};
 use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
-use crate::clock;
-use crate::gate::Gate;
+use crate::base::clock;
+use crate::base::gate::Gate;
 use crate::kvm::kick::borrow_event;
 use hints::Hints;
 

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use crate::gate::{Gate, Hold};
+use crate::base::gate::{Gate, Hold};
 
 /// A storage error that has paused the guest.
 #[derive(Clone, PartialEq, Eq, Debug)]

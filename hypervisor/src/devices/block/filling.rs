@@ -17,7 +17,7 @@ use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::restoring::{self, BLOCK_BYTES, Map};
 
 use super::Disk;
-use crate::gate::{Gate, Hold};
+use crate::base::gate::{Gate, Hold};
 
 /// The number of blocks that are fetched and flushed together.
 const BATCH_BLOCKS: usize = 32;

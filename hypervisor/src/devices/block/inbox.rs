@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use super::{Block, Origin, Request, Source};
-use crate::barrier::{Barrier, Ticket};
+use crate::base::barrier::{Barrier, Ticket};
 
 /// An emulated controller, such as AHCI, which serves the disks of a bus other than virtio.
 pub trait DiskController: Send + Sync {

@@ -10,9 +10,9 @@
 //! queues. The worker leaves when nothing is left to do, the gate closes or the device is reset. [`Block::save`]
 //! accesses the queues only while the worker is outside the gate.
 
+mod budget;
 mod buffers;
 mod copier;
-mod direct;
 mod disk;
 mod execute;
 mod fault;
@@ -29,14 +29,15 @@ mod ring;
 mod rings;
 mod saved;
 mod submit;
+mod synchronous;
 mod thin;
 mod threads;
 mod vectored;
 mod worker;
 
 pub use bellwether_broker::fs::is_zero;
+pub use budget::{Budget, PointError};
 pub use copier::Copier;
-pub use direct::{Access, Refusal};
 pub use disk::{Caching, Disk, DiskError, SECTOR_BYTES, SyncError};
 pub use fault::DiskFaults;
 pub use inbox::{Client, DiskController};
@@ -46,14 +47,14 @@ pub use preserved::Preserved;
 pub use request::{Parsed, RANGE_BYTES_MAX, Request, RequestError, RequestKind, parse};
 pub use rings::{probe_io_uring, reserve_rings};
 pub use saved::{BlockV2, DiskV1};
+pub use synchronous::{Access, Refusal};
 pub use thin::Locked;
 pub(crate) use worker::{DELAY_POLL_INTERVAL, RETRY_INTERVAL, wait};
 
 use std::collections::VecDeque;
-use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::{io, thread};
 
 use bellwether_types::vm::DiskOptions;
 use bellwether_types::{DiskCache, DiskErrorPolicy};
@@ -68,7 +69,7 @@ use super::virtio::{
     read_image,
 };
 use crate::GuestMemory;
-use crate::barrier::{Outlet, Window};
+use crate::base::barrier::{Outlet, Window};
 use inbox::Inbox;
 use lanes::Lanes;
 use limits::Limits;

@@ -6,7 +6,7 @@
 
 use std::hint::spin_loop;
 
-use crate::clock;
+use crate::base::clock;
 
 /// The longest that one spin may last. That is long enough for a local NVMe disk to complete a request, or for a guest
 /// to respond to an interrupt.

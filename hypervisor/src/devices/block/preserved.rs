@@ -18,7 +18,7 @@ use bellwether_tracking::{BLOCK_BYTES, Bitmap};
 use rustix::fs::FallocateFlags;
 
 use super::is_zero;
-use crate::point::Budget;
+use crate::devices::block::Budget;
 
 /// The usual unit of copying. A large disk uses a larger unit, so that its bitmaps have at most `BITS_MAX` bits.
 const PAGE_BYTES: u64 = 4096;

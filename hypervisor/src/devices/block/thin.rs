@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
 use super::{Block, Disk, Shared};
-use crate::gate::{Gate, Hold};
+use crate::base::gate::{Gate, Hold};
 use crate::kvm::kick::borrow_event;
 
 /// The pause in a guest's requests after which other writers are noticed. Each such pause costs two `stat` calls.

@@ -29,10 +29,10 @@ use super::request::{Parsed, Request, RequestKind, parse};
 use super::submit::{DirectIo, Done, IoBackend, Submission, is_refused_transfer, stop_direct_io};
 use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
-use crate::barrier::Barrier;
-use crate::clock;
+use crate::base::barrier::Barrier;
+use crate::base::clock;
+use crate::base::gate::Hold;
 use crate::devices::virtio::suppression::{Suppressed, has_available, wants_interrupt};
-use crate::gate::Hold;
 
 /// The interval between retries of a request that failed with a storage error.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -16,7 +16,7 @@ pub use saved::{CmosV1, REGISTERS};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::PortDevice;
-use crate::clock;
+use crate::base::clock;
 use crate::kvm::GuestEnd;
 
 const INDEX_MASK: u8 = 0x7f;

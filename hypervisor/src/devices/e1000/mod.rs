@@ -38,9 +38,10 @@ use super::line::Line;
 use super::net::{Tap, Uplink};
 use super::pci::{ConfigSpace, PciDevice};
 use super::saved::SavedDevice;
-use crate::barrier::{Outlet, Window};
-use crate::gate::Gate;
-use crate::{GuestMemory, clock};
+use crate::GuestMemory;
+use crate::base::barrier::{Outlet, Window};
+use crate::base::clock;
+use crate::base::gate::Gate;
 use worker::Worker;
 
 const VENDOR_INTEL: u16 = 0x8086;

@@ -2,24 +2,24 @@
 //!
 //! While the driver provides no buffers or the rate limit is reached, frames queue up in the tap.
 
-use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use bellwether_tap::HEADER_BYTES;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::{Fault, Reception, Shared};
-use crate::barrier::Barrier;
+use crate::GuestMemory;
+use crate::base::barrier::Barrier;
+use crate::base::clock;
+use crate::base::gate::Gate;
 use crate::devices::counters::NETWORK_RECEIVED;
 use crate::devices::net::{BURST, Limits, PACKET_BYTES_MAX, RECEIVE, TRANSMIT};
 use crate::devices::warnings::Warnings;
-use crate::gate::Gate;
 use crate::kvm::kick::borrow_event;
-use crate::{GuestMemory, clock};
 
 pub struct Worker {
     shared: Arc<Shared>,

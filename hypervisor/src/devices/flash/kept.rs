@@ -8,10 +8,10 @@ use std::io::{self, ErrorKind};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::store;
-use crate::boot::uefi::{Ovmf, variables};
+use crate::base::layout::{CODE_BYTES, VARIABLES_BYTES};
+use crate::devices::flash::ovmf::{Ovmf, variables};
+use crate::devices::nvram::{AREA_BYTES, Area, BLOCK_BYTES, Nvram};
 use crate::devices::tpm::store::{COPY_BYTES, COPY_BYTES_USED};
-use crate::layout::{CODE_BYTES, VARIABLES_BYTES};
-use crate::nvram::{AREA_BYTES, Area, BLOCK_BYTES, Nvram};
 
 const MAGIC: &[u8; 12] = b"BWUEFROM\x01\0\0\0";
 /// After the magic, the header has a flag for Secure Boot, the code's checksum, and a byte for each block of the code

@@ -17,6 +17,7 @@
 //! all variables.
 
 mod kept;
+pub mod ovmf;
 mod saved;
 mod store;
 
@@ -33,9 +34,9 @@ use super::MemoryDevice;
 use super::saved::SavedDevice;
 use super::warnings::Warnings;
 use crate::GuestMemory;
+use crate::base::layout::{FLASH, VARIABLES_BYTES};
+use crate::devices::nvram::{BLOCK_BYTES, Nvram};
 use crate::kvm::{KvmError, Vm};
-use crate::layout::{FLASH, VARIABLES_BYTES};
-use crate::nvram::{BLOCK_BYTES, Nvram};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const BLOCKS: u64 = VARIABLES_BYTES / BLOCK;

@@ -10,12 +10,12 @@ use ruzstd::decoding::StreamingDecoder;
 use tempfile::NamedTempFile;
 
 use super::*;
-use crate::barrier::Barrier;
+use crate::base::barrier::Barrier;
+use crate::base::gate::{Gate, Hold};
+use crate::base::layout;
 use crate::devices::block::{Backend, Block, Caching, Disk, DiskFaults, Mirror, OldContent};
+use crate::devices::nvram::Area;
 use crate::devices::saved::{decode, encode};
-use crate::gate::{Gate, Hold};
-use crate::layout;
-use crate::nvram::Area;
 
 /// A VM that is about to boot. Its flash holds a template of the UEFI variable store.
 struct Rig {
@@ -242,7 +242,7 @@ fn the_golden_disk_has_only_the_boot_entry_that_ovmf_made() {
     let file = golden_disk("tests/golden/devices/uefi-nvram.v1.zst");
     let (store, name) = (after_power_cut(&file), b"B\0o\0o\0t\x000\x000\x000\x000\0");
     assert!(store.windows(name.len()).any(|found| found == name));
-    assert!(!crate::boot::uefi::variables::has_guest_entry(&store));
+    assert!(!crate::devices::flash::ovmf::variables::has_guest_entry(&store));
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn the_golden_state_is_restored_and_one_with_an_impossible_block_is_refused() {
 fn a_kept_firmware_outlasts_the_tpm_and_lost_keys_until_it_is_updated() {
     let file = blank_disk();
     let rig = Rig::running(&file);
-    let plain = crate::boot::uefi::Ovmf::installed(false).unwrap().variables;
+    let plain = crate::devices::flash::ovmf::Ovmf::installed(false).unwrap().variables;
     let choose = |is_kept| {
         kept::choose(&rig.nvram, kept::Wanted { secure_boot: true, is_kept }, Some(&plain))
     };
@@ -273,7 +273,9 @@ fn a_kept_firmware_outlasts_the_tpm_and_lost_keys_until_it_is_updated() {
         rig.nvram.write(Area::Tpm, copy, &vec![1; 512 << 10]).unwrap();
     }
     let found = choose(true).unwrap();
-    assert!(found.code == code && crate::boot::uefi::variables::has_keys(&found.variables));
+    assert!(
+        found.code == code && crate::devices::flash::ovmf::variables::has_keys(&found.variables)
+    );
 
     rig.nvram.write(Area::Tpm, 512 << 10, &[0; 4096]).unwrap();
     assert!(choose(true).is_err_and(|it| it.to_string().contains("--update-firmware")));

@@ -2,8 +2,8 @@
 
 use std::io::{self, ErrorKind};
 
-use crate::layout::VARIABLES_BYTES;
-use crate::nvram::{Area, BLOCK_BYTES, Nvram};
+use crate::base::layout::VARIABLES_BYTES;
+use crate::devices::nvram::{Area, BLOCK_BYTES, Nvram};
 
 const MAGIC: &[u8; 8] = b"BWUEFVAR";
 const VERSION: u32 = 1;

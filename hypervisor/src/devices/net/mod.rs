@@ -39,8 +39,8 @@ use super::virtio::{
     FEATURE_EVENT_INDEX, FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image,
 };
 use crate::GuestMemory;
-use crate::clock;
-use crate::gate::Gate;
+use crate::base::clock;
+use crate::base::gate::Gate;
 use announce::Announce;
 use pairs::Ends;
 use vectored::{Body, HEAD_BYTES, LONG_BYTES};

@@ -9,8 +9,8 @@ use bellwether_tap::{HEADER_BYTES, Tap};
 use bellwether_types::vm::NicOptions;
 use bellwether_types::{LinkState, Mac, Spoofing};
 
+use crate::base::gate::Gate;
 use crate::devices::counters::NETWORK_SENT;
-use crate::gate::Gate;
 
 /// The shortest Ethernet frame, without its checksum.
 pub const FRAME_BYTES_MIN: usize = 60;

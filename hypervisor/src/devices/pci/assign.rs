@@ -1,7 +1,8 @@
 //! Configures the bus as firmware would, for a kernel that is booted directly.
 
-use super::config::{BAR_IO, BAR0, COMMAND, COMMAND_IO, COMMAND_MEMORY};
-use super::config::{INTERRUPT_LINE, INTERRUPT_PIN};
+use super::config::{
+    BAR_IO, BAR0, COMMAND, COMMAND_IO, COMMAND_MEMORY, INTERRUPT_LINE, INTERRUPT_PIN,
+};
 use super::{PciBus, PciDevice};
 use crate::devices::line::{PIRQS, pirq_of};
 
@@ -59,8 +60,8 @@ mod tests {
 
     use super::super::{ConfigPorts, ConfigSpace, lock_config};
     use super::*;
+    use crate::base::layout::PCI_CONFIG_START;
     use crate::devices::PortDevice;
-    use crate::layout::PCI_CONFIG_START;
 
     /// A device whose I/O ports each read as their own offset.
     struct TestDevice(Mutex<ConfigSpace>);

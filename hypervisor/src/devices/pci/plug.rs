@@ -13,10 +13,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::PlugPortsV1;
+use crate::base::layout::{PLUG_EVENT, PLUG_PORT};
 use crate::devices::power::AcpiPm;
 use crate::devices::{PortDevice, to_number};
 use crate::kvm::GuestEnd;
-use crate::layout::{PLUG_EVENT, PLUG_PORT};
 
 const INSERTED: u16 = 0;
 const LEAVING: u16 = 4;

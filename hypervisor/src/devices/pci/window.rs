@@ -9,7 +9,7 @@
 //! ignores writes. Absent functions read as all ones.
 
 use super::PciBus;
-use crate::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
+use crate::base::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
 
 /// The function and register that an address in the memory-mapped configuration space selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

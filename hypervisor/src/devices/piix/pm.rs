@@ -13,13 +13,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::PowerManagementV1;
+use crate::base::{clock, layout};
 use crate::devices::pci::{ConfigSpace, PciDevice};
 use crate::devices::power::AcpiPm;
 use crate::devices::saved::SavedDevice;
 use crate::devices::ticker::{Ticker, Timed};
 use crate::devices::{MovablePortDevice, PortDevice};
 use crate::kvm::GuestEnd;
-use crate::{clock, layout};
 
 /// Registers of the configuration space.
 const PM_BASE: u8 = 0x40;

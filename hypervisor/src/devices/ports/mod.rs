@@ -20,7 +20,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bellwether_guest_agent::Pipe;
+use crate::devices::guest_agent::Pipe;
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
@@ -28,7 +28,7 @@ use super::saved::SavedDevice;
 use super::virtio::engine::{Backend, Broken, Engine, Queues};
 use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
 use crate::GuestMemory;
-use crate::gate::Gate;
+use crate::base::gate::Gate;
 use crate::kvm::kick::borrow_event;
 use control::{AGENT_PORT, CONSOLE_PORT, Controls, MESSAGE_BYTES, PORTS};
 

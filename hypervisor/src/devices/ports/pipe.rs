@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bellwether_guest_agent::Pipe;
+use crate::devices::guest_agent::Pipe;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::End;

@@ -12,10 +12,10 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{AcpiPmV1, GeneralEventsV1};
+use crate::base::layout::{GENERAL_EVENT_PORT, PM1_EVENT_PORT};
 use crate::devices::PortDevice;
 use crate::devices::line::Line;
 use crate::kvm::GuestEnd;
-use crate::layout::{GENERAL_EVENT_PORT, PM1_EVENT_PORT};
 
 const TIMER: u16 = 1;
 const POWER_BUTTON: u16 = 1 << 8;

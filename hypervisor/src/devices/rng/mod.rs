@@ -17,7 +17,7 @@ use super::saved::SavedDevice;
 use super::virtio::engine::{Backend, Broken, Engine, Queues};
 use super::virtio::{Chain, FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice};
 use crate::GuestMemory;
-use crate::gate::Gate;
+use crate::base::gate::Gate;
 
 const QUEUE_SIZES: [u16; 1] = [64];
 const DEVICE_TYPE: u16 = 4;

@@ -16,7 +16,7 @@ use super::cmos::Cmos;
 use super::line::Line;
 use super::saved::SavedDevice;
 use super::ticker::{Ticker, Timed};
-use crate::clock;
+use crate::base::clock;
 use crate::kvm::GuestEnd;
 
 const INDEX: u16 = 0;

@@ -15,8 +15,8 @@ use vmm_sys_util::eventfd::EventFd;
 use super::PortDevice;
 use super::console::{Console, Output};
 use super::saved::SavedError;
+use crate::base::layout::SERIAL_PORT;
 use crate::kvm::GuestEnd;
-use crate::layout::SERIAL_PORT;
 
 /// The limit for input that waits for the guest. Excess input is refused, not dropped.
 const INPUT_BYTES_MAX: usize = 4096;

@@ -21,16 +21,15 @@ mod tests;
 
 pub use saved::{BlobsV1, CrbV1, TpmV1};
 
-use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use super::MemoryDevice;
 use super::saved::SavedDevice;
-use crate::barrier::Outlet;
-use crate::gate::Gate;
-use crate::nvram::Nvram;
+use crate::base::barrier::Outlet;
+use crate::base::gate::Gate;
+use crate::devices::nvram::Nvram;
 use crb::Crb;
 use store::{Medium, STATE_BYTES_MAX, Store, StoreError};
 use swtpm::{Swtpm, SwtpmError};

@@ -8,8 +8,8 @@ use std::io;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::devices::nvram::{AREA_BYTES, Area, BLOCK_BYTES, Nvram};
 use crate::devices::to_number;
-use crate::nvram::{AREA_BYTES, Area, BLOCK_BYTES, Nvram};
 
 const MAGIC: [u8; 8] = *b"BWTPM2.0";
 const VERSION: u32 = 1;

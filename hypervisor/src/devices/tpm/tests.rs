@@ -8,9 +8,9 @@ use bellwether_test_support::wait::eventually;
 use super::crb::*;
 use super::store::COPY_BYTES;
 use super::*;
+use crate::base::gate::Hold;
+use crate::devices::nvram::AREA_BYTES;
 use crate::devices::saved::{decode, encode};
-use crate::gate::Hold;
-use crate::nvram::AREA_BYTES;
 
 const LONG: Duration = Duration::from_secs(60);
 const SECOND_COPY: usize = COPY_BYTES as usize;

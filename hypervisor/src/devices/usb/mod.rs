@@ -28,8 +28,9 @@ use super::pci::{ConfigSpace, PciDevice};
 use super::saved::SavedDevice;
 use super::ticker::{Ticker, Timed};
 use super::warnings::Warnings;
-use crate::gate::Gate;
-use crate::{GuestMemory, clock};
+use crate::GuestMemory;
+use crate::base::clock;
+use crate::base::gate::Gate;
 use saved::ControllerV1;
 
 const VENDOR_INTEL: u16 = 0x8086;

@@ -4,10 +4,10 @@ use bellwether_memory::GuestRam;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
+use crate::base::gate::Hold;
 use crate::devices::line::Interrupts;
 use crate::devices::line::tests::recorded;
 use crate::devices::saved::tests::golden;
-use crate::gate::Hold;
 
 const FRAME_LIST: u32 = 0x1000;
 const QUEUE: u32 = 0x2000;

@@ -1,7 +1,7 @@
 //! The Bochs display interface (DISPI): registers of 16 bits that set a mode with a linear framebuffer.
 
 use super::saved::DispiV1;
-use crate::layout::VIDEO_RAM_BYTES;
+use crate::base::layout::VIDEO_RAM_BYTES;
 
 pub const ID: u16 = 0;
 pub const WIDTH: u16 = 1;

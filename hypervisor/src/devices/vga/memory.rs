@@ -11,7 +11,7 @@ use super::dispi::BANK_BYTES;
 use super::registers::*;
 use super::saved::{DispiV1, RegistersV1};
 use crate::GuestMemory;
-use crate::layout::{VIDEO_RAM, VIDEO_RAM_BYTES};
+use crate::base::layout::{VIDEO_RAM, VIDEO_RAM_BYTES};
 
 pub type Cell = [u8; 4];
 

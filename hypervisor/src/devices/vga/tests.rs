@@ -11,8 +11,8 @@ use super::dispi::{
     BANK, BANKS, DEPTH, FLAGS, HEIGHT, ID, VIRTUAL_WIDTH, WIDTH, X_OFFSET, Y_OFFSET,
 };
 use super::*;
+use crate::base::layout::VIDEO_RAM;
 use crate::devices::saved::{decode, encode};
-use crate::layout::VIDEO_RAM;
 
 const SEQUENCER: u16 = 0x3c4;
 const GRAPHICS: u16 = 0x3ce;

@@ -10,12 +10,11 @@
 //! The thread returns every descriptor chain that it has taken before it leaves the vCPU gate. So while the thread is
 //! outside the gate, no request is outstanding. A save relies on that.
 
-use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
@@ -26,9 +25,9 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use super::suppression::{Suppressed, has_available, negotiate, wants_interrupt};
 use super::{Chain, ChainError, Link, Piece, QueueV1};
 use crate::GuestMemory;
-use crate::barrier::{Barrier, Outlet, Window};
+use crate::base::barrier::{Barrier, Outlet, Window};
+use crate::base::gate::Gate;
 use crate::devices::warnings::Warnings;
-use crate::gate::Gate;
 use crate::kvm::kick::borrow_event;
 
 /// The most queues that one engine serves.

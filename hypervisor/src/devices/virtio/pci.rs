@@ -19,10 +19,10 @@ use super::common::{Effect, STATUS_FEATURES_OK};
 use super::msix::CONTROL_ENABLE;
 use super::{COMMON_BYTES, Common, Link, VirtioDevice, VirtioPciV1, read_image};
 use crate::GuestMemory;
+use crate::base::layout;
 use crate::devices::pci::{ConfigSpace, PciDevice};
 use crate::devices::to_number;
 use crate::kvm::{KvmError, Vm};
-use crate::layout;
 
 const VENDOR_VIRTIO: u16 = 0x1af4;
 const DEVICE_MODERN: u16 = 0x1040;

@@ -27,7 +27,7 @@ use super::saved::SavedDevice;
 use super::virtio::engine::Engine;
 use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
 use crate::GuestMemory;
-use crate::gate::Gate;
+use crate::base::gate::Gate;
 use switch::Switch;
 
 const RECEIVE: usize = 0;

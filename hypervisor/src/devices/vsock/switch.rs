@@ -20,7 +20,7 @@ use super::connection::Connection;
 use super::listener::{Listener, asked_port};
 use super::packet::{GUEST_CID, HEADER_BYTES, HOST_CID, Header, STREAM, op};
 use super::{EVENT, RECEIVE, Shared, TRANSMIT};
-use crate::clock;
+use crate::base::clock;
 use crate::devices::virtio::engine::{Backend, Broken, Queues};
 
 /// The connection limit. It includes clients that have not sent their `CONNECT` line yet.

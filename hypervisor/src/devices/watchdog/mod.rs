@@ -15,20 +15,18 @@ mod timer;
 
 pub use saved::WatchdogV1;
 
-use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use bellwether_memory::GuestRam;
 
 use super::pci::{ConfigSpace, PciDevice};
 use super::saved::{SavedError, mismatch};
 use super::to_number;
-use crate::gate::{Gate, Hold};
-use crate::kvm::GuestEnd;
-use crate::vcpus::EndSink;
-use crate::{clock, layout};
+use crate::base::gate::{Gate, Hold};
+use crate::base::{clock, layout};
+use crate::kvm::{EndSink, GuestEnd};
 use timer::{Mode, REGISTERS_BYTES, TimerV1};
 
 const VENDOR_INTEL: u16 = 0x8086;

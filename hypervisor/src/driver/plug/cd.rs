@@ -7,7 +7,7 @@ use super::Change;
 use crate::devices::block::Disk;
 use crate::driver::VmmError;
 use crate::machine::MachineError;
-use crate::units::Devices;
+use crate::machine::slots::Devices;
 
 impl Change<'_> {
     /// Empties one drive unless `wanted` has its CD. If `wanted` has another CD, that image is opened and locked first, so

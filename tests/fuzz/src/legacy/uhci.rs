@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use bellwether_memory::GuestRam;
+use bellwether_vmm::base::gate::Gate;
 use bellwether_vmm::devices::line::Line;
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::usb::{Report, Uhci};
-use bellwether_vmm::gate::Gate;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::{STEPS_MAX, clear, migrate, poke, small_ram};

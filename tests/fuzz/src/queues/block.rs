@@ -7,7 +7,7 @@ use std::path::Path;
 
 use bellwether_types::vm::DiskSpec;
 use bellwether_vmm::devices::block::{Block, Disk};
-use bellwether_vmm::units::{Host, Unit};
+use bellwether_vmm::machine::slots::{Host, Unit};
 use tempfile::TempDir;
 
 use super::Subject;

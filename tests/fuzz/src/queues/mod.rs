@@ -12,7 +12,7 @@ pub mod vsock;
 use bellwether_statefile::Section;
 use bellwether_vmm::devices::saved::{SavedDevice, decode};
 use bellwether_vmm::devices::virtio::{VirtioDevice, VirtioPciV1};
-use bellwether_vmm::units::{Host, Unit};
+use bellwether_vmm::machine::slots::{Host, Unit};
 
 use crate::Target;
 use crate::attack::at;

@@ -4,9 +4,9 @@
 use bellwether_test_support::own_network::is_in_a_network_of_its_own;
 use bellwether_types::Mac;
 use bellwether_types::vm::NicSpec;
+use bellwether_vmm::base::gate::Hold;
 use bellwether_vmm::devices::net::{Net, Tap};
-use bellwether_vmm::gate::Hold;
-use bellwether_vmm::units::{Host, Unit};
+use bellwether_vmm::machine::slots::{Host, Unit};
 
 use super::Subject;
 use crate::input::Seed;

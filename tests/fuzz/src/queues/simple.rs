@@ -7,7 +7,7 @@ use bellwether_memory::{DirtyLog, DirtyWords, dirty_words};
 use bellwether_vmm::devices::balloon::{Balloon, Hinting};
 use bellwether_vmm::devices::ports::{Ports, TerminalV1};
 use bellwether_vmm::devices::rng::Rng;
-use bellwether_vmm::units::{Host, Unit};
+use bellwether_vmm::machine::slots::{Host, Unit};
 
 use super::Subject;
 use crate::driver::{BUFFERS, Conduct, RINGS};

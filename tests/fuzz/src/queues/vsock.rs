@@ -7,7 +7,7 @@ use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use bellwether_vmm::devices::vsock::{HEADER_BYTES, Header, Listener, Vsock, op};
-use bellwether_vmm::units::{Host, Unit};
+use bellwether_vmm::machine::slots::{Host, Unit};
 use tempfile::TempDir;
 
 use super::Subject;
