@@ -8,11 +8,12 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -210,7 +211,7 @@ impl Direction {
     /// Reserves the link for `seconds`, starting when the queued data has been sent. Returns the time at which the
     /// reservation ends.
     fn occupy(&self, seconds: f64) -> Instant {
-        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy_until = self.busy_until.lock();
         *busy_until = Instant::now().max(*busy_until) + Duration::from_secs_f64(seconds);
         *busy_until
     }

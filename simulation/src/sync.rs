@@ -4,10 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures::future::{Either, select};
+use parking_lot::Mutex;
 
 use crate::kernel::{HostId, Kernel, Nanos, TaskNo};
 
@@ -147,7 +148,7 @@ struct Wakeup(TaskNo, Arc<Mutex<Vec<TaskNo>>>);
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).push(self.0);
+        self.1.lock().push(self.0);
     }
 }
 
@@ -163,7 +164,7 @@ impl Wakers {
         let mut work = Box::pin(work);
         let polled = std::future::poll_fn(|_| {
             let polled = work.as_mut().poll(&mut Context::from_waker(&waker));
-            let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut woken = self.woken.lock();
             woken.drain(..).for_each(|task| self.kernel.wake(task));
             polled
         });

@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_schema::ErrorCode;
 use bellwether_types::rate::Rate;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -88,7 +89,7 @@ impl Rates {
     /// second.
     pub fn take(&self, address: IpAddr, secret: Option<&str>) -> Result<(), ApiError> {
         let now = self.begun.elapsed();
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.lock();
         if now >= buckets.swept_at + SWEEP_INTERVAL {
             buckets.full_at.retain(|_, full_at| *full_at > now);
             buckets.swept_at = now;
@@ -153,7 +154,7 @@ impl Slots {
 
     pub fn take(&self, address: IpAddr) -> Option<Slot> {
         let client = client_of(address);
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         let own = used.by_client.get(&client).copied().unwrap_or(0);
         if used.total >= self.total_max || own >= self.each_max {
             return None;
@@ -166,7 +167,7 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = self.used.lock();
         used.total -= 1;
         if let Some(own @ 2..) = used.by_client.remove(&self.client) {
             used.by_client.insert(self.client, own - 1);

@@ -1,10 +1,10 @@
 //! Collects the times from which `bellwether_core::members::succession` derives the last lease of an earlier leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_core::members::succession::{Support, leaderless_ms};
 use bellwether_proto::v1::RaftEnvelope;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub(crate) struct Succession {
@@ -12,10 +12,6 @@ pub(crate) struct Succession {
     own: Mutex<Support>,
     /// The term and the `quiet_ms` of each peer's last reply.
     peers: Mutex<BTreeMap<u64, (u64, u64)>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Default for Succession {
@@ -30,26 +26,26 @@ impl Succession {
     }
 
     pub fn note_support(&self, term: u64, leader: u64) {
-        lock(&self.own).note(term, leader, self.now_ms());
+        self.own.lock().note(term, leader, self.now_ms());
     }
 
     pub fn quiet_ms(&self, term: u64) -> u64 {
-        lock(&self.own).quiet_ms(term, self.now_ms())
+        self.own.lock().quiet_ms(term, self.now_ms())
     }
 
     pub fn predecessor(&self) -> Option<u64> {
-        lock(&self.own).predecessor()
+        self.own.lock().predecessor()
     }
 
     pub fn note_reply(&self, peer: u64, reply: &RaftEnvelope) {
         if reply.term != 0 {
-            lock(&self.peers).insert(peer, (reply.term, reply.quiet_ms));
+            self.peers.lock().insert(peer, (reply.term, reply.quiet_ms));
         }
     }
 
     pub fn leaderless_ms(&self, term: u64, own: u64, voters: impl Iterator<Item = u64>) -> u64 {
         let of_peer =
-            |id| lock(&self.peers).get(&id).filter(|it| it.0 == term).map_or(0, |it| it.1);
+            |id| self.peers.lock().get(&id).filter(|it| it.0 == term).map_or(0, |it| it.1);
         leaderless_ms(
             voters.map(|id| if id == own { self.quiet_ms(term) } else { of_peer(id) }).collect(),
         )

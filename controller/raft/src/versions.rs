@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_core::version;
 use bellwether_encoding::Encoding;
 use bellwether_proto::v1::RaftEnvelope;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The release that a controller runs.
@@ -52,18 +52,14 @@ impl Versions {
     pub fn note_peer(&self, id: u64, asked_at: Instant, answer: &RaftEnvelope) {
         let max_cluster_version = answer.max_cluster_version.max(version::FIRST);
         let release = Release { name: answer.release.clone(), max_cluster_version };
-        self.lock().insert(id, (asked_at, release));
+        self.peers.lock().insert(id, (asked_at, release));
     }
 
     /// The releases of the peers that have answered a call sent at or after `since`. With `None`, every peer that has
     /// ever answered is included.
     pub fn peers(&self, since: Option<Instant>) -> BTreeMap<u64, Release> {
-        let peers = self.lock();
+        let peers = self.peers.lock();
         let fresh = peers.iter().filter(|(_, (at, _))| Some(*at) >= since);
         fresh.map(|(id, (_, release))| (*id, release.clone())).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, Release)>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -20,6 +20,7 @@ mod events;
 mod guest;
 mod ioctl;
 mod memory;
+mod mutex;
 mod preload;
 mod sys;
 #[cfg(test)]

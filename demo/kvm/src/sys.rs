@@ -5,15 +5,10 @@ use std::fs::File;
 use std::io::Write;
 use std::os::fd::{AsRawFd, FromRawFd};
 use std::ptr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::error::Errno;
 
 const NS_PER_S: u64 = 1_000_000_000;
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The monotonic clock.
 pub fn now_ns() -> u64 {

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_stream::StreamExt;
 
-use super::{Shared, lock};
+use super::Shared;
 use crate::vmm::{self, Incarnation};
 
 /// The interval between scans for new incarnations. It is short compared with a VMM's startup time.
@@ -26,7 +26,7 @@ pub async fn follow(runtime_dirs: Vec<(usize, PathBuf)>, vm_id: String, record: 
     loop {
         look.tick().await;
         for incarnation in vmm::incarnations(&runtime_dirs, &vm_id) {
-            let (who, new) = lock(&record).enter(&incarnation);
+            let (who, new) = record.lock().enter(&incarnation);
             if new {
                 followers.spawn(follow_one(incarnation, who, record.clone()));
             }
@@ -92,7 +92,7 @@ impl Reader {
             match byte {
                 b'\n' => {
                     let text = String::from_utf8_lossy(&self.line);
-                    lock(record).record_line(self.who, text.trim_end_matches('\r'));
+                    record.lock().record_line(self.who, text.trim_end_matches('\r'));
                     self.line.clear();
                 }
                 byte => self.line.push(byte),
@@ -108,7 +108,7 @@ async fn sample_status(socket: &Path, who: usize, record: &Shared) {
         pace.tick().await;
         let asked = Instant::now();
         if vmm::status_over(socket, &mut kept).await.is_ok_and(|status| status.state == "running") {
-            lock(record).saw_running(who, asked, Instant::now());
+            record.lock().saw_running(who, asked, Instant::now());
         }
     }
 }

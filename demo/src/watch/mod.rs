@@ -12,10 +12,11 @@ mod follow;
 mod record;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
 use crate::lines::Line;
@@ -45,7 +46,7 @@ impl Watch {
 
     /// Locks the record. Hold the guard only briefly.
     pub fn record(&self) -> MutexGuard<'_, Record> {
-        lock(&self.record)
+        self.record.lock()
     }
 
     /// The number of guest output lines recorded so far. Pass it to a query as `mark`, to consider only later lines.
@@ -137,9 +138,4 @@ impl Drop for Watch {
             eprintln!("broken promise: VM {}: {error:#}", self.vm_id);
         }
     }
-}
-
-/// Locks the record. Poisoning is ignored, because no line of the record changes after it is added.
-fn lock(record: &Shared) -> MutexGuard<'_, Record> {
-    record.lock().unwrap_or_else(PoisonError::into_inner)
 }

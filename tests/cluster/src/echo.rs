@@ -1,7 +1,7 @@
 //! A peer on the bridge `br0` that keeps sending echo requests to the test guest, and records the replies.
 
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use bellwether_guest_logic::echo::Echo;
 use bellwether_proto::v1;
 use bellwether_tap::Tap;
 use bellwether_types::Mac;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::torture::Rng;
@@ -56,7 +57,7 @@ impl Peer {
     /// Waits for the replies to `count` requests that are sent after `since`.
     pub async fn replies(&self, since: Instant, count: usize) -> Result<Vec<Reply>> {
         wait_for("the guest's echo replies", Duration::from_secs(120), async || {
-            let all = lock(&self.0);
+            let all = self.0.lock();
             let later = &all[all.partition_point(|it| it.asked_at < since)..];
             Ok(later.get(..count).map(Vec::from))
         })
@@ -66,13 +67,13 @@ impl Peer {
     /// The longest time between two of the replies that have arrived in this period.
     pub fn longest_gap(&self, period: RangeInclusive<Instant>) -> Duration {
         let times =
-            Vec::from_iter(lock(&self.0).iter().map(|it| it.at).filter(|at| period.contains(at)));
+            Vec::from_iter(self.0.lock().iter().map(|it| it.at).filter(|at| period.contains(at)));
         times.windows(2).map(|it| it[1] - it[0]).max().unwrap_or_default()
     }
 
     /// Fails if the guest has forgotten a reply that arrived here.
     pub fn check(&self) -> Result<()> {
-        lock(&self.0).windows(2).try_for_each(|it| follows(it[0].echo, it[1].echo))
+        self.0.lock().windows(2).try_for_each(|it| follows(it[0].echo, it[1].echo))
     }
 }
 
@@ -96,7 +97,7 @@ fn ask(tap: &Tap, record: &Weak<Mutex<Vec<Reply>>>) -> Result<()> {
             let Some(&asked_at) = asked.get((echo.number as usize).wrapping_sub(1)) else {
                 continue;
             };
-            lock(&record).push(Reply { asked_at, at: Instant::now(), echo });
+            record.lock().push(Reply { asked_at, at: Instant::now(), echo });
             if echo.number == number {
                 timeout = (4 * asked_at.elapsed()).clamp(TIMEOUTS.0, TIMEOUTS.1);
                 #[expect(clippy::disallowed_methods, reason = "the delay is part of the load")]
@@ -117,10 +118,6 @@ fn receive(tap: &Tap, timeout: Duration) -> Result<Option<Echo>> {
         }
     }
     Ok(None)
-}
-
-fn lock(replies: &Mutex<Vec<Reply>>) -> MutexGuard<'_, Vec<Reply>> {
-    replies.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

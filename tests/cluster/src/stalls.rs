@@ -4,13 +4,14 @@
 //! test, such a stall looks like a fault of the program that it measures. To tell the two apart, a top-priority thread
 //! on each CPU wakes every two milliseconds. If all of them wake late together, the machine stalled.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bellwether_schedule::be_on_time;
+use parking_lot::Mutex;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// The interval at which the monitor threads wake. If this machine is a VM and its vCPUs sleep only briefly, its host
@@ -57,7 +58,7 @@ impl Stalls {
     /// The time within this range during which no CPU ran anything.
     pub fn within(&self, from: Instant, to: Instant) -> Duration {
         let whole = vec![(from, to)];
-        let stood = self.late.iter().fold(whole, |spans, late| common(&spans, &lock(late)));
+        let stood = self.late.iter().fold(whole, |spans, late| common(&spans, &late.lock()));
         stood.iter().map(|(from, to)| *to - *from).sum()
     }
 }
@@ -82,7 +83,7 @@ fn watch(late: &Mutex<Vec<Span>>, has_ended: &AtomicBool) {
         thread::sleep(WAKE_INTERVAL);
         let now = Instant::now();
         if now - last > WAKE_INTERVAL + SHORTEST {
-            lock(late).push((last + WAKE_INTERVAL, now));
+            late.lock().push((last + WAKE_INTERVAL, now));
         }
         last = now;
     }
@@ -95,10 +96,6 @@ fn common(some: &[Span], others: &[Span]) -> Vec<Span> {
         others.iter().map(move |other| (one.0.max(other.0), one.1.min(other.1)))
     };
     some.iter().flat_map(both).filter(|(from, to)| from < to).collect()
-}
-
-fn lock(spans: &Mutex<Vec<Span>>) -> MutexGuard<'_, Vec<Span>> {
-    spans.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use parking_lot::{Condvar, Mutex};
 
 use crate::supply::Panel;
 use crate::timeline::Timeline;
@@ -68,24 +69,24 @@ impl Channel {
 
     /// The host's current boot ID, if its lab agent is connected.
     pub fn boot_id(&self) -> Option<String> {
-        self.lock().boot_id.clone()
+        self.shared.state.lock().boot_id.clone()
     }
 
     /// Forgets the previous boot. The next boot's agent sends a new `Hello`.
     pub fn forget_boot(&self) {
-        self.lock().boot_id = None;
+        self.shared.state.lock().boot_id = None;
     }
 
     /// Waits for the lab agent's `Hello`, and returns its boot ID.
     pub fn await_boot(&self, limit: Duration) -> Option<String> {
         let deadline = Instant::now() + limit;
-        let mut state = self.lock();
+        let mut state = self.shared.state.lock();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             if state.boot_id.is_some() || left.is_zero() {
                 return state.boot_id.clone();
             }
-            state = self.wait(state, left);
+            self.shared.changed.wait_for(&mut state, left);
         }
     }
 
@@ -105,7 +106,7 @@ impl Channel {
         let argv: Vec<String> = argv.iter().map(|&word| word.to_owned()).collect();
         let line = argv.join(" ");
         let host = &self.shared.host;
-        let mut state = self.lock();
+        let mut state = self.shared.state.lock();
         let id = state.next_id;
         state.next_id += 1;
         let limit_ms = limit.as_millis() as u64;
@@ -118,7 +119,7 @@ impl Channel {
     fn tell(&self, message: &ToHost) -> Result<()> {
         let mut text = serde_json::to_string(message)?;
         text.push('\n');
-        let stream = self.lock().stream.as_ref().map(UnixStream::try_clone);
+        let stream = self.shared.state.lock().stream.as_ref().map(UnixStream::try_clone);
         let mut stream = stream.context("the host is powered off")??;
         Ok(stream.write_all(text.as_bytes())?)
     }
@@ -126,21 +127,21 @@ impl Channel {
     /// Waits until the lab agent of the host's current boot has disconnected.
     pub fn await_end(&self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
-        let mut state = self.lock();
+        let mut state = self.shared.state.lock();
         let before = state.boot_id.clone();
         while state.boot_id == before {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return false;
             }
-            state = self.wait(state, left);
+            self.shared.changed.wait_for(&mut state, left);
         }
         true
     }
 
     fn answer(&self, id: u64, limit: Duration) -> Option<Outcome> {
         let deadline = Instant::now() + limit;
-        let mut state = self.lock();
+        let mut state = self.shared.state.lock();
         loop {
             if let Some(outcome) = state.answers.remove(&id) {
                 return Some(outcome);
@@ -149,16 +150,16 @@ impl Channel {
             if left.is_zero() || state.stream.is_none() {
                 return None;
             }
-            state = self.wait(state, left);
+            self.shared.changed.wait_for(&mut state, left);
         }
     }
 
     fn connected(&self, stream: &UnixStream) {
-        self.lock().stream = stream.try_clone().ok();
+        self.shared.state.lock().stream = stream.try_clone().ok();
     }
 
     fn disconnected(&self) {
-        let mut state = self.lock();
+        let mut state = self.shared.state.lock();
         state.stream = None;
         state.boot_id = None;
         state.answers.clear();
@@ -193,17 +194,7 @@ impl Channel {
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.lock());
+        change(&mut self.shared.state.lock());
         self.shared.changed.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn wait<'a>(&self, state: MutexGuard<'a, State>, left: Duration) -> MutexGuard<'a, State> {
-        let (state, _) =
-            self.shared.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
-        state
     }
 }

@@ -3,11 +3,12 @@
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 
 use crate::timeline::Timeline;
 
@@ -37,9 +38,9 @@ impl Console {
         let (own, host, timeline) = (console.clone(), host.to_owned(), timeline.clone());
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                own.lock().machine = stream.try_clone().ok();
+                own.ends.lock().machine = stream.try_clone().ok();
                 own.follow(stream, &host, &timeline);
-                own.lock().machine = None;
+                own.ends.lock().machine = None;
             }
         });
         Ok(console)
@@ -48,13 +49,13 @@ impl Console {
     /// Subscribes to the host's output from now on.
     pub fn subscribe(&self) -> Receiver<Vec<u8>> {
         let (sender, receiver) = sync_channel(WAITING_MAX);
-        self.lock().onlookers.push(sender);
+        self.ends.lock().onlookers.push(sender);
         receiver
     }
 
     /// Sends input to the console. Fails while the machine is off.
     pub fn type_in(&self, bytes: &[u8]) -> Result<()> {
-        let machine = self.lock().machine.as_ref().map(UnixStream::try_clone);
+        let machine = self.ends.lock().machine.as_ref().map(UnixStream::try_clone);
         let mut machine = machine.context("the machine is off")??;
         machine.write_all(bytes).context("write to the console")
     }
@@ -65,7 +66,7 @@ impl Console {
         while let Ok(count @ 1..) = stream.read(&mut piece) {
             let piece = &piece[..count];
             // A viewer that has disconnected or is slow must not affect the host.
-            self.lock().onlookers.retain(|onlooker| !is_gone(onlooker, piece));
+            self.ends.lock().onlookers.retain(|onlooker| !is_gone(onlooker, piece));
             for &byte in piece {
                 match byte {
                     b'\n' => note_line(&mut line, host, timeline),
@@ -75,10 +76,6 @@ impl Console {
             }
         }
         note_line(&mut line, host, timeline);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Ends> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -13,12 +13,13 @@ use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 /// The number of frames queued for a slow host.
@@ -101,7 +102,7 @@ impl Fabric {
             cut_out: AtomicBool::new(false),
             lost: AtomicU64::new(0),
         });
-        self.lock().entry(network).or_default().push((host.to_owned(), port.clone()));
+        self.switches.lock().entry(network).or_default().push((host.to_owned(), port.clone()));
         let stream: Socket = Arc::default();
         let fabric = self.clone();
         let connected = stream.clone();
@@ -134,7 +135,7 @@ impl Fabric {
     }
 
     fn port(&self, network: Network, host: &str) -> Result<Arc<Port>> {
-        let switches = self.lock();
+        let switches = self.switches.lock();
         let found = switches.get(&network).into_iter().flatten().find(|(name, _)| name == host);
         let (_, port) = found
             .with_context(|| format!("{host} has no link to the {} network", network.name()))?;
@@ -142,22 +143,18 @@ impl Fabric {
     }
 
     pub fn heal_all(&self) {
-        for (_, port) in self.lock().values().flatten() {
+        for (_, port) in self.switches.lock().values().flatten() {
             port.cut_in.store(false, Ordering::Relaxed);
             port.cut_out.store(false, Ordering::Relaxed);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Switches> {
-        self.switches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn accept(&self, listener: &UnixListener, network: Network, port: &Arc<Port>, stream: &Socket) {
         for connection in listener.incoming().flatten() {
-            *stream.lock().unwrap_or_else(PoisonError::into_inner) = connection.try_clone().ok();
+            *stream.lock() = connection.try_clone().ok();
             // When the machine disconnects, the port waits for the next one.
             let _ = self.forward(connection, network, port);
-            *stream.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *stream.lock() = None;
         }
     }
 
@@ -176,7 +173,7 @@ impl Fabric {
     fn deliver(&self, frame: &Frame, network: Network, from: &Arc<Port>) {
         // A frame begins with its four-byte length, followed by the destination address.
         let to = &frame[4..10];
-        let switches = self.lock();
+        let switches = self.switches.lock();
         let ports = switches.get(&network).map_or(&[][..], Vec::as_slice);
         let known = ports.iter().find(|(_, port)| port.mac == to);
         let others = ports.iter().filter(|(_, port)| !Arc::ptr_eq(port, from));
@@ -213,11 +210,7 @@ fn read_frame(reader: &mut impl Read) -> io::Result<Frame> {
 
 fn write_frames(frames: &Receiver<Frame>, stream: &Socket) {
     for frame in frames {
-        let connected = stream
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()
-            .map(UnixStream::try_clone);
+        let connected = stream.lock().as_ref().map(UnixStream::try_clone);
         // If no machine is connected, or it disconnects meanwhile, the frame is dropped.
         if let Some(Ok(mut connected)) = connected {
             let _ = connected.write_all(&frame);

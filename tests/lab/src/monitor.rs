@@ -4,12 +4,13 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bellwether_test_support::wait::retry_every;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::timeline::Timeline;
@@ -33,7 +34,7 @@ impl Monitor {
     pub fn follow(&self, host: &str, socket: &Path, timeline: &Timeline) -> Result<()> {
         let mut stream = connect(socket)?;
         stream.write_all(b"{\"execute\":\"qmp_capabilities\"}\n").context("talk to QEMU")?;
-        *self.orders.lock().unwrap_or_else(PoisonError::into_inner) = Some(stream.try_clone()?);
+        *self.orders.lock() = Some(stream.try_clone()?);
         let (own, host, timeline) = (self.clone(), host.to_owned(), timeline.clone());
         thread::spawn(move || {
             for line in BufReader::new(stream).lines().map_while(Result::ok) {
@@ -48,7 +49,7 @@ impl Monitor {
         match message["event"].as_str() {
             Some("WATCHDOG") => {
                 timeline.note(host, "machine: its watchdog fires");
-                let mut fired = self.fired.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut fired = self.fired.lock();
                 fired.push(timeline.now());
             }
             Some("RESET") => timeline.note(host, "machine: reset"),
@@ -60,14 +61,14 @@ impl Monitor {
     pub fn set_watchdog_resets(&self, resets: bool) -> Result<()> {
         let action = if resets { "reset" } else { "none" };
         let order = json!({ "execute": "set-action", "arguments": { "watchdog": action } });
-        let mut orders = self.orders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut orders = self.orders.lock();
         let stream = orders.as_mut().context("the machine was never powered on")?;
         writeln!(stream, "{order}").context("talk to QEMU")
     }
 
     /// The times at which the machine's watchdog has fired, by the lab's clock.
     pub fn fired(&self) -> Vec<Duration> {
-        self.fired.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.fired.lock().clone()
     }
 }
 

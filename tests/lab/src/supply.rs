@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::process::Child;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::timeline::{LAB, Timeline};
 
@@ -49,11 +50,11 @@ impl Supply {
     }
 
     pub fn feed(&self, process: Child) {
-        *self.lock() = Some(Fed { process, frozen: false });
+        *self.shared.lock() = Some(Fed { process, frozen: false });
     }
 
     pub fn cut(&self) -> Result<()> {
-        if let Some(mut fed) = self.lock().take() {
+        if let Some(mut fed) = self.shared.lock().take() {
             fed.process.kill().context("kill the machine")?;
             fed.process.wait()?;
         }
@@ -73,16 +74,12 @@ impl Supply {
     }
 
     fn living(&self) -> MutexGuard<'_, Option<Fed>> {
-        let mut fed = self.lock();
+        let mut fed = self.shared.lock();
         let ended = |fed: &mut Fed| fed.process.try_wait().is_ok_and(|status| status.is_some());
         if fed.as_mut().is_some_and(ended) {
             *fed = None;
         }
         fed
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Fed>> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -106,18 +103,18 @@ pub struct Panel {
 
 impl Panel {
     pub fn add(&self, host: &str, supply: Supply) {
-        self.lock().insert(host.to_owned(), (supply, SwitchMode::default()));
+        self.switches.lock().insert(host.to_owned(), (supply, SwitchMode::default()));
     }
 
     pub fn set(&self, host: &str, manner: SwitchMode) {
-        if let Some((_, known)) = self.lock().get_mut(host) {
+        if let Some((_, known)) = self.switches.lock().get_mut(host) {
             *known = manner;
         }
     }
 
     /// Handles a fence agent's request. Returns the agent's exit status and output, or `None` to leave it waiting.
     pub fn ask(&self, host: &str, action: &str, timeline: &Timeline) -> Option<(i32, String)> {
-        let switch = self.lock().get(host).cloned();
+        let switch = self.switches.lock().get(host).cloned();
         let Some((supply, manner)) = switch else {
             return Some((1, format!("there is no host `{host}`")));
         };
@@ -138,9 +135,5 @@ impl Panel {
             }),
             _ => Some((1, format!("this fence device does not support `{action}`"))),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Supply, SwitchMode)>> {
-        self.switches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

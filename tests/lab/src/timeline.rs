@@ -4,10 +4,11 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 
 /// The source name of the lab's own lines.
 pub const LAB: &str = "lab";
@@ -60,7 +61,7 @@ impl Timeline {
 
     /// Adds a line.
     pub fn note(&self, source: &str, text: &str) {
-        let mut file = self.inner.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.inner.file.lock();
         let line = format!("{} {source:<8} {text}\n", stamp(self.now()));
         // A full disk must not stop the lab. The run itself reports what failed.
         let _ = file.write_all(line.as_bytes());

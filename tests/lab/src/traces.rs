@@ -3,10 +3,11 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 
 use anyhow::{Context, Result};
+use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The exit status of a program that SIGINT ended.
@@ -20,12 +21,12 @@ pub struct Traces {
 
 impl Traces {
     pub fn add(&self, path: PathBuf) {
-        self.paths.lock().unwrap_or_else(PoisonError::into_inner).push(path);
+        self.paths.lock().push(path);
     }
 
     /// Removes everything, newest first, so that a directory's contents are removed before it.
     pub fn remove(&self) {
-        let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = self.paths.lock();
         for path in paths.drain(..).rev() {
             // Some paths do not exist yet, or are already gone.
             let _gone =

@@ -2,8 +2,10 @@
 //! acknowledged as durable.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::timeline::Timeline;
 
@@ -53,7 +55,7 @@ pub struct Incarnation {
 impl Watch {
     pub fn take(&self, host: &str, vm_id: &str, epoch: u64, line: &str, timeline: &Timeline) {
         let now = timeline.now();
-        let mut vms = self.lock();
+        let mut vms = self.shared.vms.lock();
         let vm = vms.entry(vm_id.to_owned()).or_default();
         let known = vm.incarnations.get(&(host.to_owned(), epoch));
         // When the lab agent reattaches to a console, the last lines are repeated. Ignore them, because they do not
@@ -83,19 +85,19 @@ impl Watch {
 
     /// Resets the VM's longest silence, so that only the time from now on counts.
     pub fn forget_silence(&self, vm_id: &str) {
-        if let Some(vm) = self.lock().get_mut(vm_id) {
+        if let Some(vm) = self.shared.vms.lock().get_mut(vm_id) {
             vm.longest_silence = Duration::ZERO;
         }
     }
 
     pub fn vm(&self, vm_id: &str) -> Vm {
-        self.lock().get(vm_id).cloned().unwrap_or_default()
+        self.shared.vms.lock().get(vm_id).cloned().unwrap_or_default()
     }
 
     /// Waits until a VM's output satisfies the condition.
     pub fn wait(&self, vm_id: &str, limit: Duration, is_so: impl Fn(&Vm) -> bool) -> bool {
         let deadline = Instant::now() + limit;
-        let mut vms = self.lock();
+        let mut vms = self.shared.vms.lock();
         loop {
             if vms.get(vm_id).is_some_and(&is_so) {
                 return true;
@@ -104,14 +106,8 @@ impl Watch {
             if left.is_zero() {
                 return false;
             }
-            let (guard, _) =
-                self.shared.changed.wait_timeout(vms, left).unwrap_or_else(PoisonError::into_inner);
-            vms = guard;
+            self.shared.changed.wait_for(&mut vms, left);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vm>> {
-        self.shared.vms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,9 +2,9 @@
 //! VM is started while another runner is alive.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_types::{Epoch, NodeId, VmId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -44,7 +44,7 @@ pub struct Claims {
 impl Claims {
     /// Takes a claim if its last holder is gone. Otherwise fails with a description of the holder.
     pub fn take(&self, vm: VmId, epoch: Epoch, node: NodeId) -> Result<(), String> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         match inner.by_vm.get(&vm) {
             Some(claim) if claim.held && claim.node != node => {
                 Err(format!("node {} under epoch {}", claim.node, claim.epoch))
@@ -59,7 +59,7 @@ impl Claims {
 
     /// Records that a guest starts to run.
     pub fn run(&self, vm: VmId, epoch: Epoch, node: NodeId) -> Result<(), Status> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         match inner.by_vm.get(&vm).copied() {
             Some(claim) if claim.held && claim.node != node => {
                 let text = format!(
@@ -80,7 +80,7 @@ impl Claims {
 
     /// Records that the VMM has exited.
     pub fn record_exit(&self, vm: VmId, up_to: Epoch, node: NodeId) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let known = inner.by_vm.get(&vm).copied();
         if let Some(claim) = known.filter(|claim| claim.node == node && claim.epoch <= up_to) {
             inner.put(vm, Claim { held: false, runs: false, ..claim });
@@ -90,7 +90,7 @@ impl Claims {
 
     /// Records that these hosts have lost power, and so all their locks. Returns how many VMs ran there.
     pub fn lose(&self, nodes: &[NodeId]) -> usize {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let before = inner.running;
         let lost = inner.by_vm.iter().filter(|(_, claim)| nodes.contains(&claim.node));
         let lost: Vec<(VmId, Claim)> = lost.map(|(vm, claim)| (*vm, *claim)).collect();
@@ -108,16 +108,12 @@ impl Claims {
 
     /// The first command that would have run a VM twice, if there was one.
     pub fn broken(&self) -> Option<String> {
-        self.lock().broken.clone()
+        self.inner.lock().broken.clone()
     }
 
     fn tell(&self, inner: &Inner) {
         let now = inner.running;
         self.running.send_if_modified(|known| std::mem::replace(known, now) != now);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,7 +5,7 @@ mod rest;
 mod streams;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_proto::v1;
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt, Full};
+use parking_lot::Mutex;
 use prost::Message;
 use serde_json::Value;
 use tonic::body::Body;
@@ -103,7 +104,7 @@ fn fixture_of(
     let api = Api::new(tower::service_fn(move |request: Request<Body>| {
         assert_eq!(request.extensions().get(), Some(&WebClient { address: CLIENT }));
         let rpc = request.uri().path().rsplit('/').next().unwrap().to_owned();
-        *notes.lock().unwrap() = Seen { rpc, headers: request.headers().clone(), messages: vec![] };
+        *notes.lock() = Seen { rpc, headers: request.headers().clone(), messages: vec![] };
         let service = Scripted { notes: Arc::clone(&notes), script: Arc::new(script.clone()) };
         async move { Ok(Grpc::new(Raw).streaming(service, request).await) }
     }));
@@ -124,7 +125,7 @@ impl tonic::server::StreamingService<Bytes> for Scripted {
     fn call(&mut self, request: tonic::Request<Streaming<Bytes>>) -> Self::Future {
         let (notes, script) = (Arc::clone(&self.notes), Arc::clone(&self.script));
         let answers = request.into_inner().map_ok(move |message| {
-            notes.lock().unwrap().messages.push(message.clone());
+            notes.lock().messages.push(message.clone());
             script(message)
         });
         std::future::ready(Ok(tonic::Response::new(answers.try_flatten().boxed())))
@@ -158,7 +159,7 @@ impl Fixture {
     }
 
     fn seen(&self) -> Seen {
-        self.seen.lock().unwrap().clone()
+        self.seen.lock().clone()
     }
 
     fn first_request<M: Message + Default>(&self) -> M {

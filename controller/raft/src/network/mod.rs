@@ -4,7 +4,7 @@ mod link;
 mod snapshot;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bellwether_proto::v1::RaftEnvelope;
@@ -19,6 +19,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -66,7 +67,7 @@ impl Links {
         let metrics = self.directory.get().map(WatchReceiver::borrow_watched);
         let membership = metrics.as_ref().map(|metrics| metrics.membership_config.membership());
         let node = membership.and_then(|members| members.get_node(&target)).unwrap_or(known);
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         let fresh = || {
             let connector = Arc::clone(&self.connector);
             Arc::new(Link::new(target, node.clone(), connector, self.connect_timeout))

@@ -7,10 +7,10 @@ use std::ops::{Bound, Range, RangeBounds};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{LogIdOptionExt, OptionalSend};
 
+use super::Store;
 use super::error::StoreError;
 use super::tables;
 use super::writer::Job;
-use super::{Store, lock};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The most bytes that replication reads at once. This leaves headroom in a message of 16 MiB.
@@ -22,7 +22,7 @@ impl Store {
         // Read the cache before the disk. The cache evicts only entries that are on disk, so in this order no entry can
         // be missed by both reads.
         let (recent, disk_end) = {
-            let memory = lock(&self.shared.memory);
+            let memory = self.shared.memory.lock();
             let first = memory.recent.first().unwrap_or(range.end);
             (memory.recent.range(range.clone()), first.min(range.end))
         };
@@ -91,7 +91,7 @@ impl RaftLogReader<TypeConfig> for Store {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(lock(&self.shared.memory).vote)
+        Ok(self.shared.memory.lock().vote)
     }
 }
 
@@ -99,7 +99,7 @@ impl RaftLogStorage<TypeConfig> for Store {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let memory = lock(&self.shared.memory);
+        let memory = self.shared.memory.lock();
         Ok(LogState { last_purged_log_id: memory.purged, last_log_id: memory.last })
     }
 
@@ -109,12 +109,12 @@ impl RaftLogStorage<TypeConfig> for Store {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.ask(|done| Job::Vote(*vote, done)).await?;
-        lock(&self.shared.memory).vote = Some(*vote);
+        self.shared.memory.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        lock(&self.shared.memory).committed = committed;
+        self.shared.memory.lock().committed = committed;
         if let Some(id) = committed {
             // This job is queued behind the jobs that append the committed entries. So the committed log ID never
             // reaches the disk before those entries do.
@@ -124,7 +124,7 @@ impl RaftLogStorage<TypeConfig> for Store {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(lock(&self.shared.memory).committed)
+        Ok(self.shared.memory.lock().committed)
     }
 
     async fn append<I>(&mut self, entries: I, done: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -141,7 +141,7 @@ impl RaftLogStorage<TypeConfig> for Store {
         }
         {
             // Cache the entries, so that they are readable when this call returns, although they are not on disk yet.
-            let mut memory = lock(&self.shared.memory);
+            let mut memory = self.shared.memory.lock();
             for (entry, size) in fresh {
                 memory.last = Some(entry.log_id);
                 memory.recent.push(entry, size);
@@ -156,7 +156,7 @@ impl RaftLogStorage<TypeConfig> for Store {
         self.ask(|done| Job::Truncate(first, done)).await?;
         // Truncate the cache only after the writer has finished, because until then a queued append may still mark its
         // entries as durable.
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         memory.recent.truncate(first);
         if memory.last.next_index() > first {
             memory.last = last.max(memory.purged);
@@ -166,7 +166,7 @@ impl RaftLogStorage<TypeConfig> for Store {
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         self.ask(|done| Job::Purge(upto, done)).await?;
-        let mut memory = lock(&self.shared.memory);
+        let mut memory = self.shared.memory.lock();
         memory.recent.purge(upto.index);
         memory.purged = memory.purged.max(Some(upto));
         memory.last = memory.last.max(Some(upto));

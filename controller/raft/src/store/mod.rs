@@ -26,12 +26,13 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
 
 use bellwether_encoding::Encoding;
+use parking_lot::{Mutex, RwLock};
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, StorageError};
 use tokio::sync::{mpsc, oneshot};
 
@@ -106,12 +107,12 @@ impl Shared {
         &self,
         work: impl FnOnce(&Database) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let guard = self.db.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.db.read();
         work(guard.as_ref().ok_or(StoreError::Closed)?)
     }
 
     fn close(&self) {
-        self.db.write().unwrap_or_else(PoisonError::into_inner).take();
+        self.db.write().take();
     }
 }
 
@@ -324,10 +325,6 @@ fn sync_directory(path: &Path) -> Result<(), StoreError> {
         path: path.to_owned(),
         source,
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn read<T>(

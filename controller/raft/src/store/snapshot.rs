@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use super::Store;
 use super::error::StoreError;
 use super::tables::{self, SnapshotRecord};
 use super::writer::Job;
-use super::{Store, lock};
 use crate::codec;
 use crate::types::{Snapshot, SnapshotMeta};
 
@@ -22,7 +22,7 @@ impl Store {
         image: &[u8],
     ) -> Result<(), StoreError> {
         let mut turn = self.shared.snapshot_turn.lock().await;
-        let current = lock(&self.shared.memory).snapshot.as_ref().map(|r| r.meta.last_log_id);
+        let current = self.shared.memory.lock().snapshot.as_ref().map(|r| r.meta.last_log_id);
         if current.is_some_and(|last| last >= meta.last_log_id) {
             return Ok(());
         }
@@ -39,7 +39,7 @@ impl Store {
         let length = image.len() as u64;
         let record = SnapshotRecord { generation, pieces, length, meta: meta.clone() };
         self.ask(|done| Job::SnapshotCommit(record.clone(), done)).await?;
-        lock(&self.shared.memory).snapshot = Some(record);
+        self.shared.memory.lock().snapshot = Some(record);
         Ok(())
     }
 

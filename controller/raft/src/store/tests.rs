@@ -257,7 +257,7 @@ async fn evicted_entries_are_read_from_disk() {
     for start in (0..6000).step_by(1000) {
         store.blocking_append((start..start + 1000).map(|i| normal(1, i))).await.unwrap();
     }
-    let first = lock(&store.shared.memory).recent.first().unwrap();
+    let first = store.shared.memory.lock().recent.first().unwrap();
     assert!(first > 1000, "{first}");
     let all: Vec<Entry> = (10..5990).map(|i| normal(1, i)).collect();
     assert_eq!(entries(&store, 10..5990).await, all);

@@ -13,13 +13,13 @@ use bellwether_schedule::be_prompt;
 use redb::{Database, Durability};
 use tokio::sync::{mpsc, oneshot};
 
+use super::Shared;
 use super::error::StoreError;
 use super::pace::Pace;
 use super::tables::{
     self, FORMAT, KEY_COMMITTED, KEY_FORMAT, KEY_PURGED, KEY_SNAPSHOT, KEY_VOTE, SnapshotRecord,
     Tables,
 };
-use super::{Shared, lock};
 use crate::messages::Message;
 use crate::types::{LogId, TypeConfig, Vote};
 
@@ -112,7 +112,7 @@ impl Job {
         match self {
             Self::Append { records, done } => {
                 if let (Ok(()), Some((last, _))) = (&result, records.last()) {
-                    lock(&shared.memory).recent.mark_durable(*last);
+                    shared.memory.lock().recent.mark_durable(*last);
                 }
                 done.io_completed(result.map_err(Into::into));
             }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 
 use bellwether_test_support::port::ReservedPort;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -150,7 +151,7 @@ impl Cluster {
 }
 
 fn gate(gates: &Gates, id: u64) -> Gate {
-    Arc::clone(gates.lock().unwrap().entry(id).or_default())
+    Arc::clone(gates.lock().entry(id).or_default())
 }
 
 impl std::ops::Index<u64> for Cluster {

@@ -8,7 +8,7 @@ use super::run_page::Exit;
 use super::{Cpu, Outcome, apic};
 use crate::error::Unsupported;
 use crate::memory::PAGE_BYTES;
-use crate::sys::{BlockedSignals, lock};
+use crate::sys::BlockedSignals;
 use crate::translate::{Access, Translator};
 
 impl Cpu {
@@ -56,7 +56,7 @@ impl Cpu {
         unsafe { translator.run_one(&mut self.registers, (&raw mut value).cast(), signals) }?;
         if access.writes && is_apic {
             self.apic.write(address, value as u32);
-        } else if access.writes && !lock(&self.vm).events.ring(address) {
+        } else if access.writes && !self.vm.lock().events.ring(address) {
             return Err(Exit::Mmio { address, bytes, value: Some(value) });
         }
         Ok(())

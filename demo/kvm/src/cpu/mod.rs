@@ -10,7 +10,7 @@ mod system;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use kvm_bindings::{
     KVM_MP_STATE_HALTED, KVM_MP_STATE_RUNNABLE, KVM_MP_STATE_UNINITIALIZED, kvm_cpuid_entry2,
@@ -25,7 +25,8 @@ use self::run_page::{Exit, RunPage};
 use crate::error::{Errno, Unsupported};
 use crate::guest;
 use crate::memory::Memory;
-use crate::sys::{BlockedSignals, lock, now_ns};
+use crate::mutex::Mutex;
+use crate::sys::{BlockedSignals, now_ns};
 use crate::translate::{Kind, Stop, Translator};
 use crate::vm::{Clock, Vm};
 
@@ -97,7 +98,7 @@ impl Cpu {
         let apic_base = apic::BASE | APIC_ENABLED | u64::from(is_first) << 8;
         let mut xcrs = kvm_xcrs { nr_xcrs: 1, ..Default::default() };
         xcrs.xcrs[0].value = 1;
-        let tsc = lock(&vm).clock;
+        let tsc = vm.lock().clock;
         Ok(Self {
             registers: Registers { rip: 0xfff0, flags: 2, ..Default::default() },
             sregs: kvm_sregs { cr0: 0x6000_0010, apic_base, ..Default::default() },
@@ -127,7 +128,7 @@ impl Cpu {
     /// Fails unless these are the registers of the test guest. The VMM sets the special registers first.
     pub fn set_registers(&mut self, regs: &kvm_regs) -> Result<(), Errno> {
         if let Some(translator) = &mut self.translator {
-            let mut vm = lock(&self.vm);
+            let mut vm = self.vm.lock();
             guest::check_kernel(&vm.memory, &self.sregs, regs.rip)?;
             vm.has_guest = true;
             translator.forget();
@@ -140,7 +141,7 @@ impl Cpu {
     /// Hands the MSIs and the timer's interrupt to the APIC.
     pub fn collect_interrupts(&mut self) {
         if self.is_first {
-            for vector in lock(&self.vm).events.take_raised() {
+            for vector in self.vm.lock().events.take_raised() {
                 self.apic.request(vector);
             }
         }
@@ -170,7 +171,7 @@ impl Cpu {
 
     fn run_guest(&mut self, translator: &mut Translator, signals: &BlockedSignals) -> Outcome {
         let deadline_ns = *self.deadline_ns.get_or_insert(now_ns() + RUN_NS_MAX);
-        self.memory = Arc::clone(&lock(&self.vm).memory);
+        self.memory = Arc::clone(&self.vm.lock().memory);
         translator.set_memory(&self.memory);
         if let Some(answer) = self.run_page.take_answer() {
             self.step(translator, signals, Some(answer))?;
@@ -227,7 +228,7 @@ impl Cpu {
 
     fn sleep(&mut self, signals: &BlockedSignals, deadline_ns: u64) -> Outcome {
         let until_ns = self.apic.timer_due_ns().unwrap_or(deadline_ns).min(deadline_ns);
-        let mut events = lock(&self.vm).events.poll_set();
+        let mut events = self.vm.lock().events.poll_set();
         if !signals.wait(&mut events, until_ns.saturating_sub(now_ns())) {
             return Err(Exit::Interrupted);
         }

@@ -2,7 +2,7 @@
 
 use super::Cpu;
 use crate::error::Unsupported;
-use crate::sys::{lock, now_ns};
+use crate::sys::now_ns;
 use crate::vm::Clock;
 
 const TSC: u32 = 0x10;
@@ -50,7 +50,7 @@ impl Cpu {
         const TSC_TO_SYSTEM_MUL: u64 = 24;
         const TSC_SHIFT: u64 = 28;
         const FLAGS: u64 = 29;
-        let clock = lock(&self.vm).clock;
+        let clock = self.vm.lock().clock;
         let register = self.read_msr(KVM_SYSTEM_TIME);
         if self.published_clock == Some(clock) || register & ENABLED == 0 {
             return Ok(());

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::fs::File;
 use std::os::fd::{AsRawFd, IntoRawFd};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::Object;
 use crate::error::Errno;
-use crate::sys::lock;
+use crate::mutex::Mutex;
 
 const DESCRIPTORS_MAX: usize = 1 << 16;
 
@@ -21,13 +20,13 @@ static IS_OURS: [AtomicBool; DESCRIPTORS_MAX] = [const { AtomicBool::new(false) 
 pub fn add(file: File, object: Object) -> Result<c_int, Errno> {
     let is_ours = IS_OURS.get(file.as_raw_fd() as usize).ok_or(Errno(libc::EMFILE))?;
     let fd = file.into_raw_fd();
-    let _stale = lock(&OBJECTS).insert(fd, object);
+    let _stale = OBJECTS.lock().insert(fd, object);
     is_ours.store(true, Ordering::SeqCst);
     Ok(fd)
 }
 
 pub fn find(fd: c_int) -> Option<Object> {
-    lock(&OBJECTS).get(&fd).cloned()
+    OBJECTS.lock().get(&fd).cloned()
 }
 
 pub fn forget(fd: c_int) {
@@ -35,6 +34,6 @@ pub fn forget(fd: c_int) {
         && is_ours.swap(false, Ordering::SeqCst)
     {
         // Dropping an object closes descriptors, so that must happen after the lock is released.
-        let _object = lock(&OBJECTS).remove(&fd);
+        let _object = OBJECTS.lock().remove(&fd);
     }
 }

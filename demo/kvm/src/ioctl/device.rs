@@ -2,13 +2,14 @@
 
 use std::arch::x86_64::__cpuid_count;
 use std::ffi::c_int;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use kvm_bindings::{self as kvm, kvm_cpuid_entry2};
 
 use super::{Object, Request, descriptors};
 use crate::cpu::{RUN_PAGE_BYTES, SAVED_MSRS};
 use crate::error::Errno;
+use crate::mutex::Mutex;
 use crate::vm::Vm;
 use crate::{memory, sys};
 

@@ -7,11 +7,12 @@ mod vcpu;
 mod vm;
 
 use std::ffi::c_int;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 pub use self::request::Request;
 use crate::cpu::Cpu;
 use crate::error::Errno;
+use crate::mutex::Mutex;
 use crate::vm::Vm;
 use crate::{sys, translate};
 
@@ -28,7 +29,7 @@ impl Object {
         match self {
             Self::Device => device::answer(request),
             Self::Vm(shared) => vm::answer(shared, request),
-            Self::Vcpu(cpu) => vcpu::answer(&mut sys::lock(cpu), request),
+            Self::Vcpu(cpu) => vcpu::answer(&mut cpu.lock(), request),
         }
     }
 }

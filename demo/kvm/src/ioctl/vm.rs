@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::slice;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use kvm_bindings::{
     self as kvm, kvm_clear_dirty_log, kvm_clock_data, kvm_dirty_log, kvm_enable_cap, kvm_ioeventfd,
@@ -15,6 +15,7 @@ use super::{Object, Request, descriptors};
 use crate::cpu::{Cpu, RUN_PAGE_BYTES};
 use crate::error::Errno;
 use crate::events::vector_of_msi;
+use crate::mutex::Mutex;
 use crate::vm::{Clock, Vm};
 use crate::{guest, sys};
 
@@ -46,7 +47,7 @@ pub fn answer(shared: &Arc<Mutex<Vm>>, request: &Request) -> Result<c_int, Errno
         let cpu = Cpu::new(Arc::clone(shared), request.value(), &run_page)?;
         return descriptors::add(run_page, Object::Vcpu(Arc::new(Mutex::new(cpu))));
     }
-    let vm = &mut *sys::lock(shared);
+    let vm = &mut *shared.lock();
     match request.number {
         CHECK_EXTENSION => return device::answer(request),
         SET_TSS_ADDR

@@ -1,11 +1,10 @@
 //! The executable memory of one vCPU: a page with its `Context`, and then the translations.
 
-use std::sync::Mutex;
-
 use iced_x86::{Code, Encoder, Instruction, MemoryOperand, Register};
 
 use crate::error::{Errno, Unsupported};
-use crate::sys::{Mapping, lock};
+use crate::mutex::Mutex;
+use crate::sys::Mapping;
 
 const BYTES: usize = 8 << 20;
 const CONTEXT_BYTES: usize = 4096;
@@ -16,7 +15,7 @@ static UNUSED: Mutex<Vec<Mapping>> = Mutex::new(Vec::new());
 
 /// Maps buffers in advance. The VMM opens `/dev/kvm` before it enters its jail, which forbids new executable memory.
 pub fn reserve_buffers() -> Result<(), Errno> {
-    let mut unused = lock(&UNUSED);
+    let mut unused = UNUSED.lock();
     while unused.len() < RESERVED {
         unused.push(Mapping::executable(BYTES)?);
     }
@@ -69,7 +68,7 @@ pub struct Buffer {
 
 impl Buffer {
     pub fn new() -> Result<Self, Errno> {
-        let reserved = lock(&UNUSED).pop();
+        let reserved = UNUSED.lock().pop();
         let mapping = match reserved {
             Some(mapping) => mapping,
             None => Mapping::executable(BYTES)?,
@@ -145,6 +144,6 @@ impl Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        lock(&UNUSED).extend(self.mapping.take());
+        UNUSED.lock().extend(self.mapping.take());
     }
 }

@@ -5,10 +5,11 @@ mod subject;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::task::JoinHandle;
 
@@ -152,7 +153,7 @@ impl Site {
         let words: Vec<String> = line.split_whitespace().map(|it| it.replace('~', " ")).collect();
         Running(tokio::spawn(async move {
             let answer = bell.run(&Vec::from_iter(words.iter().map(String::as_str))).await?;
-            let mut transcript = transcript.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut transcript = transcript.lock();
             transcript.extend([answer.out.as_str(), answer.err.as_str()]);
             Ok(answer)
         }))
@@ -251,7 +252,7 @@ impl Site {
             self.spawn(line).answer().await?;
             self.spawn_json(line).answer().await?;
         }
-        let transcript = self.transcript.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let transcript = self.transcript.lock().clone();
         ensure!(!shows_key(transcript.as_bytes()), "bell printed the key");
         let mut files = files_below(self.cluster.root());
         files.retain(|path| path.extension().is_some_and(|it| it == "log"));

@@ -9,7 +9,7 @@ use std::fs::{File, Metadata, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
@@ -19,6 +19,7 @@ use fuser::{
     ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs,
     ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
+use parking_lot::{Condvar, Mutex};
 use rustix::fs::{OFlags, StatVfs};
 
 /// How the directory responds to requests.
@@ -73,7 +74,7 @@ impl FaultyDir {
     }
 
     pub fn set(&self, manner: IoMode) {
-        *lock(&self.manner.manner) = manner;
+        *self.manner.manner.lock() = manner;
         self.manner.changed.notify_all();
     }
 }
@@ -87,18 +88,16 @@ impl Drop for FaultyDir {
 impl Switch {
     /// Waits while the directory stalls, then fails if the current mode refuses this request.
     fn admit(&self, refused: IoMode) -> io::Result<()> {
-        let stalls = |manner: &mut IoMode| *manner == IoMode::Stalls;
-        let waited = self.changed.wait_while(lock(&self.manner), stalls);
-        if *waited.unwrap_or_else(PoisonError::into_inner) == refused {
+        let mut mode = self.manner.lock();
+        while *mode == IoMode::Stalls {
+            self.changed.wait(&mut mode);
+        }
+        if *mode == refused {
             Err(io::Error::from_raw_os_error(rustix::io::Errno::IO.raw_os_error()))
         } else {
             Ok(())
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The files of one directory, by their inodes.
@@ -126,7 +125,9 @@ impl Files {
     fn file(&self, ino: INodeNo) -> io::Result<Arc<File>> {
         match ino {
             INodeNo::ROOT => self.open_dir(),
-            _ => lock(&self.known)
+            _ => self
+                .known
+                .lock()
                 .get(&ino)
                 .map(|known| Arc::clone(&known.file))
                 .ok_or_else(|| io::ErrorKind::NotFound.into()),
@@ -136,7 +137,7 @@ impl Files {
     /// Counts another lookup of a file, and returns its attributes for the kernel.
     fn look_up(&self, file: File) -> io::Result<FileAttr> {
         let attributes = attributes(&file.metadata()?);
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         let fresh = || Known { file: Arc::new(file), lookups: 0 };
         known.entry(attributes.ino).or_insert_with(fresh).lookups += 1;
         Ok(attributes)
@@ -213,7 +214,7 @@ impl Filesystem for Files {
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         if let Some(file) = known.get_mut(&ino) {
             file.lookups = file.lookups.saturating_sub(lookups);
             if file.lookups == 0 {

@@ -23,11 +23,11 @@ use std::convert::identity;
 use std::num::NonZero;
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 
 pub use fault::Fault;
 use fault::InjectedFault;
@@ -195,7 +195,7 @@ impl Run {
     /// The next round with its number, or `None` if the time is over or a round has failed.
     fn draw(&self) -> Option<(usize, Round)> {
         let goes_on = Instant::now() < self.until && !self.has_failed.load(Ordering::Relaxed);
-        goes_on.then(|| self.plan.lock().unwrap_or_else(PoisonError::into_inner).draw())
+        goes_on.then(|| self.plan.lock().draw())
     }
 
     /// Runs one cluster on its own runtime, because some faults block the thread that injects them.
@@ -232,7 +232,7 @@ pub fn run(seed: u64, time: Duration, clusters: NonZero<usize>) -> Result<usize>
         let all: Vec<_> = (0..clusters.get()).map(|_| scope.spawn(|| run.torture_one())).collect();
         all.into_iter().try_for_each(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })?;
-    let plan = run.plan.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let plan = run.plan.into_inner();
     let (rounds, per_pass) = (plan.drawn(), plan.rounds_per_pass());
     eprintln!(
         "{rounds} rounds passed in {:.0} s. Complete passes, of each fault at each step: {}; \

@@ -15,7 +15,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use anyhow::{Context, Result, bail};
 use bellwether_demo::vmm;
 use bellwether_lab::debian::peer;
 use bellwether_lab::wire::{FromHost, Outcome, PORT_NAME, ToHost};
+use parking_lot::Mutex;
 
 const FENCE_AGENT: &str = "fence_lab";
 const POWER: &str = "/run/lab-power";
@@ -90,7 +91,7 @@ impl Line {
     fn send(&self, message: &FromHost) -> Result<()> {
         let mut text = serde_json::to_string(message)?;
         text.push('\n');
-        let mut port = self.port.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut port = self.port.lock();
         port.write_all(text.as_bytes()).context("write to the lab")
     }
 }
@@ -111,7 +112,7 @@ fn serve(port: File, line: &Line) -> Result<()> {
                 });
             }
             Ok(ToHost::Power { id, code, text }) => {
-                let asked = line.asked.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+                let asked = line.asked.lock().remove(&id);
                 // The fence agent may have timed out already.
                 let _ = asked.map(|asked| asked.send((code, text)));
             }
@@ -155,13 +156,12 @@ fn watch_guests(line: &Line) {
     let (_never, pace) = mpsc::channel::<()>();
     while pace.recv_timeout(VMM_SCAN_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
         for socket in sockets() {
-            let is_new =
-                followed.lock().unwrap_or_else(PoisonError::into_inner).insert(socket.clone());
+            let is_new = followed.lock().insert(socket.clone());
             if is_new {
                 let (line, followed) = (line.clone(), followed.clone());
                 thread::spawn(move || {
                     let _ = follow(&socket, &line);
-                    followed.lock().unwrap_or_else(PoisonError::into_inner).remove(&socket);
+                    followed.lock().remove(&socket);
                 });
             }
         }
@@ -225,7 +225,7 @@ fn serve_switch(id: u64, mut stream: UnixStream, line: &Line) -> Result<()> {
     BufReader::new(stream.try_clone()?).read_line(&mut request)?;
     let (action, host) = request.trim().split_once(' ').context("a request without a host")?;
     let (sender, answer) = mpsc::channel();
-    line.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(id, sender);
+    line.asked.lock().insert(id, sender);
     line.send(&FromHost::Power { id, host: host.to_owned(), action: action.to_owned() })?;
     let (code, text) = answer.recv()?;
     Ok(writeln!(stream, "{code} {text}")?)

@@ -5,8 +5,9 @@
 //! without writing them.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use redb::StorageBackend;
 
 use super::disk::{Change, SECTOR, apply, random};
@@ -51,23 +52,23 @@ impl Device {
 
     /// Injects a fault after `operation` more operations.
     pub fn fail_at(&self, operation: u64, fault: Fault) {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.fault = Some((inner.operations + operation, fault));
     }
 
     pub fn operations(&self) -> u64 {
-        self.inner().operations
+        self.0.lock().operations
     }
 
     /// Whether the fault has occurred.
     pub fn has_failed(&self) -> bool {
-        self.inner().failed
+        self.0.lock().failed
     }
 
     /// The possible contents after a power failure now: the flushed data, with none, all or some of the unflushed
     /// sectors.
     pub fn after_power_failure(&self, seed: u64) -> Vec<Vec<u8>> {
-        let inner = self.inner();
+        let inner = self.0.lock();
         let rest: Vec<&Change> = inner.lost.iter().chain(&inner.unflushed).collect();
         let mut rng = seed;
         let mut images = vec![inner.durable.clone()];
@@ -89,10 +90,6 @@ impl Device {
         }
         images.dedup();
         images
-    }
-
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap()
     }
 }
 
@@ -147,11 +144,11 @@ fn broken() -> io::Error {
 
 impl StorageBackend for Device {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.inner().current.len() as u64)
+        Ok(self.0.lock().current.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         if let Some((at, fault)) = inner.fault {
             let gone = matches!(fault, Fault::Forever | Fault::Reads) && inner.operations >= at;
             inner.failed |= gone;
@@ -167,11 +164,11 @@ impl StorageBackend for Device {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        self.inner().change(Change::Length(length))
+        self.0.lock().change(Change::Length(length))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         let changes = std::mem::take(&mut inner.unflushed);
         if inner.operate().is_some() {
             inner.lost.extend(changes);
@@ -184,6 +181,6 @@ impl StorageBackend for Device {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.inner().change(Change::Write(offset, data.to_vec()))
+        self.0.lock().change(Change::Write(offset, data.to_vec()))
     }
 }

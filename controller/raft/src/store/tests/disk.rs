@@ -1,9 +1,10 @@
 //! A disk in memory that can stall, fail, and lose power.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
 
+use parking_lot::{Condvar, Mutex};
 use redb::{Database, StorageBackend};
 
 /// After every this many writes, the disk records a crash image: what a power failure would leave at that moment.
@@ -55,11 +56,11 @@ impl Disk {
 
     /// Blocks all flushes until the disk is resumed.
     pub fn stall(&self) {
-        *self.0.stalled.lock().unwrap() = true;
+        *self.0.stalled.lock() = true;
     }
 
     pub fn resume(&self) {
-        *self.0.stalled.lock().unwrap() = false;
+        *self.0.stalled.lock() = false;
         self.0.resumed.notify_all();
     }
 
@@ -81,7 +82,7 @@ impl Disk {
     }
 
     pub fn crashes(&self) -> Vec<Crash> {
-        std::mem::take(&mut self.0.contents.lock().unwrap().crashes)
+        std::mem::take(&mut self.0.contents.lock().crashes)
     }
 
     fn crash(&self, contents: &mut Contents) {
@@ -101,7 +102,7 @@ impl Disk {
             }
         }
         let disk = Self::default();
-        *disk.0.contents.lock().unwrap() =
+        *disk.0.contents.lock() =
             Contents { flushed: image.clone(), current: image, ..Contents::default() };
         let (entries, term) =
             (self.0.entries.load(Ordering::SeqCst), self.0.term.load(Ordering::SeqCst));
@@ -109,7 +110,7 @@ impl Disk {
     }
 
     fn change(&self, change: Change) -> io::Result<()> {
-        let mut contents = self.0.contents.lock().unwrap();
+        let mut contents = self.0.contents.lock();
         apply(&mut contents.current, &change);
         contents.unflushed.push(change);
         let writes = self.0.writes.fetch_add(1, Ordering::SeqCst);
@@ -143,11 +144,11 @@ pub fn apply(bytes: &mut Vec<u8>, change: &Change) {
 
 impl StorageBackend for Disk {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.contents.lock().unwrap().current.len() as u64)
+        Ok(self.0.contents.lock().current.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let contents = self.0.contents.lock().unwrap();
+        let contents = self.0.contents.lock();
         let start = offset as usize;
         let end = start + out.len();
         let bytes = contents.current.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -160,13 +161,12 @@ impl StorageBackend for Disk {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let stalled = self.0.stalled.lock().unwrap();
-        drop(self.0.resumed.wait_while(stalled, |stalled| *stalled).unwrap());
+        self.0.resumed.wait_while(&mut self.0.stalled.lock(), |stalled| *stalled);
         if self.0.failing.load(Ordering::SeqCst) {
             return Err(io::Error::other("the disk is gone"));
         }
         self.0.syncs.fetch_add(1, Ordering::SeqCst);
-        let mut contents = self.0.contents.lock().unwrap();
+        let mut contents = self.0.contents.lock();
         for change in std::mem::take(&mut contents.unflushed) {
             apply(&mut contents.flushed, &change);
         }

@@ -13,10 +13,11 @@ mod net;
 mod partitions;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::Command;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -87,10 +88,6 @@ impl Group {
         Self { world: Arc::new(Mutex::new(world)), net: Net::new(seed) }
     }
 
-    fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap()
-    }
-
     /// Starts a controller from a disk image.
     async fn start(&self, id: u64, image: Vec<u8>) {
         let device = Device::holding(&image);
@@ -117,12 +114,12 @@ impl Group {
             // The server ends with the controller.
             let _ = Server::builder().add_service(service).serve_with_incoming(incoming).await;
         });
-        self.world().running.insert(id, Running { handle, store, device, server });
+        self.world.lock().running.insert(id, Running { handle, store, device, server });
     }
 
     /// Simulates a power failure: flushed data survives, and so does an arbitrary part of the rest.
     async fn crash(&self, id: u64, rng: &mut Rng) {
-        let Some(running) = self.world().running.remove(&id) else { return };
+        let Some(running) = self.world.lock().running.remove(&id) else { return };
         // Fail the device first, so that nothing is flushed after its image is taken.
         running.device.fail_at(0, Fault::Forever);
         self.net.close(id);
@@ -131,13 +128,13 @@ impl Group {
         running.server.abort();
         // Wait for the shutdown, and ignore its error: the disk is gone.
         let _ = running.handle.shutdown().await;
-        let mut world = self.world();
+        let mut world = self.world.lock();
         world.down.insert(id, taken);
         *world.faults.entry("crash").or_default() += 1;
     }
 
     async fn restart(&self, id: u64) {
-        let image = self.world().down.remove(&id);
+        let image = self.world.lock().down.remove(&id);
         if let Some(image) = image {
             self.start(id, image).await;
         }
@@ -145,20 +142,20 @@ impl Group {
 
     /// A random running controller.
     fn any(&self, rng: &mut Rng) -> Option<(u64, RaftHandle)> {
-        let world = self.world();
+        let world = self.world.lock();
         let at = rng.below(world.running.len() as u64) as usize;
         world.running.iter().nth(at).map(|(id, running)| (*id, running.handle.clone()))
     }
 
     fn leader(&self) -> Option<(u64, RaftHandle)> {
-        let world = self.world();
+        let world = self.world.lock();
         let leads = |running: &&Running| running.handle.status().is_leader();
         let (id, running) = world.running.iter().find(|(_, running)| leads(running))?;
         Some((*id, running.handle.clone()))
     }
 
     fn is_over(&self) -> bool {
-        self.world().over
+        self.world.lock().over
     }
 
     /// Advances the virtual time by `time`, one `STEP` at a time. Before each step it waits until all tasks and writers
@@ -179,7 +176,7 @@ impl Group {
                 tokio::task::yield_now().await;
             }
             let stores: Vec<(Store, Device)> = {
-                let world = self.world();
+                let world = self.world.lock();
                 let running = world.running.values();
                 running.map(|it| (it.store.clone(), it.device.clone())).collect()
             };
@@ -208,11 +205,11 @@ async fn write(group: Group, mut rng: Rng) {
             tokio::time::sleep(rng.ms(20, 200)).await;
             continue;
         };
-        let number = group.world().history.called();
+        let number = group.world.lock().history.called();
         let proposal = Command { at: number, ..command(number) };
         let answer = handle.propose(proposal).await;
         {
-            let mut world = group.world();
+            let mut world = group.world.lock();
             match answer {
                 Ok(_) => world.history.done(number),
                 Err(error) if error.is_outcome_unknown() => world.history.unknown += 1,
@@ -228,10 +225,10 @@ async fn write(group: Group, mut rng: Rng) {
 async fn read(group: Group, mut rng: Rng) {
     while !group.is_over() {
         if let Some((id, handle)) = group.any(&mut rng) {
-            let asked = group.world().history.now();
+            let asked = group.world.lock().history.now();
             let confirmed = handle.confirm_leadership().await;
             let view = handle.view();
-            let history = &mut group.world().history;
+            let history = &mut group.world.lock().history;
             match confirmed {
                 Ok(confirmed) => {
                     history.led(confirmed.term, id);
@@ -267,13 +264,13 @@ async fn break_things(group: Group, mut rng: Rng) {
 }
 
 fn count(group: &Group, what: &'static str) {
-    *group.world().faults.entry(what).or_default() += 1;
+    *group.world.lock().faults.entry(what).or_default() += 1;
 }
 
 /// One, two or all controllers lose power, and restart one after another.
 async fn crash_some(group: &Group, rng: &mut Rng, lasts: Duration) {
     let many = [1, 1, 1, 2, 9][rng.below(5) as usize];
-    let ids: Vec<u64> = group.world().running.keys().copied().collect();
+    let ids: Vec<u64> = group.world.lock().running.keys().copied().collect();
     let first = rng.below(ids.len() as u64) as usize;
     let chosen: Vec<u64> =
         ids.iter().cycle().skip(first).take(many.min(ids.len())).copied().collect();
@@ -292,7 +289,7 @@ async fn cut_some(group: &Group, rng: &mut Rng, lasts: Duration) {
     let Some((id, _)) = group.any(rng) else { return };
     let id = group.leader().filter(|_| rng.below(2) == 0).map_or(id, |(leader, _)| leader);
     let ways = rng.below(3);
-    for other in 1..group.world().next_id {
+    for other in 1..group.world.lock().next_id {
         if ways != 1 {
             group.net.cut(id, other);
         }
@@ -319,7 +316,7 @@ async fn change_members(group: &Group, rng: &mut Rng) {
     let voters: Vec<u64> = leader.status().voters.keys().copied().collect();
     if voters.len() < MEMBERS_MAX && rng.below(2) == 0 {
         let id = {
-            let mut world = group.world();
+            let mut world = group.world.lock();
             world.next_id += 1;
             world.next_id - 1
         };
@@ -367,7 +364,7 @@ async fn live(seed: u64, time: Duration) -> RunStats {
     }
     tasks.push(tokio::spawn(break_things(group.clone(), Rng::of(seed, 2))));
     group.pass(time).await;
-    group.world().over = true;
+    group.world.lock().over = true;
     finish(&group, tasks).await
 }
 
@@ -410,24 +407,24 @@ async fn finish(group: &Group, tasks: Vec<JoinHandle<()>>) -> RunStats {
             task.await.unwrap();
         }
         there.net.heal();
-        let down: Vec<u64> = there.world().down.keys().copied().collect();
+        let down: Vec<u64> = there.world.lock().down.keys().copied().collect();
         for id in down {
             there.restart(id).await;
         }
         loop {
-            let number = there.world().history.called();
+            let number = there.world.lock().history.called();
             let Some((_, leader)) = there.leader() else {
                 tokio::time::sleep(STEP).await;
                 continue;
             };
             if leader.propose(Command { at: number, ..command(number) }).await.is_ok() {
-                there.world().history.done(number);
+                there.world.lock().history.done(number);
                 return leader.view();
             }
         }
     };
     let view = while_time_passes(group, "a write after all faults", ending).await;
-    let mut world = group.world();
+    let mut world = group.world.lock();
     world.history.finish(&view);
     RunStats {
         acknowledged: world.history.acknowledged,

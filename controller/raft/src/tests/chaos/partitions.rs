@@ -30,7 +30,7 @@ where
 
 impl Group {
     fn handle(&self, id: u64) -> RaftHandle {
-        self.world().running[&id].handle.clone()
+        self.world.lock().running[&id].handle.clone()
     }
 
     fn cut_both_ways(&self, one: u64, other: u64) {
