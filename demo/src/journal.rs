@@ -1,28 +1,95 @@
-//! Checks, from the host, that every acknowledged write of the test guest is on its disk. The guest writes numbered
-//! records, which are called its journal.
+//! Checks the journal on the test guest's disk: every acknowledged record must be there, and no fenced guest may have
+//! written. The demo, the cluster tests and the lab all use this checker.
+//!
+//! Each record contains the checksum of its predecessor (`demo/guest/logic/src/journal_format.rs`). If a stale guest
+//! writes after a newer one has started, it overwrites one of the newer guest's records. The following record's
+//! checksum then no longer matches. An overwrite of the newest record cannot be found this way. The count of
+//! acknowledged records reveals it instead, unless the old and the new record have the same number.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
+use bellwether_guest_logic::journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode};
 
-use bellwether_guest_logic::journal_format;
-
-use journal_format::{BadRecord, Record, SECTOR_BYTES, decode};
-
-/// The guest's default for `journal_sectors`.
-const JOURNAL_SECTORS: u64 = 8192;
+/// The most sectors that a scan reads. It is the guest's default for `journal_sectors`.
+pub const SECTORS_MAX: u64 = 8192;
 
 /// The result of a scan of the raw disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Journal {
     pub records: u64,
     pub last: u64,
-    /// Sectors that hold neither zeros nor the record that belongs there.
+    /// The number of guest boots that wrote the records.
+    pub boots: u64,
+    /// The number of sectors that hold neither zeros nor the record that belongs there.
     pub bad: u64,
     /// The numbers of the missing records.
     pub holes: Vec<u64>,
-    /// The sequence numbers of the valid records that the scan found on the disk.
-    seqs: std::collections::BTreeSet<u64>,
+    faults: Vec<Fault>,
+}
+
+/// A valid record, in the sector where it belongs.
+struct Stored {
+    record: Record,
+    checksum: u64,
+}
+
+/// An inconsistency in the journal that the test guest has written to its disk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Fault {
+    /// A sector that holds neither zeros nor the record that belongs there.
+    Bad {
+        sector: u64,
+    },
+    Missing {
+        seq: u64,
+    },
+    /// This record's `previous` checksum does not match the record before it.
+    Broken {
+        seq: u64,
+        boot: u64,
+        boot_before: u64,
+    },
+    /// A record of an older boot follows one of a newer boot.
+    Older {
+        seq: u64,
+        boot: u64,
+        boot_before: u64,
+    },
+    /// A record that was acknowledged as durable is not on the disk.
+    Lost {
+        acknowledged: u64,
+        last: u64,
+    },
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bad { sector } => write!(f, "sector {sector} holds no record"),
+            Self::Missing { seq } => write!(f, "record {seq} is missing"),
+            Self::Broken { seq, boot, boot_before } => write!(
+                f,
+                "record {seq} (boot {boot}) does not follow the record {} (boot {boot_before}) \
+                 on the disk: the disk had two writers",
+                seq - 1
+            ),
+            Self::Older { seq, boot, boot_before } => {
+                write!(
+                    f,
+                    "record {seq} is from boot {boot}, but its predecessor is from boot {boot_before}"
+                )
+            }
+            Self::Lost { acknowledged, last } => {
+                write!(
+                    f,
+                    "record {acknowledged} was acknowledged, but the last one on the disk is {last}"
+                )
+            }
+        }
+    }
 }
 
 impl Journal {
@@ -35,26 +102,56 @@ impl Journal {
     /// Scans the contents of a disk.
     pub fn of(bytes: &[u8]) -> Self {
         let (sectors, _) = bytes.as_chunks::<SECTOR_BYTES>();
-        let usable = JOURNAL_SECTORS.min(sectors.len() as u64);
+        let usable = SECTORS_MAX.min(sectors.len() as u64);
         let mut journal = Self::default();
+        let mut found = BTreeMap::new();
         for (sector, bytes) in (0..usable).zip(sectors) {
-            journal.take(sector, usable, decode(bytes));
+            match decode(bytes) {
+                Ok(record) if record.seq % usable == sector => {
+                    found.insert(record.seq, Stored { record, checksum: checksum(bytes) });
+                }
+                Err(BadRecord::Blank) => {}
+                _ => {
+                    journal.bad += 1;
+                    journal.faults.push(Fault::Bad { sector });
+                }
+            }
         }
-        let first = journal.last.saturating_sub(usable.saturating_sub(1)).max(1);
-        journal.holes = (first..=journal.last).filter(|seq| !journal.seqs.contains(seq)).collect();
+        journal.records = found.len() as u64;
+        journal.follow_chain(&found, usable);
         journal
     }
 
-    fn take(&mut self, sector: u64, usable: u64, record: Result<Record, BadRecord>) {
-        match record {
-            Ok(record) if record.seq % usable == sector => {
-                self.records += 1;
-                self.last = self.last.max(record.seq);
-                self.seqs.insert(record.seq);
+    fn follow_chain(&mut self, found: &BTreeMap<u64, Stored>, usable: u64) {
+        let Some(newest) = found.values().next_back() else { return };
+        self.last = newest.record.seq;
+        self.boots = newest.record.boot;
+        let first = self.last.saturating_sub(usable.saturating_sub(1)).max(1);
+        for seq in first..=self.last {
+            let Some(stored) = found.get(&seq) else {
+                self.holes.push(seq);
+                self.faults.push(Fault::Missing { seq });
+                continue;
+            };
+            let Some(before) = found.get(&(seq - 1)) else { continue };
+            let boot = stored.record.boot;
+            let boot_before = before.record.boot;
+            if stored.record.previous != before.checksum {
+                self.faults.push(Fault::Broken { seq, boot, boot_before });
             }
-            Err(BadRecord::Blank) => {}
-            _ => self.bad += 1,
+            if boot < boot_before {
+                self.faults.push(Fault::Older { seq, boot, boot_before });
+            }
         }
+    }
+
+    /// Everything that is wrong with the disk. `acknowledged` is the newest record that the guest reported as durable.
+    pub fn faults(&self, acknowledged: u64) -> Vec<Fault> {
+        let mut faults = self.faults.clone();
+        if acknowledged > self.last {
+            faults.push(Fault::Lost { acknowledged, last: self.last });
+        }
+        faults
     }
 
     /// How many of the records up to `acknowledged` are not on the disk.
@@ -63,56 +160,116 @@ impl Journal {
         holes + acknowledged.saturating_sub(self.last)
     }
 
-    /// Fails if a record up to `acknowledged` is not on the disk. A retry of the test does not excuse that.
+    /// Fails if a record up to `acknowledged` is not on the disk, or if the disk had two writers. A retry of the test
+    /// does not excuse that.
+    ///
+    /// Unlike [`Self::faults`], it accepts torn or missing records after `acknowledged`, so the guest may be running.
     pub fn check(&self, acknowledged: u64) -> Result<()> {
         let lost = self.lost(acknowledged);
-        anyhow::ensure!(
+        ensure!(
             lost == 0,
             "broken promise: {lost} of {acknowledged} records are lost; holes: {:?}",
             self.holes
         );
+        for fault in &self.faults {
+            if matches!(fault, Fault::Broken { .. } | Fault::Older { .. }) {
+                bail!("broken promise: {fault}");
+            }
+        }
         Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bellwether_guest_logic::journal_format;
+
     use super::*;
 
-    fn disk(seqs: &[u64], sectors: u64) -> (tempfile_path::TempPath, Journal) {
-        let path = tempfile_path::TempPath::new();
-        let mut bytes = vec![0; sectors as usize * SECTOR_BYTES];
-        for &seq in seqs {
-            let at = (seq % sectors) as usize * SECTOR_BYTES;
-            let record = Record { seq, ns: 1, seed: 1, boot: 1, previous: 0 };
-            bytes[at..at + SECTOR_BYTES].copy_from_slice(&journal_format::encode(&record));
-        }
-        std::fs::write(&path.0, bytes).unwrap();
-        let journal = Journal::scan(&path.0).unwrap();
-        (path, journal)
-    }
+    const USABLE: u64 = 16;
 
-    /// A file name in the temporary directory that is removed at the end.
-    mod tempfile_path {
-        pub struct TempPath(pub std::path::PathBuf);
+    #[derive(Clone)]
+    struct Disk(Vec<u8>);
 
-        impl TempPath {
-            pub fn new() -> Self {
-                let name = format!("bw-journal-{}", uuid::Uuid::new_v4());
-                Self(std::env::temp_dir().join(name))
-            }
+    impl Disk {
+        fn with(records: std::ops::RangeInclusive<u64>, boot: u64) -> Self {
+            let mut disk = Self(vec![0; USABLE as usize * SECTOR_BYTES]);
+            disk.append(records, boot);
+            disk
         }
 
-        impl Drop for TempPath {
-            fn drop(&mut self) {
-                let _ = std::fs::remove_file(&self.0);
+        fn sector(&mut self, seq: u64) -> &mut [u8; SECTOR_BYTES] {
+            &mut self.0.as_chunks_mut::<SECTOR_BYTES>().0[(seq % USABLE) as usize]
+        }
+
+        fn append(&mut self, records: std::ops::RangeInclusive<u64>, boot: u64) {
+            for seq in records {
+                let before = *self.sector(seq.wrapping_sub(1));
+                let previous = if seq == 1 { 0 } else { checksum(&before) };
+                let record = Record { seq, ns: seq * 10 + boot, seed: 1, boot, previous };
+                *self.sector(seq) = journal_format::encode(&record);
             }
         }
     }
 
     #[test]
+    fn chain_across_two_boots_and_a_wraparound_is_valid() {
+        let mut disk = Disk::with(1..=10, 1);
+        disk.append(11..=20, 2);
+        let journal = Journal::of(&disk.0);
+        assert_eq!((journal.records, journal.last, journal.boots), (16, 20, 2));
+        assert_eq!(journal.faults(20), []);
+    }
+
+    #[test]
+    fn single_late_write_by_the_old_guest_is_detected() {
+        let mut disk = Disk::with(1..=5, 1);
+        let mut old = disk.clone();
+        disk.append(6..=9, 2);
+        // The old guest thaws and writes its next record, over the new guest's first one.
+        old.append(6..=6, 1);
+        *disk.sector(6) = *old.sector(6);
+        let journal = Journal::of(&disk.0);
+        assert_eq!(journal.faults(9), [Fault::Broken { seq: 7, boot: 2, boot_before: 1 }]);
+        assert_eq!(journal.lost(9), 0);
+        assert!(journal.check(9).unwrap_err().to_string().contains("two writers"));
+    }
+
+    #[test]
+    fn old_guest_that_kept_writing_is_detected() {
+        let mut disk = Disk::with(1..=5, 1);
+        let mut old = disk.clone();
+        disk.append(6..=7, 2);
+        old.append(6..=9, 1);
+        for seq in 8..=9 {
+            *disk.sector(seq) = *old.sector(seq);
+        }
+        let journal = Journal::of(&disk.0);
+        let broken = Fault::Broken { seq: 8, boot: 1, boot_before: 2 };
+        let older = Fault::Older { seq: 8, boot: 1, boot_before: 2 };
+        assert_eq!(journal.faults(7), [broken, older]);
+    }
+
+    #[test]
+    fn lost_and_damaged_records_are_detected() {
+        let mut disk = Disk::with(1..=5, 1);
+        disk.sector(3)[100] ^= 1;
+        let journal = Journal::of(&disk.0);
+        let expected = [
+            Fault::Bad { sector: 3 },
+            Fault::Missing { seq: 3 },
+            Fault::Lost { acknowledged: 7, last: 5 },
+        ];
+        assert_eq!(journal.faults(7), expected);
+    }
+
+    #[test]
     fn lost_records_are_counted() {
-        let (_path, journal) = disk(&[1, 2, 4, 5], 16);
+        let mut disk = Disk::with(1..=5, 1);
+        disk.sector(3).fill(0);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), &disk.0).unwrap();
+        let journal = Journal::scan(file.path()).unwrap();
         assert_eq!((journal.records, journal.last, journal.bad), (4, 5, 0));
         assert_eq!(journal.holes, [3]);
         assert_eq!(journal.lost(2), 0);
@@ -124,8 +281,7 @@ mod tests {
 
     #[test]
     fn a_journal_that_wrapped_around_has_no_holes() {
-        let seqs: Vec<u64> = (5..=20).collect();
-        let (_path, journal) = disk(&seqs, 16);
+        let journal = Journal::of(&Disk::with(1..=20, 1).0);
         assert_eq!((journal.records, journal.last), (16, 20));
         assert_eq!(journal.lost(20), 0);
     }

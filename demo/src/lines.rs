@@ -1,5 +1,7 @@
 //! Parses the lines that the test guest prints on its serial port.
 
+use std::fmt;
+
 /// One line of the guest's output.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Line {
@@ -50,9 +52,34 @@ pub enum Line {
     Other(String),
 }
 
+/// Damage that the guest has found in its memory or on its disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Damage<'a> {
+    Fatal(&'a str),
+    BadRecords(u64),
+}
+
+impl fmt::Display for Damage<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fatal(text) => write!(f, "FATAL {text}"),
+            Self::BadRecords(count) => write!(f, "the guest found {count} bad records"),
+        }
+    }
+}
+
 impl Line {
     pub fn parse(text: &str) -> Self {
         Self::recognise(text).unwrap_or_else(|| Self::Other(text.to_owned()))
+    }
+
+    /// The damage that this line reports. Any such line fails a run of the demo, a cluster test or the lab.
+    pub fn damage(&self) -> Option<Damage<'_>> {
+        match self {
+            Self::Fatal(text) => Some(Damage::Fatal(text)),
+            Self::Disk { bad, .. } if *bad > 0 => Some(Damage::BadRecords(*bad)),
+            _ => None,
+        }
     }
 
     fn recognise(text: &str) -> Option<Self> {
@@ -71,7 +98,10 @@ impl Line {
                 let ns = numbers.next()?.parse().ok()?;
                 // The test guest ends every tick line with the field `1`. A line without it was cut short, so it is not
                 // parsed as a tick.
-                (numbers.next()? == "1").then_some(Self::Tick { number, ns })?
+                if numbers.next()? != "1" {
+                    return None;
+                }
+                Self::Tick { number, ns }
             }
             "pause" => {
                 let (from, to) = rest.split_once(' ')?;

@@ -190,8 +190,11 @@ impl Record {
         // The guest may have been paused between reading its clock and printing a tick. That tick then carries a time
         // from before the pause, so the guest's clock shows the pause only in the gap between that tick and the next.
         // In that case, add the next gap.
-        if let Some(next) = gaps.next().filter(|_| gap.inside < gap.outside / 2) {
-            (gap.inside, gap.outside) = (gap.inside + next.inside, gap.outside + next.outside);
+        if gap.inside < gap.outside / 2
+            && let Some(next) = gaps.next()
+        {
+            gap.inside += next.inside;
+            gap.outside += next.outside;
         }
         Some(gap)
     }
@@ -207,10 +210,8 @@ impl Record {
     /// Fails if the guest found anything wrong, or if two incarnations ever ran together.
     pub fn check(&self) -> Result<()> {
         for entry in &self.lines {
-            match &entry.line {
-                Line::Fatal(text) => bail!("on node{}: FATAL {text}", self.node_of(entry.who)),
-                Line::Disk { bad, .. } if *bad > 0 => bail!("the guest found {bad} bad records"),
-                _ => {}
+            if let Some(damage) = entry.line.damage() {
+                bail!("on node{}: {damage}", self.node_of(entry.who));
             }
         }
         self.check_one_runner()

@@ -240,6 +240,7 @@ pub fn tasks(lab: &mut Lab) -> Result<Vec<Value>> {
 /// The size in sectors of the journal of records that a lab VM's guest writes to its disk. The journal wraps around
 /// after a few minutes.
 const JOURNAL_SECTORS: u64 = 4096;
+const _: () = assert!(JOURNAL_SECTORS <= bellwether_demo::journal::SECTORS_MAX);
 
 /// The script that sets up SAN LUNs in the hosts.
 const LUN: &str = "/usr/lib/lab/lun";

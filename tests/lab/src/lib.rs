@@ -22,7 +22,6 @@ pub mod debian;
 pub mod fabric;
 pub mod failover;
 pub mod form;
-pub mod journal;
 pub mod lab;
 pub mod listener;
 pub mod machine;

@@ -1,10 +1,13 @@
 //! The guests' output with the lab's timestamps: which incarnation ran when, and which journal records were
 //! acknowledged as durable.
+//!
+//! The demo's [`Line`] says what a line means. Only ticks are read here, because Debian guests print a shorter form.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bellwether_demo::lines::Line;
 use parking_lot::{Condvar, Mutex};
 
 use crate::timeline::Timeline;
@@ -30,8 +33,8 @@ pub struct Vm {
     pub incarnations: BTreeMap<(String, u64), Incarnation>,
     /// The newest record that a guest reported as acknowledged.
     pub acknowledged: u64,
-    /// Lines that begin with FATAL.
-    pub fatal: Vec<String>,
+    /// The lines that report damage; see [`Line::damage`].
+    pub damage: Vec<String>,
     /// The number of `ioerror` lines, with which the guest reports failed disk requests.
     pub io_errors: u64,
     last_tick: Option<Duration>,
@@ -70,7 +73,9 @@ impl Watch {
         drop(vms);
         self.shared.changed.notify_all();
         let short = vm_id.get(..8).unwrap_or(vm_id);
-        if let Some(before) = before.filter(|_| line.starts_with("tick ")) {
+        if let Some(before) = before
+            && line.starts_with("tick ")
+        {
             timeline
                 .note(host, &format!("guest {short}.{epoch}: `{line}` follows `{before}` late"));
         }
@@ -117,8 +122,8 @@ fn tick_number(line: &str) -> Option<u64> {
 
 impl Vm {
     fn take(&mut self, host: &str, epoch: u64, line: &str, now: Duration) {
-        let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
-        if word == "tick" {
+        let is_tick = line.split(' ').next() == Some("tick");
+        if is_tick {
             self.record_tick(now);
         }
         let incarnation = self
@@ -126,20 +131,20 @@ impl Vm {
             .entry((host.to_owned(), epoch))
             .or_insert_with(|| Incarnation { first_seen: now, ..Incarnation::default() });
         incarnation.last_seen = now;
-        match word {
-            "boot" => incarnation.booted = true,
-            "tick" => {
-                incarnation.ticks += 1;
-                line.clone_into(&mut incarnation.last_tick_line);
-                incarnation.first_tick.get_or_insert(now);
-                incarnation.last_tick = Some(now);
-            }
-            "journal" => {
-                let seq = rest.parse().unwrap_or(0);
-                self.acknowledged = self.acknowledged.max(seq);
-            }
-            "ioerror" => self.io_errors += 1,
-            "FATAL" => self.fatal.push(line.to_owned()),
+        if is_tick {
+            incarnation.ticks += 1;
+            line.clone_into(&mut incarnation.last_tick_line);
+            incarnation.first_tick.get_or_insert(now);
+            incarnation.last_tick = Some(now);
+        }
+        let parsed = Line::parse(line);
+        if parsed.damage().is_some() {
+            self.damage.push(line.to_owned());
+        }
+        match parsed {
+            Line::Boot => incarnation.booted = true,
+            Line::Journal(seq) => self.acknowledged = self.acknowledged.max(seq),
+            Line::IoError(_) => self.io_errors += 1,
             _ => {}
         }
     }
@@ -173,5 +178,34 @@ impl Vm {
     /// The number of boots of this guest's kernel that were seen.
     pub fn boots(&self) -> usize {
         self.incarnations.values().filter(|incarnation| incarnation.booted).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_output_of_both_kinds_of_guest_is_summarised() {
+        let bad_disk = "disk sectors=8 ro=0 records=2 last=2 bad=1";
+        let fatal = "FATAL memory address=0x1";
+        let lines = [
+            "boot x",
+            "disk sectors=8 ro=0 records=0 last=none bad=0",
+            "tick 1 10 1",
+            "tick 2",
+            "journal 7",
+            "journal 3",
+            "ioerror write sector=1 status=1",
+            bad_disk,
+            fatal,
+        ];
+        let mut vm = Vm::default();
+        for line in lines {
+            vm.take("node1", 1, line, Duration::ZERO);
+        }
+        assert_eq!((vm.boots(), vm.acknowledged, vm.io_errors), (1, 7, 1));
+        assert_eq!(vm.incarnations[&("node1".to_owned(), 1)].ticks, 2);
+        assert_eq!(vm.damage, [bad_disk, fatal]);
     }
 }

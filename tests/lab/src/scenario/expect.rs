@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use bellwether_demo::journal::Journal;
 use serde_json::Value as Json;
 
 use super::Runner;
@@ -231,8 +232,7 @@ impl Runner<'_> {
     fn intact(&mut self, vm: &str) -> Result<()> {
         ensure!(!self.is_debian(vm), "only the test guest's disk can be read while it runs");
         let sectors = cluster::read_journal(self.lab, vm)?;
-        let journal = crate::journal::Journal::judge(&sectors, 0);
-        match journal.faults.first() {
+        match Journal::of(&sectors).faults(0).first() {
             None => Ok(()),
             Some(fault) => bail!("broken promise: the disk of VM {vm}: {fault}"),
         }

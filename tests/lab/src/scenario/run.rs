@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use bellwether_demo::journal::Journal;
 use serde::{Deserialize, Serialize};
 
 use super::cloud::CloudState;
 use super::{Line, Scenario, Step, WatchdogWay};
 use crate::cluster;
 use crate::failover::{self, Failover};
-use crate::journal::Journal;
 use crate::lab::Lab;
 
 /// The result of one scenario.
@@ -205,7 +205,7 @@ impl<'a> Runner<'a> {
         let stopped = cluster::stop_vm(self.lab, vm);
         // Print these first, because the check of the disk can fail before it has a report.
         #[allow(clippy::print_stderr, reason = "xtask reads this, and then does not retry")]
-        for line in &self.lab.watch.vm(&self.vms[vm].id).fatal {
+        for line in &self.lab.watch.vm(&self.vms[vm].id).damage {
             eprintln!("broken promise: the guest of VM {vm} printed {line}");
         }
         let DiskCheck { records, acknowledged, mut faults } = if self.is_debian(vm) {
@@ -217,7 +217,7 @@ impl<'a> Runner<'a> {
             self.judge_journal(vm)?
         };
         let guest = self.lab.watch.vm(&self.vms[vm].id);
-        faults.extend(guest.fatal.iter().map(|line| format!("the guest printed {line}")));
+        faults.extend(guest.damage.iter().map(|line| format!("the guest printed {line}")));
         let report = VmReport {
             vm: vm.to_owned(),
             longest_silence_s: guest.longest_silence.as_secs_f64(),
@@ -236,8 +236,8 @@ impl<'a> Runner<'a> {
     fn judge_journal(&mut self, vm: &str) -> Result<DiskCheck> {
         let sectors = cluster::read_journal(self.lab, vm)?;
         let acknowledged = self.lab.watch.vm(&self.vms[vm].id).acknowledged;
-        let journal = Journal::judge(&sectors, acknowledged);
-        let faults = journal.faults.iter().map(ToString::to_string).collect();
+        let journal = Journal::of(&sectors);
+        let faults = journal.faults(acknowledged).iter().map(ToString::to_string).collect();
         Ok(DiskCheck { records: journal.records, acknowledged, faults })
     }
 }
