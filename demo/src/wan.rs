@@ -224,13 +224,21 @@ mod tests {
     use super::*;
 
     /// Connects over the link, from its end 0 to its end 1. Returns the client's socket and the server's socket.
-    async fn connection(wan: &mut Wan) -> (TcpStream, TcpStream) {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let address = wan.expose(1, listener.local_addr().unwrap()).unwrap();
-        (TcpStream::connect(address).await.unwrap(), listener.accept().await.unwrap().0)
+    struct Connection {
+        client: TcpStream,
+        server: TcpStream,
     }
 
-    async fn transfer((client, server): &mut (TcpStream, TcpStream), bytes: usize) {
+    async fn connection(wan: &mut Wan) -> Connection {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = wan.expose(1, listener.local_addr().unwrap()).unwrap();
+        let client = TcpStream::connect(address).await.unwrap();
+        let (server, _) = listener.accept().await.unwrap();
+        Connection { client, server }
+    }
+
+    async fn transfer(connection: &mut Connection, bytes: usize) {
+        let Connection { client, server } = connection;
         let sent: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
         let mut received = vec![0; bytes];
         tokio::try_join!(client.write_all(&sent), server.read_exact(&mut received)).unwrap();
@@ -250,7 +258,7 @@ mod tests {
     #[tokio::test]
     async fn a_black_hole_holds_data_back_and_a_reset_ends_the_connection() {
         let mut wan = Wan::new(Shape::NEAR);
-        let (mut client, mut server) = connection(&mut wan).await;
+        let Connection { mut client, mut server } = connection(&mut wan).await;
         wan.cut(Cut::BlackHole);
         client.write_u8(7).await.unwrap();
         assert!(timeout(Duration::from_millis(100), server.read_u8()).await.is_err());

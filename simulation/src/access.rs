@@ -179,34 +179,47 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
     })
 }
 
+/// A broken invariant of users, pools, the audit log or notifications.
+#[derive(Debug, thiserror::Error)]
+pub enum Violation {
+    #[error("a user whom a recovery has suspended has a session")]
+    SuspendedUserHasSession,
+    #[error(transparent)]
+    AuditChain(#[from] bellwether_types::audit::Break),
+    #[error("the audit log was rewritten")]
+    AuditRewritten,
+    #[error("pool {pool} has grown beyond its quota")]
+    QuotaExceeded { pool: String },
+    #[error("delivered events are to be sent again")]
+    EventsRedelivered,
+    #[error("a grant, session or token names something deleted")]
+    DanglingReference,
+}
+
 /// Checks the invariants across one committed command.
-pub fn check(before: &State, after: &State) -> Result<(), String> {
+pub fn check(before: &State, after: &State) -> Result<(), Violation> {
     check_references(after)?;
     if after.auth.sessions.values().any(|it| after.check_user_confirmed(&it.user).is_err()) {
-        return Err("a user whom a recovery has suspended has a session".into());
+        return Err(Violation::SuspendedUserHasSession);
     }
     let mut head = before.audit.log.head();
     for entry in after.audit.log.after(head.0) {
-        entry.verify(Some(head)).map_err(|broken| broken.to_string())?;
+        entry.verify(Some(head))?;
         head = (entry.seq, entry.hash);
     }
     if head != after.audit.log.head() {
-        return Err("the audit log was rewritten".into());
+        return Err(Violation::AuditRewritten);
     }
     for (name, pool) in &after.pools.all {
         let Amounts { vms, vcpus, memory_mib, disk_bytes } = pool.quota;
         let amounts = used(before, name, true).into_iter().zip(used(after, name, false));
         let mut amounts = amounts.zip([vms, vcpus, memory_mib, disk_bytes]);
         if amounts.any(|((was, is), limit)| limit != 0 && is > was.max(limit)) {
-            return Err(format!("pool {name} has grown beyond its quota"));
+            return Err(Violation::QuotaExceeded { pool: name.clone() });
         }
     }
     let cursor = |state: &State| Some(state.notifications.targets.get(TARGET)?.delivery.cursor);
-    if cursor(after) < cursor(before) {
-        Err("delivered events are to be sent again".into())
-    } else {
-        Ok(())
-    }
+    if cursor(after) < cursor(before) { Err(Violation::EventsRedelivered) } else { Ok(()) }
 }
 
 /// A pool's resource use, counted from the VMs and volumes rather than from the index that `apply` relies on. With
@@ -228,7 +241,7 @@ fn used(state: &State, pool: &str, with_shared: bool) -> [u64; 4] {
 }
 
 /// Checks for dangling references. With one, a new object that reuses a name would inherit the old object's rights.
-fn check_references(state: &State) -> Result<(), String> {
+fn check_references(state: &State) -> Result<(), Violation> {
     let auth = &state.auth;
     let has_subject = |subject: &str| match directory_of(subject) {
         Some(directory) => state.directories.contains(directory),
@@ -241,5 +254,5 @@ fn check_references(state: &State) -> Result<(), String> {
         && auth.sessions.values().all(|it| has_subject(&it.user))
         && auth.tokens.values().all(|it| has(&it.role, &it.pool))
         && auth.tokens.values().flat_map(|it| &it.owner).all(|owner| has_subject(owner));
-    is_whole.then_some(()).ok_or_else(|| "a grant, session or token names something deleted".into())
+    if is_whole { Ok(()) } else { Err(Violation::DanglingReference) }
 }

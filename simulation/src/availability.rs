@@ -109,9 +109,18 @@ fn measure(state: &State, loads: &mut Loads, now: u64, mut busy_percent: impl Fn
     }
 }
 
+/// A step of a failover that a suspension should have prevented.
+#[derive(Debug, thiserror::Error)]
+pub enum Violation {
+    #[error("VM {vm} was revoked although its failover is suspended")]
+    Revoked { vm: String },
+    #[error("VM {vm} is being taken over although its failover is suspended")]
+    TakenOver { vm: String },
+}
+
 /// Checks one committed command: while a VM's failover is suspended, no unreachable runner is revoked and no takeover
 /// begins.
-pub fn check(before: &State, change: Option<&Change>, after: &State) -> Result<(), String> {
+pub fn check(before: &State, change: Option<&Change>, after: &State) -> Result<(), Violation> {
     let liveness = |runner: &Runner| {
         let node = before.nodes.get(&runner.node)?;
         (node.boot_id == Some(runner.boot_id)).then_some(&node.liveness)
@@ -133,18 +142,17 @@ pub fn check(before: &State, change: Option<&Change>, after: &State) -> Result<(
     };
     for old in before.vms.values().filter(|vm| before.ha.covering(vm.id).is_some()) {
         let Some(new) = after.vms.get(&old.id) else { continue };
-        let what = match (&old.place, &new.place) {
+        match (&old.place, &new.place) {
             (Place::Runner(runner), Place::Revoked(_)) if is_silent(runner) && !was_sealed(old) => {
-                "was revoked"
+                return Err(Violation::Revoked { vm: old.spec.name.clone() });
             }
             (Place::Revoked(runner), Place::Revoked(_))
                 if is_silent(runner) && !prepares(before, old) && prepares(after, new) =>
             {
-                "is being taken over"
+                return Err(Violation::TakenOver { vm: old.spec.name.clone() });
             }
-            _ => continue,
-        };
-        return Err(format!("VM {} {what} although its failover is suspended", old.spec.name));
+            _ => {}
+        }
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 use bellwether_core::command::Change;
 use bellwether_core::{State, Step, TaskKind};
 
+use crate::random::FaultPeriod;
 use crate::rng::Rng;
 use crate::scenario::{Cluster, Event, Fault, Request, Timed};
 use crate::world::World;
@@ -16,7 +17,7 @@ const TASK_MS: u64 = 3_500;
 
 /// Adds requests that interrupt a task, often with a crash at about the same time. The requests need the latest cluster
 /// version.
-pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     if cluster.ownership_nodes == 0 {
         return;
     }
@@ -24,8 +25,10 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     for _ in 0..rng.within(1, 4) {
         let Some(name) = rng.pick(&cluster.vms).map(|vm| vm.name.as_str()) else { return };
         let vm = || name.to_owned();
-        let (begin_ms, migrate) =
-            (rng.within(times.0, times.1 - 10_000), Request::Migrate { vm: vm(), node: None });
+        let (begin_ms, migrate) = (
+            rng.within(period.start_ms, period.end_ms - 10_000),
+            Request::Migrate { vm: vm(), node: None },
+        );
         let (meanwhile_ms, after_ms) = (begin_ms + rng.below(TASK_MS), begin_ms + 9_000);
         let cancel = (meanwhile_ms, Request::Cancel { vm: vm() });
         let requests = match rng.below(4) {

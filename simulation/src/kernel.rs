@@ -44,6 +44,13 @@ pub struct HostId(pub u64);
 
 type Job = Box<dyn FnOnce(&Kernel)>;
 
+/// An event's place in the queue. Events of the same time run in the order in which they were scheduled.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EventKey {
+    at: Nanos,
+    sequence: u64,
+}
+
 enum Event {
     Wake(TaskNo),
     Run(Job),
@@ -85,7 +92,7 @@ pub struct Host {
 
 #[derive(Default)]
 struct Core {
-    queue: BTreeMap<(Nanos, u64), Event>,
+    queue: BTreeMap<EventKey, Event>,
     tasks: BTreeMap<TaskNo, Task>,
     processes: BTreeMap<ProcId, Process>,
     hosts: BTreeMap<HostId, Host>,
@@ -147,14 +154,14 @@ impl Kernel {
         }
     }
 
-    fn push(&self, at: Nanos, event: Event) -> (Nanos, u64) {
-        let key = (at.max(self.now()), self.sequence.get());
-        self.sequence.set(key.1 + 1);
+    fn push(&self, at: Nanos, event: Event) -> EventKey {
+        let key = EventKey { at: at.max(self.now()), sequence: self.sequence.get() };
+        self.sequence.set(key.sequence + 1);
         self.core.borrow_mut().queue.insert(key, event);
         key
     }
 
-    fn cancel(&self, key: (Nanos, u64)) {
+    fn cancel(&self, key: EventKey) {
         let event = self.core.borrow_mut().queue.remove(&key);
         drop(event);
     }
@@ -172,11 +179,11 @@ impl Kernel {
     pub fn run_until(&self, end: Nanos) {
         loop {
             let next = self.core.borrow().queue.first_key_value().map(|(key, _)| *key);
-            let Some(key) = next.filter(|(at, _)| *at <= end) else { break };
+            let Some(key) = next.filter(|key| key.at <= end) else { break };
             let Some(event) = self.core.borrow_mut().queue.remove(&key) else { break };
-            self.now.set(key.0);
+            self.now.set(key.at);
             self.events.set(self.events.get() + 1);
-            self.note(key.0 ^ key.1.rotate_left(40));
+            self.note(key.at ^ key.sequence.rotate_left(40));
             match event {
                 Event::Wake(task) => self.poll(task),
                 Event::Run(job) => job(self),
@@ -425,7 +432,7 @@ pub fn scaled(duration: Nanos, ppm: i64) -> Nanos {
 pub struct Sleep {
     kernel: Kernel,
     until: Nanos,
-    timer: Option<(Nanos, u64)>,
+    timer: Option<EventKey>,
 }
 
 impl Future for Sleep {

@@ -43,7 +43,30 @@ pub struct Linearizability {
     pub reads: u64,
 }
 
-pub type Checked = Result<(), String>;
+/// A reply or a log entry that no order of the operations explains.
+#[derive(Debug, thiserror::Error)]
+pub enum Violation {
+    #[error("the API reported that nothing was done, but entry {index} does it")]
+    CommittedAfterRefusal { index: u64 },
+    #[error("one operation has two entries, {before} and {index}")]
+    TwoEntries { before: u64, index: u64 },
+    #[error("entry {index} was reported to the caller of entry {entry}")]
+    WrongCaller { index: u64, entry: u64 },
+    #[error("entry {index} was acknowledged, but is not committed for that operation")]
+    NotCommitted { index: u64 },
+    #[error("the API reported that nothing was done, but entry {entry} did it")]
+    RefusedAfterCommit { entry: u64 },
+    #[error("a read of VM {id} differs from its state at entry {index}")]
+    WrongRead { id: VmId, index: u64 },
+    #[error("a stale read: it saw entry {index}, but entry {floor} was visible before the call")]
+    StaleRead { index: u64, floor: u64 },
+    #[error("entry {index} belongs to an operation that was called after {floor}")]
+    OutOfOrder { index: u64, floor: u64 },
+    #[error("a read saw entry {index}, but the last entry is {last}")]
+    ReadAhead { index: u64, last: u64 },
+}
+
+pub type Checked = Result<(), Violation>;
 
 impl Linearizability {
     /// Records the start of an operation, and returns its number.
@@ -60,12 +83,10 @@ impl Linearizability {
         let Some(operation) = by.and_then(|by| self.operations.get_mut(&by)) else { return Ok(()) };
         let (floor, before) = (operation.floor, operation.entry.replace(index));
         if operation.undone {
-            return Err(format!(
-                "the API reported that nothing was done, but entry {index} does it"
-            ));
+            return Err(Violation::CommittedAfterRefusal { index });
         }
         if let Some(before) = before {
-            return Err(format!("one operation has two entries, {before} and {index}"));
+            return Err(Violation::TwoEntries { before, index });
         }
         check_order(index, floor)
     }
@@ -90,12 +111,8 @@ impl Linearizability {
         let Some(operation) = self.operations.get(&operation) else { return Ok(()) };
         match operation.entry {
             Some(entry) if entry == index => check_order(index, operation.floor),
-            Some(entry) => {
-                Err(format!("entry {index} was reported to the caller of entry {entry}"))
-            }
-            None => Err(format!(
-                "entry {index} was acknowledged, but is not committed for that operation"
-            )),
+            Some(entry) => Err(Violation::WrongCaller { index, entry }),
+            None => Err(Violation::NotCommitted { index }),
         }
     }
 
@@ -105,9 +122,7 @@ impl Linearizability {
         operation.undone = true;
         match operation.entry {
             None => Ok(()),
-            Some(entry) => {
-                Err(format!("the API reported that nothing was done, but entry {entry} did it"))
-            }
+            Some(entry) => Err(Violation::RefusedAfterCommit { entry }),
         }
     }
 
@@ -117,28 +132,22 @@ impl Linearizability {
         self.last_visible = self.last_visible.max(index);
         let floor = self.operations.get(&operation).map_or(0, |operation| operation.floor);
         if index > self.last {
-            return Err(format!("a read saw entry {index}, but the last entry is {}", self.last));
+            return Err(Violation::ReadAhead { index, last: self.last });
         }
         let history = self.history.get(&id).map(Vec::as_slice).unwrap_or_default();
         let then = history.iter().rev().find(|(since, _)| *since <= index);
         if then.and_then(|(_, vm)| vm.as_ref()) != vm {
-            return Err(format!("a read of VM {id} differs from its state at entry {index}"));
+            return Err(Violation::WrongRead { id, index });
         }
         if index < floor {
-            return Err(format!(
-                "a stale read: it saw entry {index}, but entry {floor} was visible before the call"
-            ));
+            return Err(Violation::StaleRead { index, floor });
         }
         Ok(())
     }
 }
 
 fn check_order(index: u64, floor: u64) -> Checked {
-    if index > floor {
-        Ok(())
-    } else {
-        Err(format!("entry {index} belongs to an operation that was called after {floor}"))
-    }
+    if index > floor { Ok(()) } else { Err(Violation::OutOfOrder { index, floor }) }
 }
 
 #[cfg(test)]
@@ -156,7 +165,7 @@ mod tests {
         // The read started before the write was acknowledged, so either result is valid.
         order.read(beside, 0, id, None).unwrap();
         let later = order.called();
-        assert!(order.read(later, 0, id, None).unwrap_err().contains("stale read"));
+        assert!(order.read(later, 0, id, None).unwrap_err().to_string().contains("stale read"));
         assert!(order.read(later, 9, id, None).is_err());
         order.read(later, 1, id, None).unwrap();
     }
@@ -166,10 +175,12 @@ mod tests {
         let mut order = Linearizability::default();
         let (refused, unknown, lost) = (order.called(), order.called(), order.called());
         order.undone(refused).unwrap();
-        assert!(order.entered(1, Some(refused)).unwrap_err().contains("nothing was done"));
+        assert!(
+            order.entered(1, Some(refused)).unwrap_err().to_string().contains("nothing was done")
+        );
         order.entered(2, Some(unknown)).unwrap();
-        assert!(order.entered(3, Some(unknown)).unwrap_err().contains("two entries"));
+        assert!(order.entered(3, Some(unknown)).unwrap_err().to_string().contains("two entries"));
         assert!(order.undone(unknown).is_err());
-        assert!(order.acknowledged(lost, 4).unwrap_err().contains("not committed"));
+        assert!(order.acknowledged(lost, 4).unwrap_err().to_string().contains("not committed"));
     }
 }

@@ -120,21 +120,30 @@ pub fn controllers(world: &World, leader: u64) -> Controllers {
     Controllers { leader, voters, by_node: ids().map(|id| (NodeId(id), id)).collect() }
 }
 
+/// Why an agent does not run a command.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandRefusal {
+    #[error("the node has seen a newer term")]
+    StaleTerm,
+    #[error("the host has rebooted since the request")]
+    Rebooted,
+}
+
 /// Models the agent's handling of `RunCommand` in `node-agent/src/host_commands.rs`.
 pub fn run_command(
     world: &Shared,
     term: u64,
     request: HostCommand<'_>,
-) -> Result<CommandState, String> {
+) -> Result<CommandState, CommandRefusal> {
     let HostCommand { maintenance, node, boot_id, name } = request;
     if world.runtime(node, |runtime| runtime.term > term) {
-        return Err("the node has seen a newer term".into());
+        return Err(CommandRefusal::StaleTerm);
     }
     let key = (node, maintenance.task, maintenance.attempt, name.is_none());
     let started = world.host_commands.borrow().get(&key).copied();
     let Some((boot, at)) = started else {
         if boot_id != world.boot(node) {
-            return Err("the host has rebooted since the request".into());
+            return Err(CommandRefusal::Rebooted);
         }
         world.host_commands.borrow_mut().insert(key, (boot_id, world.kernel.now()));
         start(world, node, name);

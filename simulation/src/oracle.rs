@@ -594,7 +594,7 @@ impl Oracle {
 
     /// Checks a command that an agent executes. `term` is the command's term, and `kept` is the term that the agent
     /// would know after a restart.
-    pub fn obeyed(&mut self, node: NodeId, boot: BootId, (term, kept): (u64, u64), what: &str) {
+    pub fn obeyed(&mut self, node: NodeId, boot: BootId, term: u64, kept: u64, what: &str) {
         let highest = self.terms.get(&(node, boot)).copied().unwrap_or(0);
         self.record_term(node, boot, term);
         self.check(term >= highest, || {

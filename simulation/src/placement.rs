@@ -9,6 +9,7 @@ use bellwether_core::placement::violations::Rule;
 use bellwether_core::{State, Vm};
 use bellwether_types::{PreCopy, Strength};
 
+use crate::random::FaultPeriod;
 use crate::rng::Rng;
 use crate::scenario::{Cluster, Event, Fault, Request, Resize, Rules, Timed};
 use crate::world::World;
@@ -40,24 +41,25 @@ pub fn needs_latest(cluster: &Cluster, events: &[Timed]) -> bool {
 /// Adds affinity rules, drains and `node resume` requests, but only if the cluster fences by ownership or eviction, and
 /// so runs the latest release. Most of the `node resume` requests are followed by a crash, timed to hit the VMs' return
 /// migrations.
-pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     if cluster.ownership_nodes == 0 {
         return;
     }
     let mut rng = Rng::of(seed, "placement");
     let patch = PolicyPatch { enforce_rules: Some(true), ..PolicyPatch::default() };
-    let mut requests = vec![(times.0 - 1_500, Request::SetPolicy { patch })];
+    let mut requests = vec![(period.start_ms - 1_500, Request::SetPolicy { patch })];
     // Every node has capacity for all VMs. So a group can always run if none of its VMs is limited to certain nodes.
     let members = cluster.vms.iter().filter(|vm| vm.rules.owners.is_none());
     let strength = if rng.below(4) == 0 { Strength::Soft } else { Strength::Hard };
     for vm in members.take(3) {
         let affinity = Some(BTreeMap::from([("near".to_owned(), strength)]));
         let (rules, size) = (Rules { affinity, ..Rules::default() }, Resize::default());
-        requests.push((times.0 - 1_000, Request::SetVm { vm: vm.name.clone(), rules, size }));
+        requests
+            .push((period.start_ms - 1_000, Request::SetVm { vm: vm.name.clone(), rules, size }));
     }
     for _ in 0..rng.within(1, 3) {
         let node = rng.within(1, cluster.nodes);
-        let drain_ms = rng.within(times.0, times.1 - 3 * MIGRATIONS_MS);
+        let drain_ms = rng.within(period.start_ms, period.end_ms - 3 * MIGRATIONS_MS);
         let resume_ms = drain_ms + rng.below(2 * MIGRATIONS_MS);
         requests.push((drain_ms, Request::Drain { node }));
         requests.push((resume_ms, Request::ResumeNode { node, return_vms: rng.below(5) > 0 }));

@@ -12,6 +12,13 @@ use crate::scenario::{
 };
 use crate::storage::StorageKind;
 
+/// The part of a scenario in which faults happen: after the cluster has started, and until everything is healed.
+#[derive(Clone, Copy)]
+pub struct FaultPeriod {
+    pub start_ms: u64,
+    pub end_ms: u64,
+}
+
 impl Scenario {
     /// Generates the scenario of a seed: a cluster, and a minute of random faults and requests.
     pub fn random(seed: u64) -> Self {
@@ -45,19 +52,20 @@ impl Scenario {
         events.extend(downs);
         let mut cluster = cluster;
         busy_guests(seed, &mut cluster);
-        fencing(seed, &mut cluster, &mut events, (calm_ms, heal_at_ms));
-        doubtful_starts(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        doubtful_moves(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        slow_quorum(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        discarded_states(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        failing_disks(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        resizes(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        ownership(seed, &mut cluster, &mut events, (calm_ms, heal_at_ms));
-        crate::cancel::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        crate::shutdown::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        crate::placement::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        crate::direct::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
-        crate::standby::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
+        let period = FaultPeriod { start_ms: calm_ms, end_ms: heal_at_ms };
+        fencing(seed, &mut cluster, &mut events, period);
+        doubtful_starts(seed, &cluster, &mut events, period);
+        doubtful_moves(seed, &cluster, &mut events, period);
+        slow_quorum(seed, &cluster, &mut events, period);
+        discarded_states(seed, &cluster, &mut events, period);
+        failing_disks(seed, &cluster, &mut events, period);
+        resizes(seed, &cluster, &mut events, period);
+        ownership(seed, &mut cluster, &mut events, period);
+        crate::cancel::plan(seed, &cluster, &mut events, period);
+        crate::shutdown::plan(seed, &cluster, &mut events, period);
+        crate::placement::plan(seed, &cluster, &mut events, period);
+        crate::direct::plan(seed, &cluster, &mut events, period);
+        crate::standby::plan(seed, &cluster, &mut events, period);
         events.sort_by_key(|timed| timed.at_ms);
         let (opening, settle_ms_max) = (Opening::AtOnce, Some(240_000));
         Self { seed, cluster, events, opening, heal_at_ms, settle_ms_max }
@@ -66,7 +74,7 @@ impl Scenario {
 
 /// If VMs use the lease arbiter, gives the hosts all kinds of watchdogs and fence devices, and longer outages. A
 /// separate RNG leaves the rest of the scenario unchanged.
-fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "fencing");
     let leased: Vec<String> =
         cluster.vms.iter().filter(|vm| vm.lease_arbiter).map(|vm| vm.name.clone()).collect();
@@ -82,7 +90,7 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
         cluster.drift_ppm = i64::try_from(rng.below(80_000)).unwrap_or(0);
     }
     for _ in 0..rng.within(1, 4) {
-        let at_ms = rng.within(times.0, times.1 - 2_000);
+        let at_ms = rng.within(period.start_ms, period.end_ms - 2_000);
         let node = rng.within(1, cluster.nodes);
         let for_ms = rng.within(2_000, 30_000);
         let fault = match rng.below(8) {
@@ -101,7 +109,7 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
         if let Fault::CutStorage { .. } = fault {
             let at_ms = at_ms + rng.below(3_000);
             let event = Event::Fault(Fault::Split { side: vec![node], for_ms });
-            events.push(Timed { at_ms: at_ms.min(times.1 - 1), event });
+            events.push(Timed { at_ms: at_ms.min(period.end_ms - 1), event });
         }
         events.push(Timed { at_ms, event: Event::Fault(fault) });
     }
@@ -110,7 +118,7 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
 /// Enables fencing by ownership (or sometimes CephFS eviction) in a third of the seeds that have a storage server. In
 /// those seeds, hosts lose the cluster network and the storage in quick succession, and often return during the
 /// failover of their VMs.
-fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "ownership");
     if cluster.storage == StorageKind::OneKernel || rng.below(3) != 0 {
         return;
@@ -123,7 +131,7 @@ fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (
     cluster.drift_ppm = cluster.drift_ppm.min(45_000);
     for _ in 0..rng.within(1, 4) {
         let (node, for_ms) = (rng.within(1, cluster.nodes), rng.within(3_000, 10_000));
-        let at_ms = rng.within(times.0, times.1 - 4_000);
+        let at_ms = rng.within(period.start_ms, period.end_ms - 4_000);
         for fault in [Fault::Split { side: vec![node], for_ms }, Fault::CutStorage { node, for_ms }]
         {
             events.push(Timed { at_ms: at_ms + rng.below(3_000), event: Event::Fault(fault) });
@@ -132,11 +140,11 @@ fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (
 }
 
 /// Adds VM starts during which messages are lost. The guest exits before the start command is retried.
-fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "doubtful starts");
     for _ in 0..rng.below(4) {
         let Some(vm) = rng.pick(&cluster.vms).map(|vm| vm.name.clone()) else { return };
-        let stop_ms = rng.within(times.0, times.1 - 8_000);
+        let stop_ms = rng.within(period.start_ms, period.end_ms - 8_000);
         let start_ms = stop_ms + rng.within(2_000, 5_000);
         let loss_permille = 200 + u32::try_from(rng.below(300)).unwrap_or(0);
         let for_ms = rng.within(50, 500);
@@ -146,7 +154,7 @@ fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times:
             1 => Fault::GuestCrash { vm: vm.clone() },
             _ => Fault::GuestShutdown { vm: vm.clone() },
         };
-        let end_ms = (start_ms + rng.within(100, 3_000)).min(times.1 - 1);
+        let end_ms = (start_ms + rng.within(100, 3_000)).min(period.end_ms - 1);
         let start = Request::Start { vm: vm.clone(), node: None };
         events.extend([
             Timed { at_ms: stop_ms, event: Event::Request(Request::Stop { vm }) },
@@ -158,12 +166,12 @@ fn doubtful_starts(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times:
 }
 
 /// Adds migrations that fail after the seal, at a time when replies are lost. The guest exits soon afterwards.
-fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "doubtful moves");
     for _ in 0..rng.below(3) {
         let Some(vm) = rng.pick(&cluster.vms).map(|vm| vm.name.clone()) else { return };
         let node = rng.within(1, cluster.nodes);
-        let at_ms = rng.within(times.0, times.1 - 12_000);
+        let at_ms = rng.within(period.start_ms, period.end_ms - 12_000);
         let move_it = Request::Migrate { vm: vm.clone(), node: Some(node) };
         events.push(Timed { at_ms, event: Event::Request(move_it) });
         let lost_ms = at_ms + rng.within(200, 3_000);
@@ -189,11 +197,11 @@ fn doubtful_moves(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: 
 }
 
 /// Saves VMs and discards their memory. Some VMs are started while their state files are still being deleted.
-fn discarded_states(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn discarded_states(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "discarded states");
     for _ in 0..rng.below(3) {
         let Some(vm) = rng.pick(&cluster.vms).map(|vm| vm.name.clone()) else { return };
-        let save_ms = rng.within(times.0, times.1 - 8_000);
+        let save_ms = rng.within(period.start_ms, period.end_ms - 8_000);
         let discard_ms = save_ms + rng.within(1_000, 6_000);
         let start_ms = discard_ms + rng.within(1, 2_000);
         let start = Request::Start { vm: vm.clone(), node: None };
@@ -207,10 +215,10 @@ fn discarded_states(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times
 
 /// Pauses all controllers but one, so that a leader stays elected but cannot commit for a while. Its proposals time
 /// out, and it proposes changes again that may already be committed.
-fn slow_quorum(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn slow_quorum(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "slow quorum");
     for _ in 0..rng.below(2) {
-        let at_ms = rng.within(times.0, times.1 - 12_000);
+        let at_ms = rng.within(period.start_ms, period.end_ms - 12_000);
         // Pause every controller except `quick`, for longer than the timeout of a proposal.
         let (quick, for_ms) = (rng.within(1, cluster.controllers), rng.within(10_200, 14_000));
         for id in (1..=cluster.controllers).filter(|id| *id != quick) {
@@ -237,10 +245,10 @@ fn busy_guests(seed: u64, cluster: &mut Cluster) {
 }
 
 /// Adds controller disks that are full or return errors.
-fn failing_disks(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn failing_disks(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "controllers' disks");
     for _ in 0..rng.below(3) {
-        let at_ms = rng.within(times.0, times.1 - 2_000);
+        let at_ms = rng.within(period.start_ms, period.end_ms - 2_000);
         let (id, for_ms) = (rng.within(1, cluster.controllers), duration(&mut rng));
         let fault = if rng.below(2) == 0 { DiskFault::Full } else { DiskFault::Failing };
         let fault = Fault::ControllerDisk { id, fault, for_ms };
@@ -250,14 +258,14 @@ fn failing_disks(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (
 
 /// Adds requests that shrink a VM's memory or restore its original size. They test that a resumed guest keeps the
 /// memory size with which it was running.
-fn resizes(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+fn resizes(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, "resizes");
     for _ in 0..rng.below(4) {
         let Some(vm) = rng.pick(&cluster.vms) else { return };
         let memory_mib = Some(vm.memory_mib >> rng.below(3));
         let size = Resize { memory_mib, vcpus: None };
         let request = Request::SetVm { vm: vm.name.clone(), rules: Rules::default(), size };
-        let at_ms = rng.within(times.0, times.1 - 1_000);
+        let at_ms = rng.within(period.start_ms, period.end_ms - 1_000);
         events.push(Timed { at_ms, event: Event::Request(request) });
     }
 }

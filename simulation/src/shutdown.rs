@@ -14,6 +14,7 @@ use crate::admin::{self, AdminReply, HOST};
 use crate::faults;
 use crate::kernel::{HostId, MS};
 use crate::raft::Applied;
+use crate::random::FaultPeriod;
 use crate::rng::Rng;
 use crate::run::{happen, spawn_admin};
 use crate::scenario::{Cluster, Event, Fault, Request, Timed};
@@ -89,13 +90,13 @@ async fn await_departure(world: &Shared, node: NodeId, boot_id: BootId) {
 
 /// Adds a shutdown, and a crash during that shutdown, to half of the scenarios that fence by ownership or eviction.
 /// Those scenarios begin with the latest release.
-pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, GROUP);
     if cluster.ownership_nodes == 0 || rng.below(2) == 0 {
         return;
     }
-    let begin_ms = rng.within(times.0, times.1 - 4 * STEPS_MS);
-    let next_ms = rng.within(begin_ms, times.1 - STEPS_MS);
+    let begin_ms = rng.within(period.start_ms, period.end_ms - 4 * STEPS_MS);
+    let next_ms = rng.within(begin_ms, period.end_ms - STEPS_MS);
     let saves = rng.below(2) == 0;
     let mut add = |at_ms, event| events.push(Timed { at_ms, event });
     if rng.below(2) == 0 {
@@ -107,7 +108,7 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
         let policy =
             if saves { HostShutdown::MigrateOrSave } else { HostShutdown::MigrateOrShutDown };
         let patch = PolicyPatch { host_shutdown: Some(policy), ..PolicyPatch::default() };
-        add(times.0 - 1_000, Event::Request(Request::SetPolicy { patch }));
+        add(period.start_ms - 1_000, Event::Request(Request::SetPolicy { patch }));
         let first = rng.within(1, cluster.nodes);
         let hosts = if rng.below(3) == 0 { 1..=cluster.nodes } else { first..=first };
         for node in hosts {

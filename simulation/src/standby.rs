@@ -6,6 +6,7 @@ use bellwether_core::vm::profile::{Edit, ProfileChange};
 use bellwether_core::{State, Vm};
 use bellwether_types::VmId;
 
+use crate::random::FaultPeriod;
 use crate::rng::Rng;
 use crate::scenario::{Cluster, Event, Fault, Request, Timed};
 
@@ -19,7 +20,7 @@ pub fn set(vm: VmId, is_on: bool) -> Change {
 }
 
 /// Protects VMs in half of the scenarios that begin with the latest release.
-pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, period: FaultPeriod) {
     let mut rng = Rng::of(seed, GROUP);
     if cluster.ownership_nodes == 0 || rng.below(2) == 0 {
         return;
@@ -27,9 +28,13 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     let mut add = |at_ms, event| events.push(Timed { at_ms, event });
     for _ in 0..rng.within(1, 2) {
         let Some(vm) = rng.pick(&cluster.vms).map(|vm| vm.name.clone()) else { return };
-        add(times.0 - 1_300, Event::Request(Request::Protect { vm: vm.clone(), is_on: true }));
+        add(
+            period.start_ms - 1_300,
+            Event::Request(Request::Protect { vm: vm.clone(), is_on: true }),
+        );
         for _ in 0..rng.within(2, 4) {
-            let (at_ms, for_ms) = (rng.within(times.0, times.1 - 12_000), rng.within(500, 8_000));
+            let (at_ms, for_ms) =
+                (rng.within(period.start_ms, period.end_ms - 12_000), rng.within(500, 8_000));
             let (node, vm) = (rng.within(1, cluster.nodes), vm.clone());
             let cut = Event::Fault(Fault::Split { side: vec![node], for_ms });
             let first = match rng.below(6) {

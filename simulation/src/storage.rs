@@ -387,12 +387,13 @@ impl Storage {
     pub async fn write_claim(
         &self,
         host: HostId,
-        at: (String, u64),
+        path: String,
+        stamp: u64,
         offset: usize,
         bytes: Vec<u8>,
     ) -> Result<(), IoError> {
         let promise = Promise::new(&self.kernel);
-        let (answer, (path, stamp)) = (promise.clone(), at);
+        let answer = promise.clone();
         let (torn_path, part) = (path.clone(), bytes[..bytes.len() / 2].to_vec());
         let whole = move |server: &mut Server| {
             answer.keep(server.check_space().and_then(|()| {
@@ -423,7 +424,8 @@ impl Storage {
         &self,
         host: HostId,
         from: String,
-        (to, stamp): (String, u64),
+        to: String,
+        stamp: u64,
     ) -> Result<(), IoError> {
         self.ask(host, move |server| {
             server.check_space()?;
@@ -440,7 +442,8 @@ impl Storage {
     pub async fn write_disk(
         &self,
         host: HostId,
-        at: (String, u64),
+        path: String,
+        stamp: u64,
         record: DiskRecord,
         under_way: Nanos,
     ) -> Result<(), IoError> {
@@ -449,7 +452,9 @@ impl Storage {
         // cache.
         let was_full = Rc::new(Cell::new(false));
         if again && !self.is_mute(host) {
-            let (storage, (path, stamp), was_full) = (self.clone(), at.clone(), was_full.clone());
+            let storage = self.clone();
+            let path = path.clone();
+            let was_full = was_full.clone();
             let late = self.state.borrow_mut().rng.below(20 * SECOND).min(under_way);
             self.kernel.after(late, move |_| {
                 if !was_full.get() {
@@ -458,7 +463,6 @@ impl Storage {
                 }
             });
         }
-        let (path, stamp) = at;
         self.ask(host, move |server| {
             let written = server.write_disk(path, stamp, record);
             was_full.set(matches!(written, Err(IoError::Full)));

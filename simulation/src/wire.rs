@@ -254,8 +254,8 @@ pub enum VmmCall {
     Create {
         arbiter: Arbiter,
         memory_mib: u64,
-        /// The pause time of the VMM's pause promise, or 0 if the VMM does not use fencing by ownership.
-        pause_ms: u32,
+        /// The pause time of the VMM's pause promise, if the VMM uses fencing by ownership.
+        pause_ms: Option<u32>,
         disk: String,
     },
     Lock {

@@ -149,21 +149,21 @@ fn around(values: impl Iterator<Item = f64>) -> (f64, f64) {
 fn grid(x: &Axis, y: &Axis, sizes_mib: &[f64]) -> String {
     let title = "Migration downtime: median, with whiskers to the 99th percentile";
     let middle = f64::midpoint(LEFT, RIGHT);
-    let mut svg = text((middle, TOP - 20.0), "middle", title);
-    svg += &text((middle, BOTTOM + 34.0), "middle", "guest memory");
+    let mut svg = text(middle, TOP - 20.0, "middle", title);
+    svg += &text(middle, BOTTOM + 34.0, "middle", "guest memory");
     for &mib in sizes_mib {
         svg += &line(&[(x.at(mib), TOP), (x.at(mib), BOTTOM)], GRID);
-        svg += &text((x.at(mib), BOTTOM + 14.0), "middle", &label(mib, "MiB", (1024.0, "GiB")));
+        svg += &text(x.at(mib), BOTTOM + 14.0, "middle", &label(mib, "MiB", 1024.0, "GiB"));
     }
     let ticks = (0..7).flat_map(|power| [1, 2, 5].map(|digit: u32| digit * 10_u32.pow(power)));
     for ms in ticks.map(f64::from).filter(|ms| (y.values.0..=y.values.1).contains(ms)) {
         svg += &line(&[(LEFT, y.at(ms)), (RIGHT, y.at(ms))], GRID);
-        svg += &text((LEFT - 6.0, y.at(ms)), "end", &label(ms, "ms", (1e3, "s")));
+        svg += &text(LEFT - 6.0, y.at(ms), "end", &label(ms, "ms", 1e3, "s"));
     }
     svg + &line(&[(LEFT, TOP), (LEFT, BOTTOM), (RIGHT, BOTTOM)], "stroke='black'")
 }
 
-fn label(value: f64, unit: &str, (factor, larger_unit): (f64, &str)) -> String {
+fn label(value: f64, unit: &str, factor: f64, larger_unit: &str) -> String {
     if value < factor {
         format!("{value} {unit}")
     } else {
@@ -186,7 +186,7 @@ fn curve(series: &Series, x: &Axis, y: &Axis) -> String {
 
 fn legend(series: &Series, y: f64) -> String {
     let sample = line(&[(RIGHT + 12.0, y), (RIGHT + 32.0, y)], &thick(series.colour));
-    sample + &text((RIGHT + 38.0, y), "start", &series.name)
+    sample + &text(RIGHT + 38.0, y, "start", &series.name)
 }
 
 fn thick(colour: &str) -> String {
@@ -198,7 +198,7 @@ fn line(points: &[(f64, f64)], style: &str) -> String {
     format!("<polyline points='{}' fill='none' {style}/>\n", points.join(" "))
 }
 
-fn text((x, y): (f64, f64), anchor: &str, words: &str) -> String {
+fn text(x: f64, y: f64, anchor: &str, words: &str) -> String {
     format!("<text x='{x:.1}' y='{y:.1}' dy='4' text-anchor='{anchor}'>{words}</text>\n")
 }
 

@@ -53,10 +53,25 @@ impl Workload {
     }
 }
 
-/// Parses the reply to `stats`. Returns the guest's time in seconds, and the MiB that the guest has rewritten so far.
-pub fn rewritten(reply: Line) -> Result<(f64, f64)> {
+/// How much memory the guest had rewritten by some time on its own clock.
+#[derive(Clone, Copy)]
+pub struct Rewritten {
+    at_s: f64,
+    mib: f64,
+}
+
+impl Rewritten {
+    pub fn mib_s_since(self, before: Self) -> f64 {
+        (self.mib - before.mib) / (self.at_s - before.at_s)
+    }
+}
+
+/// Parses the reply to `stats`.
+pub fn rewritten(reply: Line) -> Result<Rewritten> {
     match reply {
-        Line::Stats { ns, written, .. } => Ok((ns as f64 / 1e9, written as f64 / 256.0)),
+        Line::Stats { ns, written, .. } => {
+            Ok(Rewritten { at_s: ns as f64 / 1e9, mib: written as f64 / 256.0 })
+        }
         other => bail!("unexpected reply from the guest: {other:?}"),
     }
 }

@@ -103,6 +103,13 @@ pub enum TransferError {
     Fatal { to: u64, reason: String },
 }
 
+/// Why no snapshot was started.
+#[derive(Debug, Error)]
+pub enum SnapshotError {
+    #[error("take a snapshot: raft has stopped: {0}")]
+    Fatal(String),
+}
+
 fn hint(leader: &LeaderHint) -> String {
     match leader {
         Some((id, node)) => format!("; the leader is {id}, {node}"),

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::error::{
-    ConfirmError, InitializeError, LeaderHint, ProposeError, StartError, TransferError, fatal_text,
+    ConfirmError, InitializeError, LeaderHint, ProposeError, SnapshotError, StartError,
+    TransferError, fatal_text,
 };
 use crate::machine::{StateMachine, StateView};
 use crate::network::{Connect, NetworkFactory};
@@ -325,9 +326,13 @@ impl RaftHandle {
     }
 
     /// Takes a snapshot now, without waiting for it.
-    pub async fn trigger_snapshot(&self) -> Result<(), String> {
+    pub async fn trigger_snapshot(&self) -> Result<(), SnapshotError> {
         self.is_snapshot_requested.store(true, Ordering::Relaxed);
-        self.raft.trigger().snapshot().await.map_err(|fatal| fatal_text(&fatal))
+        self.raft
+            .trigger()
+            .snapshot()
+            .await
+            .map_err(|fatal| SnapshotError::Fatal(fatal_text(&fatal)))
     }
 
     /// Waits until Raft has stopped, and returns the reason. The controller must then exit.

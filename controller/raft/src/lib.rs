@@ -30,8 +30,8 @@ mod versions;
 pub use codec::CodecError;
 pub use config::{Limits, RaftConfig, Timers};
 pub use error::{
-    ConfirmError, InitializeError, LeaderHint, MembershipError, ProposeError, StartError,
-    TransferError,
+    ConfirmError, InitializeError, LeaderHint, MembershipError, ProposeError, SnapshotError,
+    StartError, TransferError,
 };
 pub use handle::{ConfirmedLeadership, RaftHandle};
 pub use machine::{AppliedAt, StateMachine, StateView};

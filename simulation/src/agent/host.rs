@@ -107,7 +107,7 @@ impl VmHost {
         {
             // Even if this times out, a change of the files' owner that was already sent still takes effect.
             let _takeover_tells = self
-                .within(STORAGE_MAX, agent.shut_out((self.vm, disk), epoch, terms.pause_ms))
+                .within(STORAGE_MAX, agent.shut_out(self.vm, disk, epoch, terms.pause_ms))
                 .await;
         }
     }
@@ -156,8 +156,14 @@ impl Host for VmHost {
         match event {
             Witnessed::Refused(refusal) => self.agent.count_refusal(refusal),
             Witnessed::Admitted(order) => {
-                let terms = (order.term, world.runtime(node, |runtime| runtime.term));
-                world.oracle.borrow_mut().obeyed(node, self.agent.boot, terms, order.order.word());
+                let kept = world.runtime(node, |runtime| runtime.term);
+                world.oracle.borrow_mut().obeyed(
+                    node,
+                    self.agent.boot,
+                    order.term,
+                    kept,
+                    order.order.word(),
+                );
             }
             // Only a release command may end a guest, so replacing a VMM whose guest may have run violates an
             // invariant.
@@ -281,8 +287,11 @@ impl Host for VmHost {
         if agent.world.lacks_disk(agent.node, vm) {
             return Err(Failure::failed(Code::FailedPrecondition, crate::readiness::MISSING));
         }
-        let pause_ms =
-            if agent.world.cluster.has_ownership(agent.node) { terms.pause_ms } else { 0 };
+        let pause_ms = if agent.world.cluster.has_ownership(agent.node) && terms.pause_ms != 0 {
+            Some(terms.pause_ms)
+        } else {
+            None
+        };
         self.shut_out(epoch, terms, &disk).await;
         let record = Record {
             home: epoch,

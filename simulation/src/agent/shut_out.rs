@@ -12,7 +12,8 @@ use crate::wire::claim_path;
 impl Agent {
     pub(super) async fn shut_out(
         &self,
-        (vm, disk): (VmId, &str),
+        vm: VmId,
+        disk: &str,
         epoch: Epoch,
         pause_ms: u32,
     ) -> Result<(), IoError> {

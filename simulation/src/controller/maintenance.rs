@@ -39,7 +39,8 @@ impl Hosts for Leadership {
         let state = maintain::run_command(&self.this.world, self.term, request);
         // Check again after a delay that the node is reachable, so that a fault can lose the reply.
         self.this.sleep(20 * MS).await;
-        self.reach(request.node).and(state)
+        self.reach(request.node)?;
+        state.map_err(|refusal| refusal.to_string())
     }
 
     async fn validate(&self, node: NodeId) -> Result<(), String> {

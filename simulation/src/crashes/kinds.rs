@@ -249,7 +249,7 @@ fn work_case(name: String, operation: Operation, version: u32, keeps_running: bo
         let world = work::world(&mut script.scenario, version, 0);
         let ask = move |world: Shared| async move {
             await_preparation(&world).await;
-            work::request(&world, operation, (0, keeps_running));
+            work::request(&world, operation, 0, keeps_running);
         };
         let must_succeed = at.is_none() || (keeps_running && version >= version::TASKS);
         let is_done = |state: &State| {

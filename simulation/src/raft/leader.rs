@@ -5,7 +5,9 @@ use std::rc::Rc;
 use bellwether_core::members::succession::leaderless_ms;
 use bellwether_core::{Command, Outcome};
 
-use super::{Applied, CONFIRM_MAX, Entry, Message, PROPOSE_MAX, ProposeError, Raft, Role};
+use super::{
+    Applied, CONFIRM_MAX, Entry, Message, PROPOSE_MAX, Position, ProposeError, Raft, Role,
+};
 use crate::kernel::{HostId, MS};
 use crate::sync::{Promise, within};
 
@@ -25,7 +27,7 @@ impl Raft {
         let message = match core.term_at(next - 1) {
             Some(previous) => {
                 let entries = core.entries_from(next);
-                let previous = (next - 1, previous);
+                let previous = Position { index: next - 1, term: previous };
                 Message::Append { from, term, previous, entries, commit: core.commit, round }
             }
             None => match core.image.snapshot.clone() {
@@ -65,7 +67,7 @@ impl Raft {
             return;
         }
         let mut known: Vec<u64> = core.matched.values().copied().collect();
-        known.push(core.synced.min(core.last().0));
+        known.push(core.synced.min(core.last().index));
         known.sort_unstable();
         let index = known[known.len() - self.quorum()];
         let fits = core.term_at(index) == Some(core.image.term);
@@ -129,7 +131,7 @@ impl Raft {
             let term = core.image.term;
             core.image.log.push(Entry { term, command: Some(Rc::new(command)), by });
             let promise = Promise::new(&self.kernel);
-            let index = core.last().0;
+            let index = core.last().index;
             core.waiting.insert(index, (term, promise.clone()));
             promise
         };

@@ -5,11 +5,11 @@ use std::rc::Rc;
 use bellwether_core::State;
 use bellwether_encoding::{Encoding, decode_state, encode_state};
 
-use super::{Core, Entry, Role, SNAPSHOT_ENTRIES, Snapshot};
+use super::{Core, Entry, Position, Role, SNAPSHOT_ENTRIES, Snapshot};
 
 /// Entries for a follower, with the position of the preceding entry.
 pub(super) struct Batch {
-    pub previous: (u64, u64),
+    pub previous: Position,
     pub entries: Vec<Entry>,
     pub commit: u64,
     pub round: u64,
@@ -24,11 +24,10 @@ impl Core {
         self.image.snapshot.as_ref().map_or((0, 0), |snapshot| (snapshot.index, snapshot.term))
     }
 
-    /// Index and term of the last entry.
-    pub(super) fn last(&self) -> (u64, u64) {
+    pub(super) fn last(&self) -> Position {
         let (base, base_term) = self.base();
         let term = self.image.log.last().map_or(base_term, |entry| entry.term);
-        (base + self.image.log.len() as u64, term)
+        Position { index: base + self.image.log.len() as u64, term }
     }
 
     pub(super) fn place(&self, index: u64) -> Option<usize> {
@@ -52,7 +51,7 @@ impl Core {
     /// Appends a batch. Returns the index up to which the log now matches the leader's, and whether the log changed.
     /// Returns `None` if the entry before the batch does not match.
     pub(super) fn take(&mut self, batch: &Batch) -> Option<(u64, bool)> {
-        let (previous, term) = batch.previous;
+        let Position { index: previous, term } = batch.previous;
         let base = self.base().0;
         // Entries covered by a snapshot are committed, so they match.
         if previous >= base && self.term_at(previous) != Some(term) {

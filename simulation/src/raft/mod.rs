@@ -57,12 +57,19 @@ pub struct Snapshot {
     image: Rc<[u8]>,
 }
 
+/// The index and the term of a log entry.
+#[derive(Clone, Copy, Debug)]
+pub struct Position {
+    index: u64,
+    term: u64,
+}
+
 #[derive(Clone, Debug)]
 pub enum Message {
     Vote {
         from: u64,
         term: u64,
-        last: (u64, u64),
+        last: Position,
     },
     Voted {
         from: u64,
@@ -72,7 +79,7 @@ pub enum Message {
     Append {
         from: u64,
         term: u64,
-        previous: (u64, u64),
+        previous: Position,
         entries: Vec<Entry>,
         commit: u64,
         round: u64,
@@ -420,7 +427,7 @@ impl Raft {
         let mut core = self.core.borrow_mut();
         core.role = Role::Leader;
         core.leader = Some(self.me);
-        let next = core.last().0 + 1;
+        let next = core.last().index + 1;
         core.next = self.peers.iter().map(|peer| (*peer, next)).collect();
         core.matched = self.peers.iter().map(|peer| (*peer, 0)).collect();
         core.answered.clear();
@@ -483,10 +490,10 @@ impl Raft {
         }
     }
 
-    fn vote(&self, from: u64, term: u64, last: (u64, u64)) {
+    fn vote(&self, from: u64, term: u64, last: Position) {
         let mut core = self.core.borrow_mut();
         let own = core.last();
-        let fresh = (last.1, last.0) >= (own.1, own.0);
+        let fresh = (last.term, last.index) >= (own.term, own.index);
         let free = core.image.voted.is_none_or(|voted| voted == from);
         let granted = term == core.image.term && core.role == Role::Follower && free && fresh;
         if granted {
@@ -523,7 +530,7 @@ impl Raft {
         let round = batch.round;
         let mut core = self.core.borrow_mut();
         let Some((matched, changed)) = core.take(&batch) else {
-            let hint = core.last().0.min(batch.previous.0.saturating_sub(1));
+            let hint = core.last().index.min(batch.previous.index.saturating_sub(1));
             drop(core);
             return self.send(
                 from,
@@ -590,7 +597,7 @@ impl Raft {
                 core.next.insert(from, hint + 1);
             }
         }
-        let behind = core.next.get(&from).copied().unwrap_or(1) <= core.last().0;
+        let behind = core.next.get(&from).copied().unwrap_or(1) <= core.last().index;
         drop(core);
         self.advance_commit();
         self.changed.notify();

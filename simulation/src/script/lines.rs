@@ -161,8 +161,9 @@ impl Reader {
             "nodes" => self.nodes(&mut words)?,
             "node" => {
                 let node = self.known.node(words.take("a node")?)?;
-                let known = (self.cluster.size_of(node), self.cluster.equipment_of(node));
-                let (size, equipment) = host(&mut words, known)?;
+                let mut size = self.cluster.size_of(node);
+                let mut equipment = self.cluster.equipment_of(node);
+                host(&mut words, &mut size, &mut equipment)?;
                 self.cluster.other_sizes.insert(node, size);
                 self.cluster.other_equipment.insert(node, equipment);
             }
@@ -208,11 +209,10 @@ impl Reader {
             return Err("`nodes` must come before VMs and events; move this line up".to_owned());
         }
         self.cluster.nodes = nodes;
-        let known = (self.cluster.size, self.cluster.equipment);
-        (self.cluster.size, self.cluster.equipment) = host(words, known)?;
+        host(words, &mut self.cluster.size, &mut self.cluster.equipment)?;
         let controllers = if nodes < 3 { 1 } else { 3 };
-        (self.cluster.controllers, self.known) =
-            (controllers, Known { nodes, controllers, ..Known::default() });
+        self.cluster.controllers = controllers;
+        self.known = Known { nodes, controllers, ..Known::default() };
         Ok(())
     }
 
@@ -319,9 +319,8 @@ fn lasts(fault: &Fault) -> u64 {
     }
 }
 
-/// Parses a host's size and fencing equipment.
-fn host(words: &mut Words<'_>, known: (NodeSize, Equipment)) -> Result<(NodeSize, Equipment)> {
-    let (mut size, mut equipment) = known;
+/// Parses a host's size and fencing equipment. What the line does not name keeps its value.
+fn host(words: &mut Words<'_>, size: &mut NodeSize, equipment: &mut Equipment) -> Result<()> {
     while let Some(word) = words.next() {
         match word {
             "memory" => size.memory_mib = memory_mib(words.take("a size")?)?,
@@ -335,7 +334,7 @@ fn host(words: &mut Words<'_>, known: (NodeSize, Equipment)) -> Result<(NodeSize
             }
         }
     }
-    Ok((size, equipment))
+    Ok(())
 }
 
 fn watchdog(text: &str) -> Result<Option<Watchdog>> {

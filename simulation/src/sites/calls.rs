@@ -12,6 +12,7 @@ use futures::future::Either;
 
 use super::ID;
 use super::lead::{Lead, Result, refused};
+use super::pair::Sent;
 use super::pair::{PEER_LINK, encode};
 use crate::sync::{Promise, first};
 use crate::wire::{Code, Status};
@@ -81,9 +82,13 @@ impl Lead {
     }
 
     async fn answer(&self, call: Call, promise: Promise<Result<Reply>>) -> Option<()> {
-        self.confirm().await.then_some(())?;
-        if let Call::Point { generation, term, point, .. } = call {
-            self.site().begin_point((generation, term, point)).then_some(())?;
+        if !self.confirm().await {
+            return None;
+        }
+        if let Call::Point { generation, term, point, .. } = call
+            && !self.site().begin_point(Sent { generation, term, point })
+        {
+            return None;
         }
         let reply = self.serve(call).await.map(|ms| Reply { reports: self.reports(ms) });
         let (pair, now) = (&self.part.pair, self.world().kernel.now());
@@ -105,7 +110,7 @@ impl Lead {
                 let opened = self.own()?;
                 steps::check_stream::<Self>(&opened, generation)?;
                 let outdated = until(self, |it| steps::is_outdated(it, &opened).then_some(()));
-                match first(outdated, self.receive(&opened, (term, point), attempt)).await {
+                match first(outdated, self.receive(&opened, term, point, attempt)).await {
                     Either::Left(_) => return Err(aborted("the replica has changed")),
                     Either::Right(received) => received?,
                 }
@@ -124,12 +129,13 @@ impl Lead {
     async fn receive(
         &self,
         opened: &Replication,
-        (term, point): (u64, usize),
+        term: u64,
+        point: usize,
         attempt: u64,
     ) -> Result<()> {
         let sent = BTreeSet::from_iter(self.part.pair.points.borrow()[point].keys().copied());
         steps::admit_point(self, opened, &sent, attempt).await?;
-        if !self.site().receive((opened.generation, term, point)) {
+        if !self.site().receive(Sent { generation: opened.generation, term, point }) {
             return Err(aborted("a newer stream has replaced this one"));
         }
         steps::commit_point(self, opened, attempt, || Ok(encode(point))).await

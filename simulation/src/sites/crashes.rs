@@ -7,6 +7,7 @@ use bellwether_core::{Task, TaskKind};
 use super::events::{self, Event};
 use super::oracle::Oracle;
 use super::pair::Pair;
+use super::violation::Violation;
 use super::{ID, NAMES, await_convergence, now, run_with, wait};
 use crate::crashes::{At, Case, Crash, Failure, LEADER, PREPARATION_MS, Played, Trigger, WORK};
 use crate::kernel::{MS, Nanos};
@@ -34,12 +35,12 @@ pub fn cases() -> Vec<Case> {
     ];
     let case = |(name, event, site, crashed, crashes): (&str, Event, usize, usize, _)| {
         let name = format!("sites/{name}-{}", NAMES[crashed]);
-        Case::new(name, crashes, move |at| play((&event, site), crashed, at))
+        Case::new(name, crashes, move |at| play(&event, site, crashed, at))
     };
     all.into_iter().map(case).collect()
 }
 
-fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
+fn play(event: &Event, site: usize, crashed: usize, at: At) -> Played {
     let has_witness = matches!(event, Event::Outage { .. });
     let mut cluster = events::cluster(&mut Rng::of(1, "crashes"), has_witness);
     cluster.vms.truncate(if matches!(event, Event::AddVm) { 2 } else { 1 });
@@ -70,9 +71,12 @@ fn play((event, site): (&Event, usize), crashed: usize, at: At) -> Played {
             Event::AddVm => west.joined().count() == 2,
             _ => west.owns(),
         });
-        (is_done || may_fail).then_some(()).ok_or("the operation was not carried out".to_owned())
+        if !is_done && !may_fail {
+            return Err(Violation::NotCarriedOut);
+        }
+        Ok(())
     };
-    let run = caught("panic", || run_with(1, (cluster, has_witness), drive));
+    let run = caught("panic", || run_with(1, cluster, has_witness, drive));
     let what = match run.verdict {
         RunResult::Broken { what, .. } => Some(what),
         RunResult::Held => trigger.unreached(),

@@ -12,6 +12,7 @@ mod jobs;
 mod lead;
 mod oracle;
 mod pair;
+mod violation;
 mod witness;
 
 use std::cell::{Cell, RefCell};
@@ -26,6 +27,7 @@ pub(crate) use lead::{begin, lead_of, mirror, withhold_grants};
 use oracle::Oracle;
 pub(crate) use pair::Pair;
 use pair::{Files, Site};
+use violation::Violation;
 
 use crate::admin::{self, AdminReply};
 use crate::coverage::Coverage;
@@ -70,14 +72,15 @@ pub fn run(seed: u64) -> Run {
     let mut rng = Rng::of(seed, "sites");
     let has_witness = rng.below(2) == 0;
     let cluster = events::cluster(&mut rng, has_witness);
-    run_with(seed, (cluster, has_witness), |pair, oracle| drive(pair, oracle, &mut rng))
+    run_with(seed, cluster, has_witness, |pair, oracle| drive(pair, oracle, &mut rng))
 }
 
 /// Runs two sites, and calls `drive` once the VM is replicated.
 fn run_with(
     seed: u64,
-    (cluster, has_witness): (Cluster, bool),
-    drive: impl FnOnce(&Rc<Pair>, &mut Oracle) -> Result<(), String>,
+    cluster: Cluster,
+    has_witness: bool,
+    drive: impl FnOnce(&Rc<Pair>, &mut Oracle) -> Result<(), Violation>,
 ) -> Run {
     let mut rng = Rng::of(seed, "worlds");
     let clusters = [cluster.clone(), Cluster { vms: Vec::new(), ..cluster }];
@@ -119,31 +122,31 @@ fn now(pair: &Pair) -> Nanos {
     pair.sites[0].world.kernel.now()
 }
 
-fn step(pair: &Pair) -> Result<(), String> {
+fn step(pair: &Pair) -> Result<(), Violation> {
     let end = now(pair) + STEP;
     for (Site { world, .. }, name) in pair.sites.iter().zip(NAMES) {
         world.kernel.run_until(end);
         world.take_writes();
         if let Some(violation) = world.oracle.borrow().violation() {
-            return Err(format!("sites: at {name}, {violation}"));
+            return Err(Violation::AtSite { site: name, finding: violation.to_owned() });
         }
     }
     Ok(())
 }
 
-fn wait(pair: &Pair, is_done: impl Fn() -> bool) -> Result<(), String> {
+fn wait(pair: &Pair, is_done: impl Fn() -> bool) -> Result<(), Violation> {
     let end = now(pair) + WAIT_MAX;
     while !is_done() {
         step(pair)?;
         if now(pair) > end {
-            return Err("sites: the setup did not finish".to_owned());
+            return Err(Violation::SetupUnfinished);
         }
     }
     Ok(())
 }
 
 /// Commits a change that sets the sites up, before any fault is injected.
-fn commit(pair: &Pair, index: usize, change: DrChange) -> Result<(), String> {
+fn commit(pair: &Pair, index: usize, change: DrChange) -> Result<(), Violation> {
     let (world, reply) = (&pair.sites[index].world, Rc::new(RefCell::new(None)));
     let (there, answer) = (Rc::clone(world), Rc::clone(&reply));
     run::spawn_admin(world, async move {
@@ -153,7 +156,7 @@ fn commit(pair: &Pair, index: usize, change: DrChange) -> Result<(), String> {
     wait(pair, || reply.borrow().is_some())?;
     match reply.take() {
         Some(AdminReply::Done(_)) => Ok(()),
-        other => Err(format!("sites: a change of the setup ended with {other:?}")),
+        other => Err(Violation::SetupFailed(other.map(Box::new))),
     }
 }
 
@@ -174,13 +177,13 @@ fn paired(id: ClusterId, name: &str) -> dr::Site {
 }
 
 /// Pairs the sites, and enables the replication of the first one's VM.
-fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, String> {
+fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, Violation> {
     wait(pair, || pair.sites.iter().all(|site| site.world.founded.get()))?;
     let id_of = |site: &Site| site.world.committed(|state| Some(state.cluster.as_ref()?.id));
     let [east, west] = pair.sites.each_ref().map(|site| id_of(site).unwrap_or(ClusterId::MIN));
     let ids = [east, west, ClusterId::from_uuid(pair.rng.borrow_mut().uuid())];
     let name = events::VM.to_owned();
-    let vm = pair.sites[0].world.find_vm(&name).ok_or("sites: the VM was not created")?;
+    let vm = pair.sites[0].world.find_vm(&name).ok_or(Violation::VmNotCreated)?;
     for (index, peer) in [(1, 0), (0, 1)] {
         let site = paired(ids[index], NAMES[index]);
         pair.witness.state.borrow_mut().dr.sites.insert(site.id, site);
@@ -204,7 +207,7 @@ fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, String> {
 }
 
 /// Injects the faults, ends them, and requires the sites to converge.
-fn drive(pair: &Rc<Pair>, oracle: &mut Oracle, rng: &mut Rng) -> Result<(), String> {
+fn drive(pair: &Rc<Pair>, oracle: &mut Oracle, rng: &mut Rng) -> Result<(), Violation> {
     let begun = now(pair);
     pair.has_refusals.set(true);
     pair.trouble_permille.set([0, 10, 50][rng.index(3)]);
@@ -217,7 +220,7 @@ fn drive(pair: &Rc<Pair>, oracle: &mut Oracle, rng: &mut Rng) -> Result<(), Stri
     await_convergence(pair, oracle)
 }
 
-fn await_convergence(pair: &Pair, oracle: &mut Oracle) -> Result<(), String> {
+fn await_convergence(pair: &Pair, oracle: &mut Oracle) -> Result<(), Violation> {
     pair.trouble_permille.set(0);
     pair.cut_until.iter().for_each(|until| until.set(0));
     pair.sites.iter().for_each(|site| crate::faults::heal(&site.world));
@@ -227,21 +230,23 @@ fn await_convergence(pair: &Pair, oracle: &mut Oracle) -> Result<(), String> {
         oracle.advance(pair, REST)?;
         match oracle::why_not_converged(pair) {
             None if was_at_rest => return Ok(()),
-            Some(why) if now(pair) >= end => return Err(format!("sites: liveness: {why}")),
+            Some(why) if now(pair) >= end => return Err(Violation::NotConverged { why }),
             why_not_converged => was_at_rest = why_not_converged.is_none(),
         }
-        for site in pair.sites.iter().filter(|_| !was_at_rest) {
-            run::ask_for_each_node(&site.world, |node| Request::Unquarantine { node });
+        if !was_at_rest {
+            for site in &pair.sites {
+                run::ask_for_each_node(&site.world, |node| Request::Unquarantine { node });
+            }
         }
     }
 }
 
-fn report(pair: &Pair, result: Result<(), String>) -> Run {
+fn report(pair: &Pair, result: Result<(), Violation>) -> Run {
     let virtual_ms = now(pair) / MS;
     let mut run = Run {
         verdict: match result {
             Ok(()) => RunResult::Held,
-            Err(what) => RunResult::Broken { at_ms: virtual_ms, what },
+            Err(violation) => RunResult::Broken { at_ms: virtual_ms, what: violation.to_string() },
         },
         log: Vec::new(),
         trace_hash: 0,
@@ -257,7 +262,12 @@ fn report(pair: &Pair, result: Result<(), String>) -> Run {
         run.trace_hash = run.trace_hash.rotate_left(1) ^ world.kernel.trace_hash();
         run.events += world.kernel.events();
         for (group, case, count) in world.coverage.borrow().rows() {
-            (0..count).take_while(|_| group == GROUP).for_each(|_| run.coverage.hit(GROUP, &case));
+            if group != GROUP {
+                continue;
+            }
+            for _ in 0..count {
+                run.coverage.hit(GROUP, &case);
+            }
         }
     }
     run.log.sort_by_key(|line| line.at_ms);

@@ -6,6 +6,7 @@ use bellwether_core::dr::{Replication, Role};
 use bellwether_types::VmId;
 
 use super::pair::{Pair, Site};
+use super::violation::Violation;
 use super::{ID, STEP, step};
 use crate::kernel::{Nanos, ProcId};
 use crate::run;
@@ -30,9 +31,9 @@ struct Seen {
     record: Option<DiskRecord>,
 }
 
-fn replication(site: &Site) -> Result<Replication, String> {
+fn replication(site: &Site) -> Result<Replication, Violation> {
     let own = site.world.committed(|state| state.dr.replications.get(ID).cloned());
-    own.ok_or_else(|| "sites: a site has lost the replication".to_owned())
+    own.ok_or(Violation::ReplicationLost)
 }
 
 /// Whether a guest of the VM executes at the site. A stopped VMM, or one on a frozen host, counts once it continues.
@@ -46,14 +47,18 @@ impl Oracle {
     }
 
     /// Advances time, and checks the invariants at every step.
-    pub fn advance(&mut self, pair: &Pair, time: Nanos) -> Result<(), String> {
-        (0..time / STEP).try_for_each(|_| step(pair).and_then(|()| self.check(pair)))
+    pub fn advance(&mut self, pair: &Pair, time: Nanos) -> Result<(), Violation> {
+        for _ in 0..time / STEP {
+            step(pair)?;
+            self.check(pair)?;
+        }
+        Ok(())
     }
 
-    fn check(&mut self, pair: &Pair) -> Result<(), String> {
+    fn check(&mut self, pair: &Pair) -> Result<(), Violation> {
         let owns = [replication(&pair.sites[0])?, replication(&pair.sites[1])?];
         if owns.iter().all(Replication::owns) && owns[0].generation == owns[1].generation {
-            return Err(format!("sites: both own generation {}", owns[0].generation));
+            return Err(Violation::TwoOwners { generation: owns[0].generation });
         }
         let owns_vm = |index: usize, vm: &VmId| {
             pair.sites[index]
@@ -64,7 +69,7 @@ impl Oracle {
         if owns[0].generation == owns[1].generation
             && owns.iter().flat_map(|it| it.vms.keys()).any(is_shared)
         {
-            return Err(format!("sites: both own a VM in generation {}", owns[0].generation));
+            return Err(Violation::SharedVm { generation: owns[0].generation });
         }
         for (index, own) in owns.iter().enumerate() {
             self.follow_role(pair, index, own);
@@ -98,7 +103,12 @@ impl Oracle {
         }
     }
 
-    fn check_guest(&mut self, pair: &Pair, index: usize, own: &Replication) -> Result<(), String> {
+    fn check_guest(
+        &mut self,
+        pair: &Pair,
+        index: usize,
+        own: &Replication,
+    ) -> Result<(), Violation> {
         let (site, seen) = (&pair.sites[index], &mut self.seen[index]);
         let record = site.last_record(self.vm);
         let written = record.filter(|_| std::mem::replace(&mut seen.record, record) != record);
@@ -113,7 +123,7 @@ impl Oracle {
         }
         if matches!(own.role, Role::Replica | Role::Surrendered { .. }) && has_guest(site, self.vm)
         {
-            return Err(format!("sites: the guest runs at a site whose role is {:?}", own.role));
+            return Err(Violation::RunsWithoutOwning { role: own.role.clone() });
         }
         match written {
             Some(copy) if copy.by == ProcId::default() => self.check_copy(pair, index, own, copy),
@@ -130,28 +140,28 @@ impl Oracle {
         index: usize,
         own: &Replication,
         copy: DiskRecord,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         let top = pair.sites[1 - index].last_record(self.vm).map_or(0, |record| record.number);
         let is_overridden = pair.forced.borrow().last() > Some(&own.generation);
         if own.by_attempt == 0 || is_overridden || copy.number == top {
             Ok(())
         } else {
-            Err(format!("sites: a switchover brought {} of {top} records", copy.number))
+            Err(Violation::RecordsLost { brought: copy.number, written: top })
         }
     }
 
     /// Checks that a guest no longer runs once a guest of a newer generation has started. The two may overlap only if
     /// an operator forced a change of the owner site.
-    fn check_writer(&self, pair: &Pair, index: usize) -> Result<(), String> {
+    fn check_writer(&self, pair: &Pair, index: usize) -> Result<(), Violation> {
         let (old, new) = (self.seen[index].guest, self.seen[1 - index].guest);
         let excuses = |generation: &u64| {
             (old + 1..=new).contains(generation)
                 && (pair.has_confirmed.get() || !self.taken_in_outage.contains(generation))
         };
-        match new <= old || pair.forced.borrow().iter().any(excuses) {
-            true => Ok(()),
-            false => Err(format!("sites: generation {old} runs after generation {new} has begun")),
+        if new <= old || pair.forced.borrow().iter().any(excuses) {
+            return Ok(());
         }
+        Err(Violation::TwoWriters { old, new })
     }
 }
 

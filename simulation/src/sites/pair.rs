@@ -49,7 +49,12 @@ pub struct Site {
 }
 
 /// Identifies a recovery point by its generation, its sender's term, and its index. Points arrive in this order.
-pub type Sent = (u64, u64, usize);
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sent {
+    pub generation: u64,
+    pub term: u64,
+    pub point: usize,
+}
 
 /// The replica's files. As in the product, they record the replication's generation, so that a deposed leader cannot
 /// change them.
@@ -145,7 +150,8 @@ impl Site {
     }
 
     /// Stores a recovery point in the replica, if the replica accepts it. Returns whether it did.
-    pub fn receive(&self, sent @ (generation, _, point): Sent) -> bool {
+    pub fn receive(&self, sent: Sent) -> bool {
+        let Sent { generation, point, .. } = sent;
         let files = self.files.get();
         let is_taken =
             !files.are_live && generation >= files.generation && self.begun.get() == sent;

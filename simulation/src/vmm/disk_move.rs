@@ -21,9 +21,10 @@ pub(super) struct DiskFile {
 #[derive(Clone)]
 struct Moving {
     to: String,
-    /// The IDs of two locks: the lock on the target file `to`, and the claim lock that the VMM held when it locked that
-    /// file.
-    stamps: (u64, u64),
+    /// The ID of the lock on the target file `to`.
+    target_stamp: u64,
+    /// The ID of the claim lock that the VMM held when it locked the target file.
+    claim_stamp: u64,
     copied_at: Nanos,
     /// Whether the guest's writes are blocked. A `Copy` command blocks them to finish copying the disk, and leaves them
     /// blocked only if it reports the copy as ready.
@@ -92,12 +93,12 @@ impl Vmm {
 
     async fn begin_move(&self, to: String) -> Result<(), Status> {
         self.interrupt_move()?;
-        let claim = self.claim_stamp()?;
-        let stamps = (self.take(to.clone(), 0).await?, claim);
+        let claim_stamp = self.claim_stamp()?;
+        let target_stamp = self.take(to.clone(), 0).await?;
         let takes = self.world.shared_rng.borrow_mut().within(10 * MS, 3 * SECOND);
         let copied_at = self.world.kernel.now() + takes;
         self.state.borrow_mut().disk.moving =
-            Some(Moving { to, stamps, copied_at, is_held: false });
+            Some(Moving { to, target_stamp, claim_stamp, copied_at, is_held: false });
         Ok(())
     }
 
@@ -116,7 +117,7 @@ impl Vmm {
         self.state.borrow_mut().disk.moving.iter_mut().for_each(|it| it.is_held = is_held);
     }
 
-    async fn copy(&self, Moving { to, stamps, .. }: Moving) -> Result<(), Status> {
+    async fn copy(&self, Moving { to, target_stamp, .. }: Moving) -> Result<(), Status> {
         self.drain().await;
         let owns_disk = {
             let state = self.state.borrow();
@@ -125,13 +126,16 @@ impl Vmm {
         if !owns_disk {
             return Err(refused("the disk cannot be copied now"));
         }
-        self.world.storage.copy_disk(self.host(), self.disk(), (to, stamps.0)).await.map_err(io)
+        self.world.storage.copy_disk(self.host(), self.disk(), to, target_stamp).await.map_err(io)
     }
 
-    async fn switch(&self, Moving { to, stamps, .. }: Moving) -> Result<(), Status> {
+    async fn switch(
+        &self,
+        Moving { to, target_stamp, claim_stamp, .. }: Moving,
+    ) -> Result<(), Status> {
         self.takes(MS, SECOND).await;
-        let stamp = if self.claim_stamp()? == stamps.1 {
-            stamps.0
+        let stamp = if self.claim_stamp()? == claim_stamp {
+            target_stamp
         } else {
             // The locks were released and reacquired since the move began, so lock the target again.
             self.take(to.clone(), 0).await?

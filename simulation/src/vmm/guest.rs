@@ -130,8 +130,8 @@ async fn write(this: &This) {
         (record, stamp, if leased { NET_MAX } else { Nanos::MAX })
     };
     this.note_busy(true);
-    let target = (this.disk(), stamp);
-    let written = this.world.storage.write_disk(this.host(), target, record, under_way).await;
+    let path = this.disk();
+    let written = this.world.storage.write_disk(this.host(), path, stamp, record, under_way).await;
     this.world.take_writes();
     match written {
         Ok(()) => {

@@ -73,7 +73,8 @@ impl Vmm {
                 if error.code == Code::Aborted {
                     self.world.hit("agent", "locks lost");
                     let mut state = self.state.borrow_mut();
-                    (state.unlocked, state.reason) = (None, VmmReason::ClaimLostPermanently.code());
+                    state.unlocked = None;
+                    state.reason = Some(VmmReason::ClaimLostPermanently.code());
                 }
                 Err(error)
             }

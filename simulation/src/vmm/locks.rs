@@ -84,7 +84,7 @@ impl Vmm {
 
     /// Takes one lock, and retries while another process holds it.
     pub(super) async fn take(&self, path: String, deadline: Nanos) -> Result<u64, Status> {
-        let is_by_owner = self.state.borrow().pause_ms != 0;
+        let is_by_owner = self.state.borrow().pause_ms.is_some();
         loop {
             let lock = self.world.storage.lock(self.process, path.clone(), is_by_owner).await;
             if let Some(stamp) = lock.map_err(io)? {
@@ -144,7 +144,7 @@ impl Vmm {
     pub(super) async fn consume_handover(&self) -> Result<(), Status> {
         let slot = self.state.borrow().locks.as_ref().map(|locks| locks.slot);
         let is_marked = slot.is_some_and(|it| it.handover.is_some() || it.standby.is_some());
-        let promises = self.state.borrow().pause_ms != 0;
+        let promises = self.state.borrow().pause_ms.is_some();
         self.state.borrow_mut().has_promised = promises;
         if is_marked || promises { self.record_handover(None).await } else { Ok(()) }
     }
@@ -172,11 +172,11 @@ impl Vmm {
 
     async fn write_slot(&self, slot: Slot, at: usize, stamp: u64) -> Result<(), Status> {
         let offset = usize::try_from(SLOT_OFFSETS[at]).unwrap_or(0);
-        let target = (claim_path(self.vm), stamp);
+        let path = claim_path(self.vm);
         let (storage, host) = (&self.world.storage, self.host());
         let begun_ns = self.world.kernel.boottime(host);
         let slot = Slot { promise: self.own_promise(begun_ns).or(slot.promise), ..slot };
-        let written = storage.write_claim(host, target, offset, slot.encode().to_vec()).await;
+        let written = storage.write_claim(host, path, stamp, offset, slot.encode().to_vec()).await;
         match written {
             Ok(()) => self.state.borrow_mut().written_ns = begun_ns,
             Err(IoError::Denied) => self.note_shut_out(),

@@ -77,11 +77,11 @@ struct State {
     locks: Option<Locks>,
     /// While the locks are released, the epoch under which they were held and are to be reacquired.
     unlocked: Option<Epoch>,
-    /// The reason for the guest's pause that the VMM's status reports to the agent; empty if there is none to report.
-    reason: &'static str,
+    /// The reason for the guest's pause that the VMM's status reports to the agent.
+    reason: Option<&'static str>,
     nonce: u64,
-    /// The pause time of the VMM's pause promise, or 0 if the VMM does not use fencing by ownership.
-    pause_ms: u32,
+    /// The pause time of the VMM's pause promise, if the VMM uses fencing by ownership.
+    pause_ms: Option<u32>,
     /// Whether the claim records this VMM's own pause promise, rather than its predecessor's.
     has_promised: bool,
     /// When the VMM's last successful write to the claim began.
@@ -137,9 +137,9 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         holds: BTreeSet::from([Hold::NotStarted]),
         locks: None,
         unlocked: None,
-        reason: "",
+        reason: None,
         nonce: world.shared_rng.borrow_mut().next(),
-        pause_ms: 0,
+        pause_ms: None,
         has_promised: false,
         written_ns: 0,
         counter: 0,
@@ -268,13 +268,15 @@ impl Vmm {
             VmmCall::Create { arbiter, memory_mib, pause_ms, disk } => {
                 let phase = self.next(Verb::Create)?;
                 self.takes(5 * MS, 40 * MS).await;
-                if pause_ms != 0 {
+                if let Some(pause_ms) = pause_ms {
                     self.world
                         .kernel
                         .spawn(self.process, promise::renew(Rc::clone(self), pause_ms));
                 }
                 let mut state = self.state.borrow_mut();
-                (state.arbiter, state.memory_mib, state.phase) = (arbiter, memory_mib, phase);
+                state.arbiter = arbiter;
+                state.memory_mib = memory_mib;
+                state.phase = phase;
                 state.pause_ms = pause_ms;
                 state.disk.path = disk;
                 Ok(VmmReply::Done)
@@ -712,7 +714,7 @@ impl Vmm {
             state: word,
             epoch: self.epoch(),
             locked: state.locks.is_some(),
-            reason: state.reason.to_owned(),
+            reason: state.reason.unwrap_or_default().to_owned(),
             memory_loaded_bytes: u64::from(state.memory_complete),
             memory_total_bytes: 1,
             guest_agent: false,
@@ -721,7 +723,7 @@ impl Vmm {
             handover: state.locks.as_ref().and_then(|locks| locks.slot.handover),
             predecessor: state.locks.as_ref().and_then(|locks| locks.slot.promise),
             standby: state.standby.report.clone(),
-            fencing: (state.pause_ms != 0).then_some(FencingMethod::Ownership),
+            fencing: if state.pause_ms.is_some() { Some(FencingMethod::Ownership) } else { None },
         }
     }
 }

@@ -16,8 +16,10 @@ impl Vmm {
     /// runner's promise.
     pub(super) fn own_promise(&self, begun_ns: Nanos) -> Option<PausePromise> {
         let state = self.state.borrow();
-        let own = || promise(state.pause_ms, self.lease_deadline_ns(), begun_ns);
-        state.has_promised.then(own).flatten()
+        if !state.has_promised {
+            return None;
+        }
+        promise(state.pause_ms?, self.lease_deadline_ns(), begun_ns)
     }
 
     pub(super) fn keep_promise(&self) {
@@ -26,7 +28,8 @@ impl Vmm {
             if !state.has_promised {
                 return;
             }
-            (state.pause_ms, state.written_ns, state.phase == Phase::Running)
+            let Some(pause_ms) = state.pause_ms else { return };
+            (pause_ms, state.written_ns, state.phase == Phase::Running)
         };
         let until_ns = run_until_ns(pause_ms, self.lease_deadline_ns(), written_ns);
         let is_over = self.world.kernel.boottime(self.host()) >= until_ns;
@@ -39,14 +42,14 @@ impl Vmm {
     /// Handles a write that the server has refused because the file has a new owner.
     pub(super) fn note_shut_out(&self) {
         self.world.hit("ownership", "write refused");
-        self.state.borrow_mut().reason = VmmReason::ClaimLostPermanently.code();
+        self.state.borrow_mut().reason = Some(VmmReason::ClaimLostPermanently.code());
         self.state.borrow_mut().broken = true;
         self.set_hold(Hold::ShutOut, true);
     }
 
     /// Waits until no renewal of the claim is in progress, then runs `write`.
     pub(super) async fn in_turn<T>(&self, write: impl Future<Output = T>) -> T {
-        if self.state.borrow().pause_ms == 0 {
+        if self.state.borrow().pause_ms.is_none() {
             return write.await;
         }
         self.gate.until(|| (!self.claim_busy.replace(true)).then_some(())).await;

@@ -65,6 +65,14 @@ fn failed(text: &str) -> Status {
     Status::new(Code::Internal, text)
 }
 
+/// The VM that an operation creates, if it creates one.
+#[derive(Clone, Copy)]
+struct NewVm<'a> {
+    /// The VM whose settings it takes.
+    like: VmId,
+    name: &'a str,
+}
+
 impl Lead {
     pub fn request(
         self: &Rc<Self>,
@@ -137,7 +145,7 @@ impl Lead {
         self.held.borrow_mut().insert(path.clone());
         let done = async {
             for (index, part) in parts.iter().enumerate() {
-                self.run_part(task, (index, *part), &path, (vm, name)).await?;
+                self.run_part(task, index, *part, &path, NewVm { like: vm, name }).await?;
             }
             Ok(())
         };
@@ -157,9 +165,10 @@ impl Lead {
     async fn run_part(
         &self,
         task: &Task,
-        (index, part): (usize, Part),
+        index: usize,
+        part: Part,
         path: &str,
-        (vm, name): (VmId, &str),
+        new_vm: NewVm<'_>,
     ) -> Result<()> {
         let (step, change) = match part {
             Part::Copy => return self.copy(task).await,
@@ -181,7 +190,7 @@ impl Lead {
                 let finish = CatalogChange::FinishVolume { path: path.into(), bytes: VOLUME_BYTES };
                 (step(RESULT, true), Some(Change::Catalog(finish)))
             }
-            Part::Provision => (step(RESULT, true), self.provision(task, path, (vm, name))),
+            Part::Provision => (step(RESULT, true), self.provision(task, path, new_vm)),
         };
         if task.value(&step.name).is_none() {
             task.take(step, change).await?;
@@ -209,9 +218,11 @@ impl Lead {
         Ok(())
     }
 
-    fn provision(&self, task: &Task, path: &str, (vm, name): (VmId, &str)) -> Option<Change> {
-        let like = self.log.state().vms.get(&vm)?.spec.clone();
-        let (name, disks, options) = (name.into(), vec![DiskSpec::raw(path)], <_>::default());
+    fn provision(&self, task: &Task, path: &str, new_vm: NewVm<'_>) -> Option<Change> {
+        let like = self.log.state().vms.get(&new_vm.like)?.spec.clone();
+        let name = new_vm.name.into();
+        let disks = vec![DiskSpec::raw(path)];
+        let options = <_>::default();
         Some(Change::Provision {
             id: task.read(|work| work.key.parse().ok())?,
             spec: like.map(|it| VmSpec { name, disks, options, ..it }),

@@ -103,7 +103,8 @@ pub(crate) fn world(scenario: &mut Scenario, version: u32, failure_permille: u32
 pub(crate) fn request(
     world: &World,
     operation: Operation,
-    (vm, keeps_running): (usize, bool),
+    vm: usize,
+    keeps_running: bool,
 ) -> Option<std::sync::Arc<Task>> {
     let count = world.committed(|state| state.vms.len());
     let message = format!("{} made-{count}", world.find_vm(VMS[vm])?);
@@ -144,7 +145,9 @@ async fn administer(world: Shared, version: u32) {
             }
             _ => {
                 let operation = operations[rng.index(operations.len())];
-                last = request(&world, operation, (rng.index(VMS.len()), rng.below(4) > 0));
+                let vm = rng.index(VMS.len());
+                let keeps_running = rng.below(4) > 0;
+                last = request(&world, operation, vm, keeps_running);
             }
         }
     }

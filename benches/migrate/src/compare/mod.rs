@@ -24,7 +24,7 @@ use self::qemu::{QemuVm, Settings};
 use self::report::Cell;
 use self::serial::Serial;
 use self::silence::Silence;
-use crate::workload::Workload;
+use crate::workload::{Rewritten, Workload};
 
 /// A guest runs for this many ticks of its timer before and after each migration, to show its steady state.
 const STEADY_TICKS: usize = 150;
@@ -187,7 +187,7 @@ async fn take_turn<V: Vm>(vm: &mut V, method: V::Method, rate: u64) -> Result<Op
     Ok(migration)
 }
 
-async fn measure(destination: &Serial, done: Completed, before: (f64, f64)) -> Result<Migration> {
+async fn measure(destination: &Serial, done: Completed, before: Rewritten) -> Result<Migration> {
     let Completed { source, mark, requested_at, ended_at, cpu_s_per_gib, measures } = done;
     let samples = [source.samples(mark, requested_at), destination.samples(0, requested_at)];
     let attached_ms = destination.attached_at.duration_since(requested_at).as_secs_f64() * 1e3;
@@ -201,7 +201,7 @@ async fn measure(destination: &Serial, done: Completed, before: (f64, f64)) -> R
         silence,
         cpu_s_per_gib,
         total_s: ended_at.duration_since(requested_at).as_secs_f64(),
-        dirtied_mib_s: (after.1 - before.1) / (after.0 - before.0),
+        dirtied_mib_s: after.mib_s_since(before),
         measures,
     })
 }

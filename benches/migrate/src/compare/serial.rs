@@ -19,7 +19,9 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::silence::Sample;
-use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
+use crate::workload::{
+    ANSWER_TIME, FILL_TIME, Rewritten, VERIFY_AT_LAST_MIB_S, Workload, rewritten,
+};
 
 /// Bellwether's VMM batches console output for this long. QEMU's output is read in the same batches, so that QEMU does
 /// not have to wake a reader for each byte.
@@ -82,7 +84,8 @@ impl Serial {
     /// a failed check instead.
     async fn wait(
         &self,
-        (mark, count): (usize, usize),
+        mark: usize,
+        count: usize,
         what: &str,
         limit: Duration,
         matches: impl Fn(&Line) -> bool,
@@ -111,18 +114,18 @@ impl Serial {
 
     /// When the first line arrived.
     pub async fn first_line(&self, limit: Duration) -> Result<Instant> {
-        Ok(self.wait((0, 1), "the guest's first line", limit, |_| true).await?.at)
+        Ok(self.wait(0, 1, "the guest's first line", limit, |_| true).await?.at)
     }
 
     pub async fn ready(&self, workload: &Workload) -> Result<()> {
         let is_ready = |line: &Line| workload.is_ready(line);
-        self.wait((0, 1), "the guest to fill its memory", FILL_TIME, is_ready).await.map(drop)
+        self.wait(0, 1, "the guest to fill its memory", FILL_TIME, is_ready).await.map(drop)
     }
 
     /// Waits until the guest has printed `count` more ticks (lines with its own time).
     pub async fn ticks(&self, count: usize) -> Result<()> {
         let is_tick = |line: &Line| matches!(line, Line::Tick { .. });
-        self.wait((self.mark(), count), "the guest's ticks", ANSWER_TIME, is_tick).await.map(drop)
+        self.wait(self.mark(), count, "the guest's ticks", ANSWER_TIME, is_tick).await.map(drop)
     }
 
     async fn ask(
@@ -135,7 +138,7 @@ impl Serial {
         let sent = self.input.send(format!("{command}\n").into_bytes()).await;
         sent.context("the VMM has closed the serial port")?;
         let what = format!("the guest's reply to `{command}`");
-        Ok(self.wait((mark, 1), &what, limit, is_reply).await?.line)
+        Ok(self.wait(mark, 1, &what, limit, is_reply).await?.line)
     }
 
     pub async fn set_rate(&self, name: &str, mib_s: u64) -> Result<()> {
@@ -143,8 +146,7 @@ impl Serial {
         self.ask(&command, ANSWER_TIME, |line| *line == Line::Rate).await.map(drop)
     }
 
-    /// The guest's time in seconds, and the MiB that it has rewritten so far. See [`rewritten`].
-    pub async fn rewritten(&self) -> Result<(f64, f64)> {
+    pub async fn rewritten(&self) -> Result<Rewritten> {
         rewritten(self.stats().await?)
     }
 
@@ -161,7 +163,7 @@ impl Serial {
         }
         // Wait for two passes over the memory, because the first may have begun before this call.
         let is_pass = |line: &Line| matches!(line, Line::Pattern { .. });
-        self.wait((mark, 2), "the guest to verify its memory", FILL_TIME, is_pass).await.map(drop)
+        self.wait(mark, 2, "the guest to verify its memory", FILL_TIME, is_pass).await.map(drop)
     }
 }
 

@@ -38,14 +38,14 @@ impl Load {
         Ok(Self {
             round_trips_ms: spread(round_trips.collect()),
             speed_mib_s: speed_mib_s(serial).await?,
-            flushed_per_s: under(serial, ("journal_ms", 1), |it| it.flushed).await?,
+            flushed_per_s: under(serial, "journal_ms", 1, |it| it.flushed).await?,
         })
     }
 }
 
 /// How fast the guest checks its memory, with all the CPU time that it gets.
 pub async fn speed_mib_s(serial: &Serial) -> Result<f64> {
-    under(serial, ("verify_mib_s", UNLIMITED_MIB_S), |it| it.verified_mib).await
+    under(serial, "verify_mib_s", UNLIMITED_MIB_S, |it| it.verified_mib).await
 }
 
 /// The median pause of a sync at this dirty rate, and the rate that the guest has reached.
@@ -66,7 +66,7 @@ pub async fn ready_standby(primary: &Path) -> Result<StandbyStatus> {
 }
 
 /// Measures a rate while one of the guest's parameters is set.
-async fn under(serial: &Serial, (key, value): (&str, u64), of: fn(Rates) -> f64) -> Result<f64> {
+async fn under(serial: &Serial, key: &str, value: u64, of: fn(Rates) -> f64) -> Result<f64> {
     serial.set_rate(key, value).await?;
     let mut samples = Vec::new();
     for _ in 0..SAMPLES {

@@ -71,7 +71,7 @@ pub async fn run(args: &Args) -> Result<()> {
     serial.set_rate("verify_mib_s", 0).await?;
     serial.set_rate("dirty_mib_s", DIRTY_MIB_S).await?;
     if args.only.contains(&Rows::Cost) {
-        cost(&cluster, (&serial, &socket), &mut report).await?;
+        cost(&cluster, &serial, &socket, &mut report).await?;
     }
     for (mib_s, colo_ms) in PAUSE_RATES_MIB_S.into_iter().zip(colo) {
         protect(&cluster, VM).await?;
@@ -81,7 +81,7 @@ pub async fn run(args: &Args) -> Result<()> {
         report.add(&name, ours_ms / colo_ms, AtMost(0.5), details);
     }
     if args.only.contains(&Rows::Silence) {
-        silence::measure(&mut cluster, (&id, &workload), args.turns.get(), &mut report).await?;
+        silence::measure(&mut cluster, &id, &workload, args.turns.get(), &mut report).await?;
     }
     cluster.finish()?;
     if args.json {
@@ -95,7 +95,8 @@ pub async fn run(args: &Args) -> Result<()> {
 /// Measures the guest before, during and after its protection.
 async fn cost(
     cluster: &Cluster,
-    (serial, socket): (&Serial, &std::path::Path),
+    serial: &Serial,
+    socket: &std::path::Path,
     report: &mut Report,
 ) -> Result<()> {
     let plain = Load::measure(serial).await?;

@@ -18,7 +18,8 @@ use crate::workload::{ANSWER_TIME, Workload};
 
 pub async fn measure(
     cluster: &mut Cluster,
-    (id, workload): (&str, &Workload),
+    id: &str,
+    workload: &Workload,
     turns: usize,
     report: &mut Report,
 ) -> Result<()> {

@@ -90,13 +90,12 @@ impl Run<'_> {
         let home = cluster.home_of(VM).await?;
         let to = cluster.other_than(&[home])?;
         let taken_s = cpu_time_s(cluster.root());
-        let (from_s, from_mib) = self.rewritten(watch).await?;
+        let before = self.rewritten(watch).await?;
         let mark = watch.mark();
         let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
         let task = done(cluster, task).await?;
         let total_s = task.ended_at_ms.saturating_sub(task.created_at_ms) as f64 / 1e3;
-        let (to_s, to_mib) = self.rewritten(watch).await?;
-        let dirtied_mib_s = (to_mib - from_mib) / (to_s - from_s);
+        let dirtied_mib_s = self.rewritten(watch).await?.mib_s_since(before);
         // Wait for the cleanup, so that its effect on the guest counts for this migration and not the next.
         nothing_left(cluster, MIGRATION_TIMEOUT).await?;
         let source = watch.record().lines[..mark].last().map(|it| it.who);

@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 
 use crate::Cli;
 use crate::statistics::spread;
-use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
+use crate::workload::{
+    ANSWER_TIME, FILL_TIME, Rewritten, VERIFY_AT_LAST_MIB_S, Workload, rewritten,
+};
 
 const VM: &str = "bench";
 /// The guest prints a tick (a line with its own time) only at this interval, because each line takes CPU time. It still
@@ -94,8 +96,7 @@ impl Run<'_> {
         ask_guest(self.cluster, watch, &command, ANSWER_TIME, is_set).await.map(drop)
     }
 
-    /// The guest's time in seconds, and the MiB that it has rewritten so far. See [`rewritten`].
-    async fn rewritten(&self, watch: &Watch) -> Result<(f64, f64)> {
+    async fn rewritten(&self, watch: &Watch) -> Result<Rewritten> {
         let is_stats = |line: &Line| matches!(line, Line::Stats { .. });
         rewritten(ask_guest(self.cluster, watch, "stats", ANSWER_TIME, is_stats).await?)
     }

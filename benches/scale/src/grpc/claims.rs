@@ -41,13 +41,20 @@ pub struct Claims {
     running: watch::Sender<usize>,
 }
 
+/// The node that holds a claim.
+#[derive(Debug)]
+pub struct Holder {
+    pub node: NodeId,
+    pub epoch: Epoch,
+}
+
 impl Claims {
-    /// Takes a claim if its last holder is gone. Otherwise fails with a description of the holder.
-    pub fn take(&self, vm: VmId, epoch: Epoch, node: NodeId) -> Result<(), String> {
+    /// Takes a claim if its last holder is gone. Otherwise returns the holder.
+    pub fn take(&self, vm: VmId, epoch: Epoch, node: NodeId) -> Result<(), Holder> {
         let mut inner = self.inner.lock();
         match inner.by_vm.get(&vm) {
             Some(claim) if claim.held && claim.node != node => {
-                Err(format!("node {} under epoch {}", claim.node, claim.epoch))
+                Err(Holder { node: claim.node, epoch: claim.epoch })
             }
             Some(claim) if claim.held => Ok(()),
             _ => {

@@ -92,9 +92,15 @@ impl Agent for Host {
         request: Request<v1::TakeOverRequest>,
     ) -> Answered<v1::TakeOverReply> {
         let CommandTarget { vm, epoch } = self.about(request.into_inner().order).await?;
-        let taken = self.claims.take(vm, epoch, self.node.id);
-        let (held, holder) = (taken.is_ok(), taken.err().unwrap_or_default());
-        Ok(Response::new(v1::TakeOverReply { held, holder, ..Default::default() }))
+        let reply = match self.claims.take(vm, epoch, self.node.id) {
+            Ok(()) => v1::TakeOverReply { held: true, ..Default::default() },
+            Err(holder) => v1::TakeOverReply {
+                held: false,
+                holder: format!("node {} under epoch {}", holder.node, holder.epoch),
+                ..Default::default()
+            },
+        };
+        Ok(Response::new(reply))
     }
 
     async fn activate(&self, request: Request<v1::ActivateRequest>) -> Answered<v1::ActivateReply> {

@@ -32,7 +32,7 @@ pub async fn measure(directory: &Path, node_id: u64) -> Result<Value> {
     ensure!(applied > covered, "the log has no entries after the snapshot at {covered}");
 
     let (begun, cpu_ms) = (Instant::now(), own_cpu_ms());
-    raft.trigger_snapshot().await.map_err(anyhow::Error::msg)?;
+    raft.trigger_snapshot().await?;
     let made = status.wait_for(|status| status.snapshot.is_some_and(|at| at >= applied));
     tokio::time::timeout(TIMEOUT, made).await.context("no snapshot was made")??;
     let (write_ms, write_cpu_ms) = (milliseconds(begun), own_cpu_ms() - cpu_ms);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::Mutex;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tonic::transport::Channel;
 
 use crate::types::ControllerNode;
@@ -23,6 +23,19 @@ const OUTAGE_FAILURES: u32 = 3;
 
 /// Why connecting failed.
 pub type ConnectError = Box<dyn Error + Send + Sync>;
+
+/// Why a link has no connection.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LinkError {
+    #[error("connect to {peer}: {error}")]
+    Failed { peer: String, error: ConnectError },
+    #[error("connect to {peer}: no connection after {timeout:?}")]
+    TimedOut { peer: String, timeout: Duration },
+    #[error(transparent)]
+    Interrupted(JoinError),
+    #[error("cannot establish the connection")]
+    NotEstablished,
+}
 
 /// Connects to a controller. The implementer is responsible for TLS and for authenticating the peer as that
 /// controller. It should enable HTTP/2 keep-alive, which detects a dead connection sooner than timeouts of calls do.
@@ -70,7 +83,7 @@ enum State {
 /// it. The next RPC waits for the same attempt.
 struct Attempt {
     generation: u64,
-    task: JoinHandle<Result<Channel, String>>,
+    task: JoinHandle<Result<Channel, LinkError>>,
 }
 
 impl Drop for Attempt {
@@ -99,7 +112,7 @@ impl Link {
     }
 
     /// Returns the connection, connecting first if there is none.
-    pub async fn lease(&self) -> Result<Lease, String> {
+    pub async fn lease(&self) -> Result<Lease, LinkError> {
         let mut state = self.state.lock().await;
         if let State::Idle = *state {
             *state = State::Connecting(self.attempt());
@@ -107,7 +120,7 @@ impl Link {
         if let State::Connecting(attempt) = &mut *state {
             let generation = attempt.generation;
             let result = (&mut attempt.task).await;
-            match result.unwrap_or_else(|error| Err(error.to_string())) {
+            match result.unwrap_or_else(|error| Err(LinkError::Interrupted(error))) {
                 Ok(channel) => *state = State::Ready { generation, channel },
                 Err(error) => {
                     *state = State::Idle;
@@ -119,7 +132,7 @@ impl Link {
             State::Ready { generation, channel } => {
                 Ok(Lease { generation: *generation, channel: channel.clone() })
             }
-            State::Idle | State::Connecting(_) => Err("cannot establish the connection".into()),
+            State::Idle | State::Connecting(_) => Err(LinkError::NotEstablished),
         }
     }
 
@@ -129,8 +142,8 @@ impl Link {
         let (timeout, peer) = (self.connect_timeout, format!("{} {}", self.id, self.node));
         let task = tokio::spawn(async move {
             match tokio::time::timeout(timeout, connecting).await {
-                Ok(result) => result.map_err(|error| format!("connect to {peer}: {error}")),
-                Err(_) => Err(format!("connect to {peer}: no connection after {timeout:?}")),
+                Ok(result) => result.map_err(|error| LinkError::Failed { peer, error }),
+                Err(_) => Err(LinkError::TimedOut { peer, timeout }),
             }
         });
         Attempt { generation: GENERATION.fetch_add(1, Ordering::Relaxed), task }

@@ -232,7 +232,7 @@ impl Network {
         let deadline = asked_at + ttl;
         let timed_out = || self.timeout(method.action(), ttl).into();
         let lease = match tokio::time::timeout_at(deadline, link.lease()).await {
-            Ok(lease) => lease.map_err(Unreachable::from_string)?,
+            Ok(lease) => lease.map_err(|error| Unreachable::from_string(error.to_string()))?,
             Err(_) => return Err(timed_out()),
         };
         let sent = self.send(method, &lease, RaftEnvelope { payload, ..RaftEnvelope::default() });

@@ -39,8 +39,7 @@ pub struct Disk {
 impl Disk {
     pub fn start(ram: &mut Ram) -> Result<Self, Reason> {
         let (transport, features) = negotiate(VENDOR_DEVICE, FEATURE_FLUSH, 0)?;
-        let ring =
-            Ring::new((&transport, features), 0, REQUEST_BYTES_MAX / SEGMENT_BYTES + 2, ram)?;
+        let ring = Ring::new(&transport, features, 0, REQUEST_BYTES_MAX / SEGMENT_BYTES + 2, ram)?;
         transport.add_status(DRIVER_OK);
         let data = Dma::take(ram, IN_FLIGHT_BYTES_MAX)?;
         data.scramble();

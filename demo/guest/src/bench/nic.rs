@@ -44,11 +44,16 @@ pub struct Nic {
 impl Nic {
     pub fn start(ram: &mut Ram) -> Result<Self, Reason> {
         let (transport, features) = negotiate(VENDOR_DEVICE, REQUIRED, FEATURE_MERGEABLE)?;
-        let device = (&transport, features);
         let is_mergeable = features & FEATURE_MERGEABLE != 0;
         let pages = if is_mergeable { 1 } else { PACKET_BYTES_MAX.div_ceil(PAGE_BYTES) };
-        let receive = Ring::new(device, RECEIVE, pages, ram)?;
-        let transmit = Ring::new(device, TRANSMIT, PACKET_BYTES_MAX.div_ceil(FRAGMENT_BYTES), ram)?;
+        let receive = Ring::new(&transport, features, RECEIVE, pages, ram)?;
+        let transmit = Ring::new(
+            &transport,
+            features,
+            TRANSMIT,
+            PACKET_BYTES_MAX.div_ceil(FRAGMENT_BYTES),
+            ram,
+        )?;
         transport.add_status(DRIVER_OK);
         let [mac @ .., _, _] = transport.device_u64(0).to_le_bytes();
         let mut nic = Self {

@@ -50,7 +50,8 @@ pub struct Ring {
 impl Ring {
     /// Enables a queue, for chains of at most `chain_max` buffers. Its interrupts are on.
     pub fn new(
-        (transport, features): (&Transport, u64),
+        transport: &Transport,
+        features: u64,
         queue: u16,
         chain_max: u64,
         ram: &mut Ram,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -36,6 +36,13 @@ struct Inner {
 #[derive(Clone)]
 pub struct Net(Arc<Mutex<Inner>>);
 
+/// The controllers at both ends of a connection, and the life that each was in when it was opened.
+#[derive(Clone, Copy)]
+struct Connection {
+    ends: [u64; 2],
+    lives: [u64; 2],
+}
+
 impl Net {
     pub fn new(seed: u64) -> Self {
         let (inboxes, lives, cut, blocked, latencies) = Default::default();
@@ -51,14 +58,10 @@ impl Net {
         })))
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock()
-    }
-
     /// Registers a controller's listener, replacing any earlier one.
     pub fn listen(&self, id: u64) -> mpsc::UnboundedReceiver<DuplexStream> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.inboxes.insert(id, sender);
         *inner.lives.entry(id).or_default() += 1;
         receiver
@@ -66,51 +69,51 @@ impl Net {
 
     /// Removes a controller's listener, and ends its connections.
     pub fn close(&self, id: u64) {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.inboxes.remove(&id);
         *inner.lives.entry(id).or_default() += 1;
     }
 
     /// Blocks the traffic in one direction.
     pub fn cut(&self, from: u64, to: u64) {
-        self.inner().cut.insert((from, to));
+        self.0.lock().cut.insert((from, to));
     }
 
     /// Drops the packets of all connections that `from` has opened to `to`, or will open.
     pub fn block_connections(&self, from: u64, to: u64) {
-        self.inner().blocked.insert((from, to));
+        self.0.lock().blocked.insert((from, to));
     }
 
     pub fn set_latency(&self, id: u64, one_way: Duration) {
-        self.inner().latencies.insert(id, one_way);
+        self.0.lock().latencies.insert(id, one_way);
     }
 
     pub fn set_delay_ms_max(&self, delay_ms_max: u64) {
-        self.inner().delay_ms_max = delay_ms_max;
+        self.0.lock().delay_ms_max = delay_ms_max;
     }
 
     pub fn heal(&self) {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.cut.clear();
         inner.blocked.clear();
         inner.delay_ms_max = 2;
     }
 
     fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.inner().cut.contains(&(from, to))
+        self.0.lock().cut.contains(&(from, to))
     }
 
     fn is_blocked(&self, [from, to]: [u64; 2]) -> bool {
-        self.inner().blocked.contains(&(from, to))
+        self.0.lock().blocked.contains(&(from, to))
     }
 
     fn lives(&self, ends: [u64; 2]) -> [u64; 2] {
-        let inner = self.inner();
+        let inner = self.0.lock();
         ends.map(|id| inner.lives.get(&id).copied().unwrap_or(0))
     }
 
     fn delay(&self, ends: [u64; 2]) -> Duration {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         let most = inner.delay_ms_max * 1_000;
         let latency: Duration = ends.iter().filter_map(|id| inner.latencies.get(id)).sum();
         latency + Duration::from_micros(inner.rng.below(most.max(1)))
@@ -129,7 +132,7 @@ impl Net {
         while self.is_cut(from, to) || self.is_cut(to, from) || self.is_blocked([from, to]) {
             tokio::time::sleep(RECHECK_INTERVAL).await;
         }
-        let inbox = self.inner().inboxes.get(&to).cloned();
+        let inbox = self.0.lock().inboxes.get(&to).cloned();
         let inbox = inbox.ok_or(io::ErrorKind::ConnectionRefused)?;
         let (near, near_end) = duplex(PIPE_BYTES);
         let (far, far_end) = duplex(PIPE_BYTES);
@@ -141,22 +144,24 @@ impl Net {
     /// Carries bytes both ways until one end is gone.
     async fn carry(self, from: u64, to: u64, near: DuplexStream, far: DuplexStream) {
         let ends = [from, to];
-        let life = (ends, self.lives(ends));
+        let connection = Connection { ends, lives: self.lives(ends) };
         let (near_read, near_write) = tokio::io::split(near);
         let (far_read, far_write) = tokio::io::split(far);
         tokio::select! {
-            () = self.copy((from, to), life, near_read, far_write) => {}
-            () = self.copy((to, from), life, far_read, near_write) => {}
+            () = self.copy(from, to, connection, near_read, far_write) => {}
+            () = self.copy(to, from, connection, far_read, near_write) => {}
         }
     }
 
     async fn copy(
         &self,
-        (from, to): (u64, u64),
-        (ends, lives): ([u64; 2], [u64; 2]),
+        from: u64,
+        to: u64,
+        connection: Connection,
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
     ) {
+        let Connection { ends, lives } = connection;
         // Packets travel at the same time, so their delays do not add up.
         let (sender, mut in_flight) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
         let send = async move {
@@ -175,7 +180,7 @@ impl Net {
                 tokio::time::sleep_until(due).await;
                 while self.is_cut(from, to) || self.is_blocked(ends) {
                     // A connection that stays partitioned eventually breaks.
-                    if self.inner().rng.below(100) == 0 {
+                    if self.0.lock().rng.below(100) == 0 {
                         return;
                     }
                     tokio::time::sleep(RECHECK_INTERVAL).await;

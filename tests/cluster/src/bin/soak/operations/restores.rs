@@ -57,7 +57,8 @@ pub fn is_testable(model: &Model, backup: &Backup) -> bool {
 /// Restores a backup as a new VM, and perhaps starts it.
 async fn restore(
     soak: &mut Soak,
-    (backup, options): (&Backup, &str),
+    backup: &Backup,
+    options: &str,
     mut vm: Vm,
     effect: impl FnOnce(&mut Model, Vm),
 ) -> Result<()> {
@@ -77,7 +78,7 @@ async fn restore(
 
 async fn restore_copy(soak: &mut Soak) -> Result<()> {
     let (name, backup) = (soak.new_vm_name()?, backup(soak, |_, _| true)?);
-    restore(soak, (&backup, &format!("--as {name}")), backup.vm.copy(&name), Model::add).await
+    restore(soak, &backup, &format!("--as {name}"), backup.vm.copy(&name), Model::add).await
 }
 
 /// Whether a backup's VM is deleted, and its name and MAC addresses are still free.
@@ -114,7 +115,7 @@ async fn restore_deleted(soak: &mut Soak) -> Result<()> {
             policy.extend(key);
         }
     };
-    restore(soak, (&backup, ""), vm, effect).await
+    restore(soak, &backup, "", vm, effect).await
 }
 
 /// Takes the name of the disk that was backed up, or of the one that has replaced it in an earlier restore.
