@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use bellwether_builtin_guest::{BUILT_GUEST, EMBEDDED_GUEST};
 
 /// Overrides where the programs are looked for.
@@ -77,21 +77,30 @@ fn directories() -> Result<Vec<PathBuf>> {
     if beside.ends_with("deps") {
         return Ok(vec![beside.parent().unwrap_or(beside).to_owned()]);
     }
+    let mut directories = vec![beside.to_owned()];
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let in_path = std::env::split_paths(&path).filter(|directory| directory.is_absolute());
-    Ok(std::iter::once(beside.to_owned()).chain(in_path).collect())
+    for directory in std::env::split_paths(&path) {
+        if directory.is_absolute() {
+            directories.push(directory);
+        }
+    }
+    Ok(directories)
 }
 
 fn find_program(name: &str, directories: &[PathBuf]) -> Result<PathBuf> {
-    let mut candidates = directories.iter().map(|directory| directory.join(name));
-    candidates.find(|path| path.is_file()).with_context(|| {
-        let searched: Vec<_> = directories.iter().map(|it| it.to_string_lossy()).collect();
-        format!(
-            "cannot find `{name}` in {}; install it, or in a checkout run \
-             `cargo build --workspace --bins`",
-            searched.join(", ")
-        )
-    })
+    let mut searched = Vec::new();
+    for directory in directories {
+        let path = directory.join(name);
+        if path.is_file() {
+            return Ok(path);
+        }
+        searched.push(directory.to_string_lossy());
+    }
+    bail!(
+        "cannot find `{name}` in {}; install it, or in a checkout run \
+         `cargo build --workspace --bins`",
+        searched.join(", ")
+    )
 }
 
 #[cfg(test)]

@@ -193,42 +193,62 @@ fn look_at(pid: u32, dir: &Path) -> Option<Found> {
         _ => return None,
     };
     let found = Found { pid, program: program.to_owned(), arguments };
-    (found.names(&dir.join("")) || carries(pid, dir)).then_some(found)
+    if found.names(&dir.join("")) || carries(pid, dir) { Some(found) } else { None }
 }
 
 fn carries(pid: u32, dir: &Path) -> bool {
     let Ok(environ) = std::fs::read(format!("/proc/{pid}/environ")) else { return false };
-    environ.split(|byte| *byte == 0).any(|variable| {
-        [ROOT_ENV, NODE_ENV].iter().any(|name| {
-            let value = variable.strip_prefix(name.as_bytes()).and_then(|v| v.strip_prefix(b"="));
-            value == Some(dir.as_os_str().as_bytes())
-        })
-    })
+    for variable in environ.split(|byte| *byte == 0) {
+        for name in [ROOT_ENV, NODE_ENV] {
+            let Some(rest) = variable.strip_prefix(name.as_bytes()) else { continue };
+            if rest.strip_prefix(b"=") == Some(dir.as_os_str().as_bytes()) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// One field of `/proc/PID/status`.
 pub fn status_field(pid: u32, name: &str) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim().into()))
+    for line in status.lines() {
+        if let Some((field, value)) = line.split_once(':')
+            && field == name
+        {
+            return Some(value.trim().to_owned());
+        }
+    }
+    None
 }
 
 /// The PID of a process's jailer, if the process is jailed.
 pub fn jailer_of(found: &Found) -> Option<u32> {
     let parent = status_field(found.pid, "PPid")?.parse().ok()?;
     let cmdline = std::fs::read(format!("/proc/{parent}/cmdline")).ok()?;
-    (cmdline.split(|byte| *byte == 0).nth(1)? == JAILER.as_bytes()).then_some(parent)
+    let subcommand = cmdline.split(|byte| *byte == 0).nth(1)?;
+    if subcommand == JAILER.as_bytes() { Some(parent) } else { None }
 }
 
 /// Sends SIGKILL to a process, unless its PID has been reused. Also waits for the process's jailer to exit, because the
 /// jailer holds the VM's claim.
 pub fn kill(found: &Found) {
     let Some(held) = hold(found) else { return };
-    let is_frozen = |pid: &u32| status_field(*pid, "State").is_some_and(|it| it.starts_with('T'));
-    let jailer = jailer_of(found).filter(|pid| !is_frozen(pid)).and_then(|it| Held::open(it).ok());
+    let jailer = hold_running_jailer(found);
     held.signal(Signal::KILL);
-    for process in std::iter::once(held).chain(jailer) {
-        process.wait_gone(EXIT_TIMEOUT);
+    held.wait_gone(EXIT_TIMEOUT);
+    if let Some(jailer) = jailer {
+        jailer.wait_gone(EXIT_TIMEOUT);
     }
+}
+
+/// A frozen jailer is left out, because it would not exit.
+fn hold_running_jailer(found: &Found) -> Option<Held> {
+    let pid = jailer_of(found)?;
+    if status_field(pid, "State").is_some_and(|state| state.starts_with('T')) {
+        return None;
+    }
+    Held::open(pid).ok()
 }
 
 /// Sends SIGSTOP, to simulate a host that hangs.
@@ -250,7 +270,7 @@ fn hold(found: &Found) -> Option<Held> {
     let held = Held::open(found.pid).ok()?;
     let cmdline = std::fs::read(format!("/proc/{}/cmdline", found.pid)).ok()?;
     let first = cmdline.split(|byte| *byte == 0).next()?;
-    (found.arguments.first()?.as_bytes() == first).then_some(held)
+    if found.arguments.first()?.as_bytes() == first { Some(held) } else { None }
 }
 
 /// Sends SIGKILL to all processes of the cluster or node whose directory is `dir`, as simultaneously as possible.
@@ -261,7 +281,9 @@ pub fn kill_all_of(dir: &Path) {
             return;
         }
         let held: Vec<Held> = found.iter().filter_map(hold).collect();
-        held.iter().for_each(|process| process.signal(Signal::KILL));
+        for process in &held {
+            process.signal(Signal::KILL);
+        }
         let deadline = Instant::now() + EXIT_TIMEOUT;
         for process in held {
             process.wait_gone(deadline.saturating_duration_since(Instant::now()));
@@ -280,8 +302,14 @@ pub fn remove_root(root: &Path) {
 
 fn mounts_below(root: &Path) -> Vec<PathBuf> {
     let Ok(mounts) = std::fs::read_to_string("/proc/self/mounts") else { return Vec::new() };
-    let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from);
-    points.filter(|point| point.starts_with(root)).collect()
+    let mut points = Vec::new();
+    for line in mounts.lines() {
+        let Some(point) = line.split(' ').nth(1) else { continue };
+        if Path::new(point).starts_with(root) {
+            points.push(PathBuf::from(point));
+        }
+    }
+    points
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Clusters that are paired as sites over a [`Wan`].
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -11,13 +10,14 @@ use tonic::transport::Channel;
 
 use crate::lines::Line;
 use crate::wan::{Shape, Wan};
-use crate::watch::{GuestLine, NODES_PER_SITE};
+use crate::watch::NODES_PER_SITE;
 use crate::{Cluster, Watch, wait_for};
 
 /// Pairs two clusters as sites, each named after its cluster. They become ends 0 and 1 of the returned link, and have
 /// no other route to each other.
 pub async fn pair(sites: [&Cluster; 2], shape: Shape) -> Result<Wan> {
-    let ([first, second], mut wan) = (sites, Wan::new(shape));
+    let [first, second] = sites;
+    let mut wan = Wan::new(shape);
     let invite = with_addresses(&mut wan, 1, second, &["site", "invite", first.name()])?;
     let invitation = second.bell().json(&as_words(&invite)).await?;
     let token = invitation["token"].as_str().context("`bell site invite` printed no token")?;
@@ -45,11 +45,13 @@ fn as_words(words: &[String]) -> Vec<&str> {
 
 /// Follows a VM at both sites. Its [`Watch::check`] also fails if the VM ever ran at both.
 pub fn watch(sites: [&Cluster; 2], vm_id: &str) -> Watch {
-    let numbered = |(index, site): (usize, &Cluster)| {
-        let renumber = move |(node, dir): (usize, PathBuf)| (index * NODES_PER_SITE + node, dir);
-        site.runtime_dirs().into_iter().map(renumber)
-    };
-    Watch::start(sites.into_iter().enumerate().flat_map(numbered).collect(), vm_id)
+    let mut runtime_dirs = Vec::new();
+    for (index, site) in sites.into_iter().enumerate() {
+        for (node, dir) in site.runtime_dirs() {
+            runtime_dirs.push((index * NODES_PER_SITE + node, dir));
+        }
+    }
+    Watch::start(runtime_dirs, vm_id)
 }
 
 /// A replication, as one site sees it.
@@ -75,7 +77,8 @@ pub async fn points(site: &Cluster, name: &str) -> Result<Vec<v1::RecoveryPoint>
 pub async fn caught_up(replica: &Cluster, name: &str, timeout: Duration) -> Result<()> {
     let started = Instant::now();
     wait_for(&format!("a new point of {name} at {}", replica.name()), timeout, async || {
-        let (waited, now) = (started.elapsed(), replication(replica, name).await?);
+        let waited = started.elapsed();
+        let now = replication(replica, name).await?;
         let is_new = now.achieved_rpo_ms.is_some_and(|age| Duration::from_millis(age) < waited);
         ensure!(now.role == "replica" && now.state == "receiving" && is_new, "{now:?}");
         Ok(Some(()))
@@ -100,9 +103,13 @@ pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<
 /// if `watch` saw no record numbered `last` or lower.
 pub fn lost_time(watch: &Watch, mark: usize, last: u64) -> Option<Duration> {
     let record = watch.record();
-    let is_record = |entry: &&GuestLine| matches!(entry.line, Line::Journal(_));
-    let mut records = record.lines[..mark].iter().rev().filter(is_record).peekable();
-    let newest = records.peek()?.at;
-    let kept = records.find(|entry| matches!(entry.line, Line::Journal(seq) if seq <= last))?;
-    Some(newest - kept.at)
+    let mut newest_at = None;
+    for entry in record.lines[..mark].iter().rev() {
+        let Line::Journal(seq) = entry.line else { continue };
+        let newest = *newest_at.get_or_insert(entry.at);
+        if seq <= last {
+            return Some(newest - entry.at);
+        }
+    }
+    None
 }

@@ -47,18 +47,23 @@ impl Head {
 
     /// Whether a list header such as `Accept` contains `wanted` with a quality value above 0.
     pub fn names(&self, name: HeaderName, wanted: &str) -> bool {
-        self.list(name, ',').any(|element| {
-            let mut parts = element.split(';').map(str::trim);
-            parts.next().is_some_and(|first| first.eq_ignore_ascii_case(wanted))
-                && parts.filter_map(|part| part.strip_prefix("q=")).all(|q| q.parse() != Ok(0.0))
-        })
+        for element in self.list(name, ',') {
+            let (value, parameters) = element.split_once(';').unwrap_or((element, ""));
+            if value.trim().eq_ignore_ascii_case(wanted) && !has_zero_quality(parameters) {
+                return true;
+            }
+        }
+        false
     }
 
     /// The last entry of `X-Forwarded-For`, which the nearest proxy has added. The client may have written the others.
     pub fn forwarded_for(&self) -> Option<IpAddr> {
         let last = self.list(HeaderName::from_static("x-forwarded-for"), ',').last()?;
-        let with_port = || last.parse::<SocketAddr>().ok().map(|it| it.ip());
-        last.parse::<IpAddr>().ok().or_else(with_port).map(|it| it.to_canonical())
+        let address = match last.parse::<IpAddr>() {
+            Ok(address) => address,
+            Err(_) => last.parse::<SocketAddr>().ok()?.ip(),
+        };
+        Some(address.to_canonical())
     }
 
     pub fn wants_events(&self) -> bool {
@@ -86,6 +91,17 @@ impl Head {
             Err(ApiError::method_not_allowed("GET, HEAD"))
         }
     }
+}
+
+fn has_zero_quality(parameters: &str) -> bool {
+    for parameter in parameters.split(';') {
+        if let Some(quality) = parameter.trim().strip_prefix("q=")
+            && quality.parse() == Ok(0.0)
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Reads a whole body, within the limits of size and time. Only an authenticated caller may send a large one.

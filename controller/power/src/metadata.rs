@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use roxmltree::Node;
 use serde::Serialize;
 
 use crate::parameters::{Parameters, boolean};
@@ -92,41 +93,51 @@ impl Metadata {
         if !agent.has_tag_name("resource-agent") {
             return Err(MetadataError::Missing("resource-agent"));
         }
-        let section = |name: &'static str| {
-            agent
-                .children()
-                .find(|node| node.has_tag_name(name))
-                .ok_or(MetadataError::Missing(name))
-        };
-        let parameters = section("parameters")?.children();
-        let actions = section("actions")?.children().filter(|node| node.has_tag_name("action"));
+        let parameter_list =
+            child(agent, "parameters").ok_or(MetadataError::Missing("parameters"))?;
+        let action_list = child(agent, "actions").ok_or(MetadataError::Missing("actions"))?;
+        let mut parameters = Vec::new();
+        for node in parameter_list.children() {
+            if node.has_tag_name("parameter")
+                && let Some(parameter) = Parameter::read(&node)
+            {
+                parameters.push(parameter);
+            }
+        }
         Ok(Self {
             name: agent.attribute("name").unwrap_or_default().to_owned(),
             about: agent.attribute("shortdesc").unwrap_or_default().to_owned(),
-            parameters: parameters
-                .filter(|node| node.has_tag_name("parameter"))
-                .filter_map(|node| Parameter::read(&node))
-                .collect(),
-            actions: actions.filter_map(|node| Some(node.attribute("name")?.to_owned())).collect(),
+            parameters,
+            actions: attribute_of_children(action_list, "action", "name").into_iter().collect(),
         })
     }
 
     /// Returns every problem that prevents these settings from powering a host off and proving it.
     pub fn check(&self, settings: &Parameters) -> Vec<Problem> {
-        let agent = || self.name.clone();
-        let lacks = NEEDED.into_iter().filter(|action| !self.actions.contains(*action));
-        let mut problems: Vec<Problem> =
-            lacks.map(|action| Problem::NoAction { agent: agent(), action }).collect();
-        problems.extend(settings.broken().map(|name| Problem::Broken { name: name.to_owned() }));
-        problems.extend(settings.names().filter_map(|name| self.check_one(name, settings)));
-        let missing = self.parameters.iter().filter(|parameter| {
-            parameter.required && parameter.default.is_none() && !self.is_given(parameter, settings)
-        });
-        problems.extend(missing.map(|parameter| Problem::Missing {
-            agent: agent(),
-            name: parameter.name.clone(),
-            about: parameter.about.clone(),
-        }));
+        let mut problems = Vec::new();
+        for action in NEEDED {
+            if !self.actions.contains(action) {
+                problems.push(Problem::NoAction { agent: self.name.clone(), action });
+            }
+        }
+        if let Some(name) = settings.broken() {
+            problems.push(Problem::Broken { name: name.to_owned() });
+        }
+        for name in settings.names() {
+            problems.extend(self.check_one(name, settings));
+        }
+        for parameter in &self.parameters {
+            if parameter.required
+                && parameter.default.is_none()
+                && !self.is_given(parameter, settings)
+            {
+                problems.push(Problem::Missing {
+                    agent: self.name.clone(),
+                    name: parameter.name.clone(),
+                    about: parameter.about.clone(),
+                });
+            }
+        }
         problems
     }
 
@@ -171,18 +182,52 @@ impl Metadata {
 
     /// Whether the parameter is set under its own name, an older name or a newer one.
     fn is_given(&self, parameter: &Parameter, settings: &Parameters) -> bool {
-        let given = |name: &str| settings.names().any(|given| alike(given, name));
-        let newer = |other: &&Parameter| other.obsoletes.as_ref() == Some(&parameter.name);
-        given(&parameter.name)
-            || parameter.obsoletes.as_deref().is_some_and(given)
-            || self.parameters.iter().filter(newer).any(|other| given(&other.name))
+        if is_set(settings, &parameter.name) {
+            return true;
+        }
+        if let Some(older) = &parameter.obsoletes
+            && is_set(settings, older)
+        {
+            return true;
+        }
+        for newer in &self.parameters {
+            if newer.obsoletes.as_ref() == Some(&parameter.name) && is_set(settings, &newer.name) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Suggests a parameter for an unknown `name`: one of the two names must be a substring of the other.
     fn nearest(&self, name: &str) -> Option<String> {
-        let near = |other: &&Parameter| other.name.contains(name) || name.contains(&other.name);
-        self.parameters.iter().find(near).map(|parameter| parameter.name.clone())
+        for parameter in &self.parameters {
+            if parameter.name.contains(name) || name.contains(&parameter.name) {
+                return Some(parameter.name.clone());
+            }
+        }
+        None
     }
+}
+
+fn is_set(settings: &Parameters, name: &str) -> bool {
+    settings.names().any(|given| alike(given, name))
+}
+
+fn child<'a, 'input>(node: Node<'a, 'input>, tag: &str) -> Option<Node<'a, 'input>> {
+    node.children().find(|child| child.has_tag_name(tag))
+}
+
+/// The values of one attribute, from the children with this tag that have it.
+fn attribute_of_children(node: Node<'_, '_>, tag: &str, attribute: &str) -> Vec<String> {
+    let mut values = Vec::new();
+    for child in node.children() {
+        if child.has_tag_name(tag)
+            && let Some(value) = child.attribute(attribute)
+        {
+            values.push(value.to_owned());
+        }
+    }
+    values
 }
 
 fn alike(one: &str, other: &str) -> bool {
@@ -194,16 +239,14 @@ impl Parameter {
         self.default.as_deref().and_then(boolean) == Some(true)
     }
 
-    fn read(node: &roxmltree::Node<'_, '_>) -> Option<Self> {
-        let child = |name: &str| node.children().find(|child| child.has_tag_name(name));
-        let content = child("content");
-        let about = child("shortdesc").and_then(|node| node.text()).unwrap_or_default();
-        let is = |name: &str| node.attribute(name).is_some_and(|value| value == "1");
+    fn read(node: &Node<'_, '_>) -> Option<Self> {
+        let content = child(*node, "content");
+        let about = child(*node, "shortdesc").and_then(|node| node.text()).unwrap_or_default();
         Some(Self {
             name: node.attribute("name")?.to_owned(),
             about: about.trim().to_owned(),
-            required: is("required"),
-            deprecated: is("deprecated"),
+            required: node.attribute("required") == Some("1"),
+            deprecated: node.attribute("deprecated") == Some("1"),
             obsoletes: node.attribute("obsoletes").map(str::to_owned),
             kind: content.map_or(Kind::Text, |content| Kind::read(&content)),
             default: content.and_then(|it| it.attribute("default")).map(str::to_owned),
@@ -212,16 +255,11 @@ impl Parameter {
 }
 
 impl Kind {
-    fn read(content: &roxmltree::Node<'_, '_>) -> Self {
+    fn read(content: &Node<'_, '_>) -> Self {
         match content.attribute("type") {
             Some("boolean") => Self::Boolean,
             Some("integer" | "second") => Self::Number,
-            Some("select") => {
-                let options = content.children().filter(|child| child.has_tag_name("option"));
-                Self::OneOf(
-                    options.filter_map(|it| Some(it.attribute("value")?.to_owned())).collect(),
-                )
-            }
+            Some("select") => Self::OneOf(attribute_of_children(*content, "option", "value")),
             _ => Self::Text,
         }
     }

@@ -35,8 +35,11 @@ impl Value {
 
 impl Parameters {
     pub fn new<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
-        let own = |(name, value): (&str, &str)| (name.to_owned(), Value::Text(value.to_owned()));
-        Self(pairs.into_iter().map(own).collect())
+        let mut values = BTreeMap::new();
+        for (name, value) in pairs {
+            values.insert(name.to_owned(), Value::Text(value.to_owned()));
+        }
+        Self(values)
     }
 
     pub fn names(&self) -> impl Iterator<Item = &str> {
@@ -54,27 +57,36 @@ impl Parameters {
 
     /// The agent's standard input. The action comes first, and no parameter can override it.
     pub(crate) fn input(&self, action: &str) -> String {
-        let lines = self.0.iter().filter(|(name, _)| *name != "action");
-        let lines = lines.map(|(name, value)| format!("{name}={}\n", value.text()));
-        std::iter::once(format!("action={action}\n")).chain(lines).collect()
+        let mut input = format!("action={action}\n");
+        for (name, value) in &self.0 {
+            if name != "action" {
+                input += &format!("{name}={}\n", value.text());
+            }
+        }
+        input
     }
 
     /// The first parameter whose name or value would inject another parameter, for example with a line break.
     pub(crate) fn broken(&self) -> Option<&str> {
-        let has_break = |text: &str| text.contains(['\n', '\r', '\0']);
-        let broken = |(name, value): &(&String, &Value)| {
-            has_break(name) || name.contains('=') || has_break(&value.text())
-        };
-        self.0.iter().find(broken).map(|(name, _)| name.as_str())
+        const BREAKS: [char; 3] = ['\n', '\r', '\0'];
+        for (name, value) in &self.0 {
+            if name.contains(BREAKS) || name.contains('=') || value.text().contains(BREAKS) {
+                return Some(name);
+            }
+        }
+        None
     }
 
     /// Replaces the values of secret parameters in `text`.
     pub(crate) fn redact(&self, text: &str) -> String {
-        let secrets =
-            self.0.iter().filter(|(name, _)| is_secret(name)).map(|(_, value)| value.text());
-        secrets
-            .filter(|secret| secret.len() >= SECRET_MIN)
-            .fold(text.to_owned(), |text, secret| text.replace(&secret, "[secret]"))
+        let mut text = text.to_owned();
+        for (name, value) in &self.0 {
+            let value = value.text();
+            if is_secret(name) && value.len() >= SECRET_MIN {
+                text = text.replace(&value, "[secret]");
+            }
+        }
+        text
     }
 }
 

@@ -52,30 +52,30 @@ pub struct RaftStatus {
 impl RaftStatus {
     pub(crate) fn new(metrics: &RaftMetrics<TypeConfig>) -> Self {
         let membership = metrics.membership_config.membership();
-        let is_voter =
-            |id: &u64| membership.get_joint_config().first().is_some_and(|it| it.contains(id));
-        let nodes = membership.nodes().map(|(id, node)| (*id, node.clone()));
-        let (voters, learners) = nodes.partition(|(id, _)| is_voter(id));
+        let old_voters = membership.get_joint_config().first();
+        let mut voters = BTreeMap::new();
+        let mut learners = BTreeMap::new();
+        for (id, node) in membership.nodes() {
+            if old_voters.is_some_and(|ids| ids.contains(id)) {
+                voters.insert(*id, node.clone());
+            } else {
+                learners.insert(*id, node.clone());
+            }
+        }
         let stopped = metrics.running_state.as_ref().err().map(ToString::to_string);
-        let replicated = metrics.replication.iter().flatten();
-        let heartbeats = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
         Self {
             node_id: metrics.id,
             term: metrics.current_term,
             role: if stopped.is_some() { Role::Stopped } else { role(metrics.state) },
-            leader: metrics
-                .current_leader
-                .and_then(|id| membership.get_node(&id).map(|node| (id, node.clone()))),
+            leader: leader(metrics),
             last_log: metrics.last_log_index,
             last_applied: metrics.last_applied.map(|id| id.index),
             snapshot: metrics.snapshot.map(|id| id.index),
             purged: metrics.purged.map(|id| id.index),
             voters,
             learners,
-            replicated: replicated.map(|(id, at)| (*id, at.map(|id| id.index))).collect(),
-            last_seen_ago: heartbeats
-                .filter_map(|(id, at)| Some((*id, (*at)?.elapsed())))
-                .collect(),
+            replicated: replicated(metrics),
+            last_seen_ago: last_seen_ago(metrics),
             stopped,
         }
     }
@@ -84,6 +84,32 @@ impl RaftStatus {
     pub fn is_leader(&self) -> bool {
         self.role == Role::Leader
     }
+}
+
+fn leader(metrics: &RaftMetrics<TypeConfig>) -> LeaderHint {
+    let id = metrics.current_leader?;
+    let node = metrics.membership_config.membership().get_node(&id)?;
+    Some((id, node.clone()))
+}
+
+fn replicated(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, Option<u64>> {
+    let mut indexes = BTreeMap::new();
+    for (id, matched) in metrics.replication.iter().flatten() {
+        indexes.insert(*id, matched.map(|log_id| log_id.index));
+    }
+    indexes
+}
+
+fn last_seen_ago(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, Duration> {
+    let mut ages = BTreeMap::new();
+    for (id, sent_at) in metrics.heartbeat.iter().flatten() {
+        if *id != metrics.id
+            && let Some(sent_at) = sent_at
+        {
+            ages.insert(*id, sent_at.elapsed());
+        }
+    }
+    ages
 }
 
 fn role(state: ServerState) -> Role {

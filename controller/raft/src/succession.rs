@@ -10,8 +10,12 @@ use tokio::time::Instant;
 pub(crate) struct Succession {
     started: Instant,
     own: Mutex<Support>,
-    /// The term and the `quiet_ms` of each peer's last reply.
-    peers: Mutex<BTreeMap<u64, (u64, u64)>>,
+    peers: Mutex<BTreeMap<u64, LastReply>>,
+}
+
+struct LastReply {
+    term: u64,
+    quiet_ms: u64,
 }
 
 impl Default for Succession {
@@ -39,13 +43,17 @@ impl Succession {
 
     pub fn note_reply(&self, peer: u64, reply: &RaftEnvelope) {
         if reply.term != 0 {
-            self.peers.lock().insert(peer, (reply.term, reply.quiet_ms));
+            self.peers
+                .lock()
+                .insert(peer, LastReply { term: reply.term, quiet_ms: reply.quiet_ms });
         }
     }
 
     pub fn leaderless_ms(&self, term: u64, own: u64, voters: impl Iterator<Item = u64>) -> u64 {
-        let of_peer =
-            |id| self.peers.lock().get(&id).filter(|it| it.0 == term).map_or(0, |it| it.1);
+        let of_peer = |id| match self.peers.lock().get(&id) {
+            Some(reply) if reply.term == term => reply.quiet_ms,
+            _ => 0,
+        };
         leaderless_ms(
             voters.map(|id| if id == own { self.quiet_ms(term) } else { of_peer(id) }).collect(),
         )

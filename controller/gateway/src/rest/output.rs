@@ -33,7 +33,7 @@ pub async fn collect(
         let reply = replies.last().await?;
         return work(reply.len(), move || {
             let json = page.of_reply(&field, reply)?;
-            let etag = (op.http_method == "GET").then(|| etag_of_bytes(&json));
+            let etag = if op.http_method == "GET" { Some(etag_of_bytes(&json)) } else { None };
             Ok(Output { etag, json, ..Output::default() })
         })
         .await;
@@ -49,21 +49,34 @@ pub async fn collect(
 
 pub fn single(op: &Operation, reply: Bytes, wants_cookie: bool) -> Result<Output, ApiError> {
     let mut reply = DynamicMessage::decode(op.method.output(), reply)?;
-    let token = wants_cookie.then(|| reply.take_field_by_name("token")).flatten();
-    let cookie = token.and_then(|token| token.as_str().map(str::to_owned));
+    let cookie = if wants_cookie { take_token(&mut reply) } else { None };
     let json = match op.body_field() {
         Some(field) => serde_json::to_vec(&FieldJson(&reply, &field)),
         None => serde_json::to_vec(&Json(&reply)),
     };
     let json = Bytes::from(json.map_err(internal)?);
-    let has_etag = op.http_method == "GET" && !op.method.is_server_streaming();
-    let etag =
-        has_etag.then(|| if op.is_resource() { op.etag(&reply) } else { etag_of_bytes(&json) });
-    let task = op.task_field().and_then(|field| match &*reply.get_field(&field) {
+    Ok(Output { etag: etag_of(op, &reply, &json), task: task_of(op, &reply), json, cookie })
+}
+
+fn take_token(reply: &mut DynamicMessage) -> Option<String> {
+    let token = reply.take_field_by_name("token")?;
+    Some(token.as_str()?.to_owned())
+}
+
+fn etag_of(op: &Operation, reply: &DynamicMessage, json: &Bytes) -> Option<String> {
+    if op.http_method != "GET" || op.method.is_server_streaming() {
+        return None;
+    }
+    if op.is_resource() { Some(op.etag(reply)) } else { Some(etag_of_bytes(json)) }
+}
+
+fn task_of(op: &Operation, reply: &DynamicMessage) -> Option<u64> {
+    let field = op.task_field()?;
+    match &*reply.get_field(&field) {
         Value::List(tasks) => tasks.first()?.as_u64(),
-        task => task.as_u64().filter(|task| *task != 0),
-    });
-    Ok(Output { json, etag, task, cookie })
+        Value::U64(0) => None,
+        task => task.as_u64(),
+    }
 }
 
 /// Converts one message of a stream to JSON.

@@ -22,11 +22,31 @@ const LOCKED_PERMANENTLY: &str = "000001010000Z";
 pub const ATTRIBUTES: [&str; 4] = [ACCOUNT_FLAGS, ACCOUNT_EXPIRES, ACCOUNT_LOCK, LOCKED_TIME];
 
 pub fn is_disabled(entry: &Entry) -> bool {
+    has_disabled_flag(entry) || has_expired(entry) || is_locked(entry)
+}
+
+fn has_disabled_flag(entry: &Entry) -> bool {
+    for value in entry.values(ACCOUNT_FLAGS) {
+        let Ok(flags) = value.parse::<u32>() else { continue };
+        if flags & ACCOUNTDISABLE != 0 {
+            return true;
+        }
+    }
+    false
+}
+
+fn has_expired(entry: &Entry) -> bool {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let has_passed =
-        |time: u64| time != 0 && time / 10_000_000 <= now_s + SECONDS_FROM_1601_TO_1970;
-    entry.values(ACCOUNT_FLAGS).flat_map(|it| it.parse::<u32>()).any(|it| it & ACCOUNTDISABLE != 0)
-        || entry.values(ACCOUNT_EXPIRES).flat_map(|it| it.parse::<u64>()).any(has_passed)
-        || entry.values(ACCOUNT_LOCK).any(|it| it.eq_ignore_ascii_case("true"))
-        || entry.values(LOCKED_TIME).any(|it| it == LOCKED_PERMANENTLY)
+    for value in entry.values(ACCOUNT_EXPIRES) {
+        let Ok(expires) = value.parse::<u64>() else { continue };
+        if expires != 0 && expires / 10_000_000 <= now_s + SECONDS_FROM_1601_TO_1970 {
+            return true;
+        }
+    }
+    false
+}
+
+fn is_locked(entry: &Entry) -> bool {
+    entry.values(ACCOUNT_LOCK).any(|value| value.eq_ignore_ascii_case("true"))
+        || entry.values(LOCKED_TIME).any(|value| value == LOCKED_PERMANENTLY)
 }

@@ -26,16 +26,21 @@ pub async fn of(
     user: &Entry,
     name: &str,
 ) -> Result<Vec<String>> {
-    let (dn, name) = (ldap_escape(user.dn.as_str()), ldap_escape(name));
+    let dn = ldap_escape(user.dn.as_str());
+    let name = ldap_escape(name);
     let filter = if settings.active_directory {
         format!("(member:{IN_CHAIN}:={dn})")
     } else {
         format!("(|(member={dn})(uniqueMember={dn})(memberUid={name}))")
     };
     let mut own = search(connection, settings, &filter).await?;
-    own.extend(user.values("memberOf").map(|dn| dn.to_lowercase()));
-    let names = own.iter().filter_map(|dn| common_name(dn));
-    let terms: Vec<String> = names.map(|cn| format!("(cn={})", ldap_escape(cn))).collect();
+    for dn in user.values("memberOf") {
+        own.insert(dn.to_lowercase());
+    }
+    let mut terms = Vec::new();
+    for cn in common_names(&own) {
+        terms.push(format!("(cn={})", ldap_escape(cn)));
+    }
     if terms.is_empty() {
         return Ok(Vec::new());
     }
@@ -62,30 +67,44 @@ async fn search(
 }
 
 fn names_of(own: &BTreeSet<String>, namesakes: &BTreeSet<String>) -> Vec<String> {
-    let all: Vec<String> = namesakes.iter().filter_map(|dn| common_name(dn)).collect();
-    // A CN with an equals sign could pose as the DN of another group.
-    let is_usable =
-        |cn: &String| !cn.contains('=') && all.iter().filter(|it| *it == cn).count() == 1;
-    let dns = own.intersection(namesakes);
-    dns.clone().filter_map(|dn| common_name(dn)).filter(is_usable).chain(dns.cloned()).collect()
+    let all = common_names(namesakes);
+    let dns: BTreeSet<String> = own.intersection(namesakes).cloned().collect();
+    let mut names = Vec::new();
+    for cn in common_names(&dns) {
+        let is_unique = all.iter().filter(|other| **other == cn).count() == 1;
+        // A CN with an equals sign could pose as the DN of another group.
+        if is_unique && !cn.contains('=') {
+            names.push(cn);
+        }
+    }
+    names.extend(dns);
+    names
+}
+
+fn common_names(dns: &BTreeSet<String>) -> Vec<String> {
+    dns.iter().filter_map(|dn| common_name(dn)).collect()
 }
 
 /// The unescaped, lower-case value of a DN's first component, if that component is a CN; see RFC 4514.
 fn common_name(dn: &str) -> Option<String> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let (mut rest, mut value) = (dn.strip_prefix("cn=")?.bytes(), Vec::new());
-    while let Some(byte) = rest.next().filter(|byte| !b",+".contains(byte)) {
-        if byte != b'\\' {
-            value.push(byte);
-            continue;
+    let mut rest = dn.strip_prefix("cn=")?.bytes();
+    let mut value = Vec::new();
+    while let Some(byte) = rest.next() {
+        match byte {
+            b',' | b'+' => break,
+            b'\\' => value.push(unescape(&mut rest)?),
+            _ => value.push(byte),
         }
-        let escaped = rest.next()?;
-        value.push(match digit(escaped) {
-            Some(high) => u8::try_from(high * 16 + digit(rest.next()?)?).ok()?,
-            None => escaped,
-        });
     }
-    String::from_utf8(value).ok().map(|name| name.to_lowercase())
+    Some(String::from_utf8(value).ok()?.to_lowercase())
+}
+
+/// Reads what follows a backslash: two hexadecimal digits, or a character that stands for itself.
+fn unescape(rest: &mut impl Iterator<Item = u8>) -> Option<u8> {
+    let first = rest.next()?;
+    let Some(high) = char::from(first).to_digit(16) else { return Some(first) };
+    let low = char::from(rest.next()?).to_digit(16)?;
+    u8::try_from(high * 16 + low).ok()
 }
 
 #[cfg(test)]

@@ -10,16 +10,25 @@ use crate::Result;
 
 /// Splits a logon name into its user and its domain. Returns `None` for any other name.
 pub fn split_logon_name(name: &str) -> Option<(&str, &str)> {
-    let down_level = name.split_once('\\').map(|(domain, user)| (user, domain));
-    let parts = down_level.or_else(|| name.rsplit_once('@'));
-    parts.filter(|(user, domain)| !user.is_empty() && !domain.is_empty())
+    let (user, domain) = match name.split_once('\\') {
+        Some((domain, user)) => (user, domain),
+        None => name.rsplit_once('@')?,
+    };
+    if user.is_empty() || domain.is_empty() {
+        return None;
+    }
+    Some((user, domain))
 }
 
 /// The DNS name of the domain that holds a DN, in lower case.
 pub fn dns_domain(dn: &str) -> String {
     // An escaped comma belongs to a value, which could otherwise pose as a component.
     let dn = dn.to_lowercase().replace("\\\\", "_").replace("\\,", "_");
-    let mut labels = Vec::from_iter(dn.rsplit(',').map_while(|it| it.trim().strip_prefix("dc=")));
+    let mut labels = Vec::new();
+    for component in dn.rsplit(',') {
+        let Some(label) = component.trim().strip_prefix("dc=") else { break };
+        labels.push(label);
+    }
     labels.reverse();
     labels.join(".")
 }
@@ -30,8 +39,12 @@ pub async fn resolve(
     settings: &LdapSettings,
     name: &str,
 ) -> Result<String> {
-    let (name, attribute) = (name.to_lowercase(), user_attribute(settings));
-    let Some((user, domain)) = split_logon_name(&name).filter(|_| settings.active_directory) else {
+    let name = name.to_lowercase();
+    if !settings.active_directory {
+        return Ok(name);
+    }
+    let attribute = user_attribute(settings);
+    let Some((user, domain)) = split_logon_name(&name) else {
         return Ok(name);
     };
     // The login attribute may itself hold such names, as `mail` does.
@@ -46,8 +59,12 @@ pub async fn resolve(
     {
         found = Some(entry);
     }
-    let value = found.as_ref().and_then(|entry| entry.values(attribute).next());
-    Ok(value.map_or(name, |value| value.to_lowercase()))
+    if let Some(entry) = &found
+        && let Some(value) = entry.values(attribute).next()
+    {
+        return Ok(value.to_lowercase());
+    }
+    Ok(name)
 }
 
 /// Whether `domain` is the DNS name or the NetBIOS name of the entry's domain.
@@ -57,11 +74,12 @@ async fn is_in_domain(connection: &mut Connection, entry: &Entry, domain: &str) 
     if domain == dns_name {
         return Ok(true);
     }
-    let root = connection.read("", &[CONFIGURATION]).await?;
-    let Some(base) = root.as_ref().and_then(|it| it.values(CONFIGURATION).next()) else {
+    let Some(root) = connection.read("", &[CONFIGURATION]).await? else { return Ok(false) };
+    let Some(base) = root.values(CONFIGURATION).next() else {
         return Ok(false);
     };
-    let (domain, dns_name) = (ldap_escape(domain), ldap_escape(dns_name));
+    let domain = ldap_escape(domain);
+    let dns_name = ldap_escape(dns_name);
     let filter = format!("(&(nETBIOSName={domain})(dnsRoot={dns_name}))");
     let found =
         connection.search(&format!("CN=Partitions,{base}"), &filter, NO_ATTRIBUTES, 1).await?;

@@ -29,19 +29,24 @@ pub struct Identity {
 pub fn stable_user_claim(issuer: &str) -> Option<&'static str> {
     let url = Url::parse(issuer).ok()?;
     let host = url.host_str()?;
-    ENTRA_DOMAINS.iter().any(|domain| host.ends_with(domain)).then_some("oid")
+    for domain in ENTRA_DOMAINS {
+        if host.ends_with(domain) {
+            return Some("oid");
+        }
+    }
+    None
 }
 
 /// Whether `claims` contains both the user claim and the groups claim.
 pub fn are_complete(settings: &OidcSettings, claims: &Value) -> bool {
-    names(settings).iter().all(|name| find(claims, name).is_some())
+    find(claims, user_claim(settings)).is_some() && find(claims, groups_claim(settings)).is_some()
 }
 
 /// Takes each claim from the first of `sources` that has it.
 pub fn identity(settings: &OidcSettings, sources: &[Value]) -> Result<Identity> {
-    let [user_claim, groups_claim] = names(settings);
-    let named = sources.iter().find_map(|it| Some((it, find(it, user_claim)?.as_str()?)));
-    let Some((source, name)) = named else {
+    let user_claim = user_claim(settings);
+    let groups_claim = groups_claim(settings);
+    let Some((source, name)) = first_text(sources, user_claim) else {
         return Err(Error::Refused(format!(
             "the provider sent no claim `{user_claim}`; check the scopes and the user claim of the directory"
         )));
@@ -68,15 +73,39 @@ fn is_verified(claims: &Value) -> bool {
     claims.get("email_verified").and_then(Value::as_bool) == Some(true)
 }
 
-fn names(settings: &OidcSettings) -> [&str; 2] {
-    [(&settings.user_claim, "preferred_username"), (&settings.groups_claim, "groups")]
-        .map(|(given, default)| if given.is_empty() { default } else { given.as_str() })
+fn user_claim(settings: &OidcSettings) -> &str {
+    if settings.user_claim.is_empty() { "preferred_username" } else { &settings.user_claim }
+}
+
+fn groups_claim(settings: &OidcSettings) -> &str {
+    if settings.groups_claim.is_empty() { "groups" } else { &settings.groups_claim }
+}
+
+/// The first source in which a claim is a string, and that string.
+fn first_text<'a>(sources: &'a [Value], claim: &str) -> Option<(&'a Value, &'a str)> {
+    for source in sources {
+        if let Some(Value::String(text)) = find(source, claim) {
+            return Some((source, text));
+        }
+    }
+    None
 }
 
 /// Looks up a claim by its name, or a nested claim by a dotted path such as `realm_access.roles`.
 fn find<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
-    let nested = || name.split('.').try_fold(claims, |value, part| value.get(part));
-    claims.get(name).or_else(nested).filter(|value| !value.is_null())
+    let value = match claims.get(name) {
+        Some(value) => value,
+        None => find_nested(claims, name)?,
+    };
+    if value.is_null() { None } else { Some(value) }
+}
+
+fn find_nested<'a>(claims: &'a Value, path: &str) -> Option<&'a Value> {
+    let mut value = claims;
+    for part in path.split('.') {
+        value = value.get(part)?;
+    }
+    Some(value)
 }
 
 #[cfg(test)]
